@@ -63,7 +63,7 @@ lab-30:
 # Simulates clusters of up to 5,000 nodes, and measures DNS with a large catalog. Needs 12 GB of memory.
 bench-scale:
     cargo bench -p arpanet-gossip --bench scale
-    cargo bench -p arpanet-dns --bench many
+    cargo bench -p arpanet-dns
 
 # Compares arpanet2 with Docker Swarm on the same engines. Needs root and Docker.
 bench-docker ROUNDS="10":

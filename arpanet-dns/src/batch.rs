@@ -34,28 +34,26 @@ impl DatagramBatch {
     /// Receives the available datagrams. Fails with `WouldBlock` if there are none.
     pub(crate) fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
         let Self {
-            bytes,
-            received: came,
-            ..
+            bytes, received, ..
         } = self;
-        came.clear();
+        received.clear();
         socket.try_io(Interest::READABLE, || {
             // Allocated for each call, because the headers are not `Send`.
             let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(MAX_DATAGRAMS, None);
-            let mut places = bytes.chunks_exact_mut(MAX_QUERY_BYTES);
+            let mut slots = bytes.chunks_exact_mut(MAX_QUERY_BYTES);
             let mut slices: [_; MAX_DATAGRAMS] =
-                std::array::from_fn(|_| [IoSliceMut::new(places.next().unwrap_or_default())]);
+                std::array::from_fn(|_| [IoSliceMut::new(slots.next().unwrap_or_default())]);
             let fd = socket.as_raw_fd();
             let flags = MsgFlags::MSG_DONTWAIT;
-            let all = recvmmsg(fd, &mut headers, slices.iter_mut(), flags, None)?;
-            came.extend(
-                all.map(|one| match one.address.as_ref().and_then(source_address) {
-                    Some(from) => (one.bytes, from),
+            let datagrams = recvmmsg(fd, &mut headers, slices.iter_mut(), flags, None)?;
+            received.extend(datagrams.map(|datagram| {
+                match datagram.address.as_ref().and_then(source_address) {
+                    Some(from) => (datagram.bytes, from),
                     // Keeps its slot, because the index of a datagram determines the position of its bytes. It gets no
                     // response.
                     None => (0, SocketAddr::from(([0, 0, 0, 0], 0))),
-                }),
-            );
+                }
+            }));
             Ok(())
         })
     }
@@ -72,8 +70,8 @@ impl DatagramBatch {
     }
 
     /// Adds a response by swapping it with an unused buffer. Allows at most one response per received datagram.
-    pub(crate) fn push_response(&mut self, answer: &mut Vec<u8>, to: SocketAddr) {
-        std::mem::swap(&mut self.responses[self.recipients.len()], answer);
+    pub(crate) fn push_response(&mut self, response: &mut Vec<u8>, to: SocketAddr) {
+        std::mem::swap(&mut self.responses[self.recipients.len()], response);
         self.recipients.push(to);
     }
 
@@ -84,18 +82,18 @@ impl DatagramBatch {
             .drain(..)
             .map(|to| Some(SockaddrStorage::from(to)))
             .collect();
-        let answers: Vec<_> = self.responses[..to.len()]
+        let responses: Vec<_> = self.responses[..to.len()]
             .iter()
-            .map(|answer| [IoSlice::new(answer)])
+            .map(|response| [IoSlice::new(response)])
             .collect();
         let mut first = 0;
         while first < to.len() {
             let sent = socket.try_io(Interest::WRITABLE, || {
                 let mut headers = MultiHeaders::preallocate(to.len() - first, None);
                 let fd = socket.as_raw_fd();
-                let (answers, to) = (&answers[first..], &to[first..]);
+                let (responses, to) = (&responses[first..], &to[first..]);
                 let flags = MsgFlags::MSG_DONTWAIT;
-                let sent = sendmmsg(fd, &mut headers, answers, to, [], flags)?;
+                let sent = sendmmsg(fd, &mut headers, responses, to, [], flags)?;
                 Ok(sent.count())
             });
             match sent {

@@ -55,8 +55,8 @@ impl DnsConfig {
 
     /// Sets another server that answers for the domain.
     #[must_use]
-    pub fn forward_zone(mut self, authority: SocketAddr) -> Self {
-        self.forward_zone = Some(authority);
+    pub fn forward_zone(mut self, server: SocketAddr) -> Self {
+        self.forward_zone = Some(server);
         self
     }
 

@@ -228,7 +228,7 @@ impl QueryHandler {
         }
     }
 
-    /// Resolves a name of the domain, with or without its end.
+    /// Resolves a name of the domain, with or without the domain as suffix.
     pub(crate) async fn resolve(&self, text: &str) -> Vec<Ipv4Addr> {
         let full_name = format!("{}.service.{}", text.trim_end_matches('.'), self.domain);
         for name in [text, &full_name] {

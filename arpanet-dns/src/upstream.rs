@@ -45,7 +45,7 @@ impl Upstreams {
         let is_ours = |resolver: &&SocketAddr| {
             local_addresses
                 .iter()
-                .any(|local_addresses| reaches_socket(**resolver, *local_addresses))
+                .any(|local| reaches_socket(**resolver, *local))
         };
         self.resolvers.iter().find(is_ours).copied()
     }
@@ -97,13 +97,13 @@ fn with_random_id(question: &[u8]) -> (Vec<u8>, [u8; 2]) {
 }
 
 async fn query_udp(question: &[u8], resolver: SocketAddr) -> std::io::Result<Vec<u8>> {
-    let local_addresses: SocketAddr = if resolver.is_ipv4() {
+    let local: SocketAddr = if resolver.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
         (Ipv6Addr::UNSPECIFIED, 0).into()
     };
     // A new port for each query makes responses hard to forge (RFC 5452).
-    let socket = UdpSocket::bind(local_addresses).await?;
+    let socket = UdpSocket::bind(local).await?;
     socket.connect(resolver).await?;
     let (query, id) = with_random_id(question);
     socket.send(&query).await?;

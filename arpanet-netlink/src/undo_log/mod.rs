@@ -160,7 +160,7 @@ impl UndoLog {
     }
 
     /// Applies several changes in order, with a single disk sync. If one fails, the earlier ones are undone, except rules that
-    /// a [`DeclareRulesWithin`](Change::DeclareRulesWithin) covers.
+    /// a [`DeclareRulesWithin`](RecordedChange::DeclareRulesWithin) covers.
     ///
     /// # Errors
     /// Same as [`apply`](Self::apply).
@@ -254,7 +254,7 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Returns the applied changes in order, without rules that a [`DeclareRulesWithin`](Change::DeclareRulesWithin) covers.
+    /// Returns the applied changes in order, without rules that a [`DeclareRulesWithin`](RecordedChange::DeclareRulesWithin) covers.
     pub async fn active_changes(&self) -> Vec<RecordedChange> {
         self.state
             .lock()

@@ -56,6 +56,10 @@ chaos-lab SEED="1" STEPS="120":
 chaos-engines SEED="1" STEPS="48":
     ARPANET_LIVE=root,docker ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} cargo test -p arpanet-cli --test lab chaos::engines -- --nocapture
 
+# Starts a container on each of 1,000 simulated nodes with the real cluster logic.
+simulate-1000:
+    cargo test --release -p arpanet-core --test many_nodes -- --ignored
+
 # Runs 30 simulated hosts with real agents. Needs root.
 lab-30:
     ARPANET_LIVE=root cargo test -p arpanet-cli --test lab thirty_hosts -- --ignored --nocapture

@@ -10,9 +10,6 @@ use arpanet_core::{Cluster, NodeAddr};
 use arpanet_testkit::simulation::World;
 use futures_util::future::join_all;
 
-/// With this many nodes, a record with one range per node would exceed 16 KiB.
-const NODES: u16 = 170;
-
 fn web(number: usize) -> ContainerSpec {
     ContainerSpec::command(["httpd"])
         .named(format!("w{number}").parse().unwrap())
@@ -20,10 +17,34 @@ fn web(number: usize) -> ContainerSpec {
         .service("web".parse().unwrap(), 80)
 }
 
+/// With this many nodes, a record with one range per node would exceed 16 KiB.
 #[tokio::test(start_paused = true)]
 async fn containers_start_on_any_of_170_nodes() {
+    start_containers(170, 12).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes minutes and several gigabytes: just simulate-1000"]
+async fn containers_start_on_each_of_1000_nodes() {
+    start_containers(1_000, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_the_record_limit_if_addresses_cannot_be_requested() {
     let world = World::new(1);
-    let memberships = world.memberships(NODES).await.unwrap();
+    let nodes = start_nodes(&world, 2).await;
+    let discovery = world.discovery("0.2");
+    for key in (0..).map(|number| format!("filler/{number}")) {
+        if discovery.publish(&key, "x".into()).await.is_err() {
+            break;
+        }
+    }
+    let error = nodes[1].run(&web(1)).await.unwrap_err().to_string();
+    assert!(error.contains("at most 4096 records"), "{error}");
+}
+
+async fn start_nodes(world: &World, count: u16) -> Vec<Cluster> {
+    let memberships = world.memberships(count).await.unwrap();
     let nodes: Vec<Cluster> = memberships
         .iter()
         .map(|membership| world.cluster(membership.local_node.node))
@@ -34,10 +55,16 @@ async fn containers_start_on_any_of_170_nodes() {
         result.unwrap();
     }
     world.settle().await;
+    nodes
+}
 
-    // One node starts a container first, and then several nodes at once.
-    nodes[1].run(&web(1)).await.unwrap();
-    let starting_nodes: Vec<&Cluster> = nodes.iter().skip(2).step_by(12).collect();
+/// Starts a container on the second node, and then on every `step`th of the other nodes.
+async fn start_containers(node_count: u16, step: usize) {
+    let world = World::new(1);
+    let mut nodes = start_nodes(&world, node_count).await;
+    let second = nodes.remove(1);
+    second.run(&web(1)).await.unwrap();
+    let starting_nodes: Vec<&Cluster> = nodes.iter().rev().step_by(step).collect();
     let specs: Vec<ContainerSpec> = (2..).map(web).take(starting_nodes.len()).collect();
     let result = starting_nodes.iter().zip(&specs);
     let result = result.map(|(node, spec)| node.run(spec));

@@ -124,6 +124,15 @@ fn a_client_can_remove_only_itself() {
     );
 }
 
+/// Admissions continue from the highest logical time in the roster.
+#[test]
+fn a_client_cannot_exhaust_the_logical_time_by_its_removal() {
+    let mut removal = removed_entry(3, Role::Client);
+    removal.logical_time = u64::MAX;
+    let result = roster().merge(signed(removal, 3));
+    assert_eq!(result, EntryMerge::InvalidSignature);
+}
+
 #[test]
 fn merges_an_entry_when_its_signer_becomes_known() {
     let mut roster = roster();

@@ -78,6 +78,25 @@ fn closes_a_gap_when_the_missing_delta_arrives() {
 }
 
 #[test]
+fn limits_the_size_and_number_of_an_owners_records() {
+    let (mut source, mut sink) = (store(), store());
+    let oversized = record("a", 1, Some(&"x".repeat(MAX_VALUE_BYTES + 1)));
+    let mut is_accepted = |record| {
+        let delta = source.insert_local(owner(), record, NOW);
+        sink.apply(owner(), &delta, NOW, |_| true) != DeltaResult::Rejected
+    };
+    assert!(!is_accepted(oversized.clone()));
+    let records = (2..10_000).map(|version| SignedRecord {
+        key: version.to_string(),
+        version,
+        value: Some(Bytes::new()),
+        signature: oversized.signature,
+    });
+    let accepted = records.filter(|record| is_accepted(record.clone())).count();
+    assert_eq!(accepted, MAX_RECORDS_PER_NODE + 2 * MAX_TOMBSTONES);
+}
+
+#[test]
 fn removals_reach_nodes_that_were_away() {
     let (mut source, mut sink) = (store(), store());
     source.insert_local(owner(), record("a", 1, Some("1")), NOW);

@@ -102,7 +102,7 @@ fn assert_erased(lab: &TestLab, host: &str, secret: &str, after: &str) {
 
 #[test]
 fn agents_erase_passwords_and_inherit_no_variables() {
-    let Some(lab) = TestLab::start(2) else {
+    let Some(lab) = TestLab::start(3) else {
         return;
     };
     let run = |host: &str, args: &[&str]| {
@@ -116,9 +116,11 @@ fn agents_erase_passwords_and_inherit_no_variables() {
     assert!(!find_in_memory(agent_pid(&lab, "node1"), "node1").is_empty());
     assert_erased(&lab, "node1", FIRST, "boot");
     assert_erased(&lab, "node1", TOKEN, "boot");
-    run("node2", &["client", "0.2", FIRST, "0.1", SEED]);
-    assert_erased(&lab, "node2", FIRST, "client");
-    assert_erased(&lab, "node2", TOKEN, "client");
+    for (host, role, node) in [("node2", "client", "0.2"), ("node3", "server", "0.3")] {
+        run(host, &[role, node, FIRST, "0.1", SEED]);
+        assert_erased(&lab, host, FIRST, role);
+        assert_erased(&lab, host, TOKEN, role);
+    }
     assert_erased(&lab, "node1", FIRST, "an admission");
     run("node1", &["passwd", SECOND]);
     assert_erased(&lab, "node1", SECOND, "passwd");

@@ -1,6 +1,8 @@
 //! Tests of restarted sessions, with two engines on loopback and without devices.
 
 use std::net::UdpSocket;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 
 use super::*;
 use crate::tunnel::protocol::{MessageType, data_receiver_index, receiver_index};
@@ -47,8 +49,8 @@ impl LoopbackTunnel {
     }
 }
 
-#[test]
-fn uses_new_keys_after_a_clone_or_suspend() {
+/// Returns two tunnels with a session, and the first one's peer.
+fn connect() -> (LoopbackTunnel, LoopbackTunnel, Arc<TunnelPeer>) {
     let (a, b) = (LoopbackTunnel::new(), LoopbackTunnel::new());
     let peer = a.add_peer(&b);
     b.add_peer(&a);
@@ -57,6 +59,31 @@ fn uses_new_keys_after_a_clone_or_suspend() {
     b.receive(MessageType::Initiation, now);
     a.udp.recv(&mut [0; 2048]).unwrap();
     a.receive(MessageType::Response, now);
+    (a, b, peer)
+}
+
+#[test]
+fn restarts_sessions_when_the_kernel_logs_a_clone() {
+    let (a, b, peer) = connect();
+    b.receive(MessageType::Data, BootInstant::now());
+    let (kernel, log) = UnixDatagram::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    let monitor = InterruptionMonitor::with_log(Some(OwnedFd::from(log).into()));
+    let record = b"5,412,1278130,-;random: crng reseeded due to virtual machine fork\n";
+    kernel.send(record).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| a.engine.run_timers(monitor));
+        let initiation = b.udp.recv(&mut [0; 2048]);
+        a.engine.stop();
+        initiation.unwrap();
+    });
+    assert!(peer.send_path().keypair.is_none());
+}
+
+#[test]
+fn uses_new_keys_after_a_clone_or_suspend() {
+    let (a, b, peer) = connect();
+    let now = BootInstant::now();
     let old_index = data_receiver_index(&b.receive(MessageType::Data, now)).unwrap();
     let old_keypair = peer.send_path().keypair.unwrap();
     assert!(old_keypair.reserve_counters(1).is_some());

@@ -51,8 +51,13 @@ impl InterruptionMonitor {
         let log = open_kernel_log().inspect_err(
             |error| tracing::info!(%error, "can't read {KERNEL_LOG}; a clone of this virtual machine would not be detected"),
         );
+        Self::with_log(log.ok())
+    }
+
+    /// Reads the kernel's records from a file that does not block.
+    pub(super) fn with_log(log: Option<File>) -> Self {
         Self {
-            log: log.ok(),
+            log,
             total_suspended: time_suspended(),
         }
     }

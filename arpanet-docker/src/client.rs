@@ -1,21 +1,27 @@
 //! Sends requests to the engine.
 
-use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use bollard::errors::Error as Failure;
-use bollard::models::{ContainerInspectResponse, ContainerSummary};
-use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
+use bollard::models::{
+    ContainerCreateBody, ContainerInspectResponse, ContainerSummary, NetworkInspect,
+};
+use bollard::query_parameters::{
+    CreateContainerOptionsBuilder, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
+    StopContainerOptionsBuilder,
+};
 use bollard::{API_DEFAULT_VERSION, Docker};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use bytes::Bytes;
+use reqwest::{Method, RequestBuilder, StatusCode, redirect};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::error::{backend_error, connection_error, engine_error};
+use crate::error::{engine_error, http_error, if_found};
+use crate::mutex::lock;
+use crate::spec::round_up_to_seconds;
 
 /// Timeout of requests that only read state.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,9 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum number of concurrent container inspections.
 const MAX_CONCURRENT_INSPECTIONS: usize = 32;
-
-/// Maximum size of a response that is read as a whole.
-const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
 /// Client of the engine at a socket. Each request has its own connection, so the client keeps working after the engine was
 /// restarted.
@@ -54,15 +57,9 @@ impl EngineClient {
         &self.socket
     }
 
-    fn negotiated(&self) -> MutexGuard<'_, Option<Docker>> {
-        self.negotiated
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a bollard client with a negotiated API version.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Docker> {
-        let negotiated = self.negotiated().clone();
+        let negotiated = lock(&self.negotiated).clone();
         let docker = match negotiated {
             Some(docker) => docker,
             None => {
@@ -75,7 +72,7 @@ impl EngineClient {
                     .await
                     .unwrap_or(Err(Failure::RequestTimeoutError))
                     .map_err(|failure| self.map_error(failure))?;
-                self.negotiated().replace(docker.clone());
+                lock(&self.negotiated).replace(docker.clone());
                 docker
             }
         };
@@ -87,20 +84,33 @@ impl EngineClient {
     pub(crate) fn map_error(&self, failure: Failure) -> Error {
         let error = engine_error(&self.socket, failure);
         if error.kind() == ErrorKind::Unavailable {
-            self.negotiated().take();
+            lock(&self.negotiated).take();
         }
         error
     }
 
+    /// Sends a request that only reads state.
+    pub(crate) async fn query<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        operation: impl FnOnce(Docker) -> F,
+    ) -> Result<T> {
+        self.request(QUERY_TIMEOUT, operation).await
+    }
+
+    /// Sends a request that changes something.
+    pub(crate) async fn change<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        operation: impl FnOnce(Docker) -> F,
+    ) -> Result<T> {
+        self.request(OPERATION_TIMEOUT, operation).await
+    }
+
     /// Sends a request and waits for its response.
-    pub(crate) async fn request<T, F>(
+    pub(crate) async fn request<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         timeout: Duration,
-        operation: impl FnOnce(Docker) -> F + Send,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<T, Failure>> + Send,
-    {
+        operation: impl FnOnce(Docker) -> F,
+    ) -> Result<T> {
         let docker = self.connect(timeout).await?;
         tokio::time::timeout(timeout, operation(docker))
             .await
@@ -109,23 +119,65 @@ impl EngineClient {
     }
 
     /// Inspects a container by its name, its id, or a prefix of the id.
-    pub(crate) async fn inspect_container(
-        &self,
-        name_or_id: &str,
-    ) -> Result<ContainerInspectResponse> {
+    pub(crate) async fn inspect_container(&self, id: &str) -> Result<ContainerInspectResponse> {
         let _permit = self.permits.acquire().await;
-        let deadline = Instant::now() + QUERY_TIMEOUT;
-        loop {
-            let response = self.request(QUERY_TIMEOUT, |docker| async move {
-                docker
-                    .inspect_container(name_or_id, None::<InspectContainerOptions>)
-                    .await
-            });
-            match response.await {
-                Err(error) if is_transient(&error, deadline) => sleep(POLL_INTERVAL).await,
-                result => return result,
-            }
-        }
+        retry_transient(|| self.query(async move |docker| docker.inspect_container(id, None).await))
+            .await
+    }
+
+    /// Returns all containers, running or not.
+    pub(crate) async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
+        let all = || Some(ListContainersOptionsBuilder::new().all(true).build());
+        retry_transient(|| self.query(async move |docker| docker.list_containers(all()).await))
+            .await
+    }
+
+    pub(crate) async fn create_container(
+        &self,
+        name: &str,
+        body: ContainerCreateBody,
+    ) -> Result<()> {
+        let options = Some(CreateContainerOptionsBuilder::new().name(name).build());
+        let created = self.change(async |docker| docker.create_container(options, body).await);
+        created.await.map(drop)
+    }
+
+    pub(crate) async fn start_container(&self, id: &str) -> Result<()> {
+        self.change(async |docker| docker.start_container(id, None).await)
+            .await
+    }
+
+    /// Stops a container, and kills it after the grace period. Succeeds if it does not exist.
+    pub(crate) async fn stop_container(&self, id: &str, grace: Duration) -> Result<()> {
+        let seconds = i32::try_from(round_up_to_seconds(grace)).unwrap_or(i32::MAX);
+        let options = StopContainerOptionsBuilder::new().t(seconds).build();
+        let stop = async |docker: Docker| docker.stop_container(id, Some(options)).await;
+        let timeout = OPERATION_TIMEOUT.saturating_add(grace);
+        if_found(self.request(timeout, stop).await).map(drop)
+    }
+
+    /// Removes a container with its anonymous volumes, even if it runs. Returns whether it existed.
+    pub(crate) async fn remove_container(&self, id: &str) -> Result<bool> {
+        let options = RemoveContainerOptionsBuilder::new().force(true).v(true);
+        let remove =
+            async |docker: Docker| docker.remove_container(id, Some(options.build())).await;
+        Ok(if_found(self.change(remove).await)?.is_some())
+    }
+
+    pub(crate) async fn inspect_network(&self, id: &str) -> Result<NetworkInspect> {
+        self.query(async |docker| docker.inspect_network(id, None).await)
+            .await
+    }
+
+    /// Prepares a request that bollard cannot send.
+    pub(crate) fn http(&self, method: Method, uri: &str) -> Result<RequestBuilder> {
+        let client = reqwest::Client::builder()
+            .unix_socket(self.socket())
+            .no_proxy()
+            .redirect(redirect::Policy::none())
+            .build()
+            .map_err(|source| http_error(&self.socket, source))?;
+        Ok(client.request(method, format!("http://docker{uri}")))
     }
 
     /// Sends a GET request that bollard has no function for, and returns the response's body.
@@ -133,74 +185,37 @@ impl EngineClient {
     /// # Errors
     /// [`ErrorKind::Unavailable`] and [`ErrorKind::Timeout`] if the engine does not respond; others depend on the response's
     /// status, such as [`ErrorKind::NotFound`].
-    pub(crate) async fn get(&self, uri: &str) -> Result<Vec<u8>> {
-        let io = |source| connection_error(&self.socket, source);
-        let exchange = async {
-            let mut engine = UnixStream::connect(&self.socket).await.map_err(io)?;
-            // The end of an HTTP/1.0 response is the end of its connection.
-            let request = format!("GET {uri} HTTP/1.0\r\nHost: docker\r\n\r\n");
-            engine.write_all(request.as_bytes()).await.map_err(io)?;
-            let mut response = Vec::new();
-            let mut engine = engine.take(MAX_RESPONSE_BYTES);
-            engine.read_to_end(&mut response).await.map_err(io)?;
-            Ok(response)
-        };
-        let response = tokio::time::timeout(QUERY_TIMEOUT, exchange)
-            .await
-            .unwrap_or_else(|_| Err(self.map_error(Failure::RequestTimeoutError)))?;
-        let (status, body) = parse_response(&response).ok_or_else(|| {
-            let message = format!("the server at {} does not use HTTP", self.socket.display());
-            backend_error(ErrorKind::Incompatible, message)
-        })?;
-        if status == 200 {
-            return Ok(body.to_vec());
+    pub(crate) async fn get(&self, uri: &str) -> Result<Bytes> {
+        let failed = |source| http_error(&self.socket, source);
+        let request = self.http(Method::GET, uri)?.timeout(QUERY_TIMEOUT);
+        let response = request.send().await.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK => response.bytes().await.map_err(failed),
+            status => Err(self.map_error(Failure::DockerResponseServerError {
+                status_code: status.as_u16(),
+                message: response.text().await.map_err(failed)?,
+            })),
         }
-        Err(self.map_error(Failure::DockerResponseServerError {
-            status_code: status,
-            message: String::from_utf8_lossy(body).into_owned(),
-        }))
     }
+}
 
-    /// Returns the ids of all containers, running or not.
-    pub(crate) async fn container_ids(&self) -> Result<Vec<String>> {
-        let containers = self.list_containers().await?.into_iter();
-        Ok(containers.filter_map(|container| container.id).collect())
-    }
-
-    /// Returns all containers, running or not.
-    pub(crate) async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
-        let options = ListContainersOptionsBuilder::default().all(true).build();
-        let deadline = Instant::now() + QUERY_TIMEOUT;
-        loop {
-            let options = options.clone();
-            let response = self.request(QUERY_TIMEOUT, |docker| async move {
-                docker.list_containers(Some(options)).await
-            });
-            match response.await {
-                Err(error) if is_transient(&error, deadline) => sleep(POLL_INTERVAL).await,
-                result => return result,
+/// Repeats a request while a container is between two states. Podman then reports the state `stopped`, which Docker's API does
+/// not have.
+async fn retry_transient<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
+    let is_transient = |error: &Error| {
+        error.kind() == ErrorKind::Incompatible
+            && std::error::Error::source(error)
+                .is_some_and(|source| source.to_string().contains("variant `stopped`"))
+    };
+    let deadline = Instant::now() + QUERY_TIMEOUT;
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await
             }
+            result => return result,
         }
     }
-}
-
-/// Splits a response into its status and body.
-fn parse_response(response: &[u8]) -> Option<(u16, &[u8])> {
-    let mut headers = [httparse::EMPTY_HEADER; 32];
-    let mut head = httparse::Response::new(&mut headers);
-    match head.parse(response) {
-        Ok(httparse::Status::Complete(length)) => Some((head.code?, &response[length..])),
-        _ => None,
-    }
-}
-
-/// Whether a request failed only because a container is between two states. Podman then reports the state `stopped`, which
-/// Docker's API does not have, so a retry succeeds.
-fn is_transient(error: &Error, deadline: Instant) -> bool {
-    error.kind() == ErrorKind::Incompatible
-        && Instant::now() < deadline
-        && std::error::Error::source(error)
-            .is_some_and(|source| source.to_string().contains("variant `stopped`"))
 }
 
 #[cfg(test)]
@@ -211,7 +226,7 @@ mod tests {
     async fn reports_a_missing_socket_as_unavailable() {
         let directory = tempfile::tempdir().unwrap();
         let client = EngineClient::new(directory.path().join("docker.sock"));
-        let error = client.container_ids().await.unwrap_err();
+        let error = client.list_containers().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("docker.sock"));
     }

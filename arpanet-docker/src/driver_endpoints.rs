@@ -1,17 +1,18 @@
 //! Addresses that containers have in networks of our driver.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use arpanet_core::runtime::{Container, NetRequest};
-use arpanet_core::{AppAddr, ErrorKind, Result, ServiceName};
+use arpanet_core::{AppAddr, Result, ServiceName};
 use bollard::models::{
     ContainerInspectResponse, EndpointSettings, EventMessage, EventMessageTypeEnum,
 };
-use bollard::query_parameters::InspectNetworkOptions;
 
-use crate::client::{EngineClient, QUERY_TIMEOUT};
+use crate::client::EngineClient;
 use crate::driver::DRIVER_NAME;
+use crate::error::if_found;
+use crate::mutex::lock;
 
 /// An endpoint of a container in a network of our driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,10 +32,6 @@ pub(crate) struct DriverNetworkCache {
 }
 
 impl DriverNetworkCache {
-    fn cache(&self) -> MutexGuard<'_, HashMap<String, bool>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a container's endpoints in networks of our driver. They exist while the container runs.
     pub(crate) async fn endpoints(
         &self,
@@ -71,24 +68,15 @@ impl DriverNetworkCache {
     }
 
     async fn is_driver_network(&self, client: &EngineClient, network: &str) -> Result<bool> {
-        if let Some(cached) = self.cache().get(network) {
+        if let Some(cached) = lock(&self.cache).get(network) {
             return Ok(*cached);
         }
-        let response = client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker
-                    .inspect_network(network, None::<InspectNetworkOptions>)
-                    .await
-            })
-            .await;
-        let driver = match response {
-            Ok(inspected) => inspected.driver,
+        let Some(inspected) = if_found(client.inspect_network(network).await)? else {
             // The network was removed after its last container.
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(error),
+            return Ok(false);
         };
-        let is_ours = driver.as_deref() == Some(DRIVER_NAME);
-        self.cache().insert(network.to_owned(), is_ours);
+        let is_ours = inspected.driver.as_deref() == Some(DRIVER_NAME);
+        lock(&self.cache).insert(network.to_owned(), is_ours);
         Ok(is_ours)
     }
 }

@@ -5,7 +5,7 @@ use bollard::models::LocalNodeState;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{EngineClient, QUERY_TIMEOUT};
+use crate::client::EngineClient;
 use crate::config::DockerConfig;
 
 /// Properties of an engine and its host.
@@ -46,13 +46,9 @@ impl EngineInfo {
     /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond.
     pub async fn fetch(config: &DockerConfig) -> Result<Self> {
         let client = EngineClient::new(config.socket.clone());
-        let info = client
-            .request(QUERY_TIMEOUT, |docker| async move { docker.info().await })
-            .await?;
+        let info = client.query(async |docker| docker.info().await).await?;
         let networks = client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker.list_networks(None).await
-            })
+            .query(async |docker| docker.list_networks(None).await)
             .await?;
         let networks = networks.into_iter().map(|network| EngineNetwork {
             name: network.name.unwrap_or_default(),

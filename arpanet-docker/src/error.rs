@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::io;
 use std::path::Path;
 
-use arpanet_core::{Error, ErrorKind};
+use arpanet_core::{Error, ErrorKind, Result};
 use bollard::errors::Error as Failure;
 
 pub(crate) const BACKEND: &str = "docker";
@@ -12,6 +12,24 @@ pub(crate) const BACKEND: &str = "docker";
 /// Creates an error of this backend.
 pub(crate) fn backend_error(kind: ErrorKind, message: impl Into<String>) -> Error {
     Error::new(kind, message).backend(BACKEND)
+}
+
+/// Converts the error [`ErrorKind::NotFound`] to `None`.
+pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Converts an I/O error at a file. `action` is a participle, such as `read`.
+pub(crate) fn file_error(path: &Path, action: &str, source: io::Error) -> Error {
+    let kind = match source.kind() {
+        io::ErrorKind::PermissionDenied => ErrorKind::PermissionDenied,
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::Exhausted,
+        _ => ErrorKind::Internal,
+    };
+    backend_error(kind, format!("{} cannot be {action}", path.display())).with_source(source)
 }
 
 /// Converts an error of bollard that occurred with the engine at this socket.
@@ -46,16 +64,18 @@ pub(crate) fn engine_error(socket: &Path, failure: Failure) -> Error {
             format!("the server at {} is not a docker engine", socket.display()),
         ),
         Failure::SocketNotFoundError(_) => unavailable(socket, None),
-        failure => {
-            let cause = io_error_kind(&failure);
-            unavailable(socket, cause).with_source(failure)
-        }
+        // An `IOError` does not return its cause as its source.
+        Failure::IOError { err } => unavailable(socket, Some(err.kind())).with_source(err),
+        failure => unavailable(socket, io_error_kind(&failure)).with_source(failure),
     }
 }
 
-/// Creates the error for a failed connection to this socket.
-pub(crate) fn connection_error(socket: &Path, source: io::Error) -> Error {
-    unavailable(socket, Some(source.kind())).with_source(source)
+/// Converts an error of reqwest that occurred with the engine at this socket.
+pub(crate) fn http_error(socket: &Path, source: reqwest::Error) -> Error {
+    if source.is_timeout() {
+        return engine_error(socket, Failure::RequestTimeoutError);
+    }
+    unavailable(socket, io_error_kind(&source)).with_source(source)
 }
 
 /// Creates the error for a missing or incomplete response.
@@ -114,19 +134,11 @@ pub(crate) fn engine_message(message: &str) -> Option<String> {
     (!text.is_empty()).then(|| format!("the engine reports: {text}"))
 }
 
-fn io_error_kind(failure: &Failure) -> Option<io::ErrorKind> {
-    // An `IOError` displays its cause, but does not return it as its source.
-    if let Failure::IOError { err } = failure {
-        return Some(err.kind());
+fn io_error_kind(error: &(dyn StdError + 'static)) -> Option<io::ErrorKind> {
+    match error.downcast_ref::<io::Error>() {
+        Some(error) => Some(error.kind()),
+        None => io_error_kind(error.source()?),
     }
-    let mut cause: Option<&(dyn StdError + 'static)> = Some(failure);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Some(error.kind());
-        }
-        cause = error.source();
-    }
-    None
 }
 
 #[cfg(test)]

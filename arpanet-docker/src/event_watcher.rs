@@ -1,7 +1,7 @@
 //! Watches the containers of the engine. An event only triggers an inspection, so the result is always the current state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::overlay::NetNamespace;
@@ -61,7 +61,7 @@ impl Drop for EventWatcher {
 
 /// The event watcher of a runtime. The first watch starts it.
 #[derive(Debug, Default)]
-pub(crate) struct LazyEventWatcher(Mutex<Option<EventWatcher>>);
+pub(crate) struct LazyEventWatcher(OnceLock<EventWatcher>);
 
 impl LazyEventWatcher {
     /// Returns a watch. Waits for the first complete list, unless the engine is slow or unavailable.
@@ -69,23 +69,18 @@ impl LazyEventWatcher {
         &self,
         inventory: &Arc<ContainerInventory>,
     ) -> Watch<ContainerName, Container> {
-        let (hub, mut is_initialized) = {
-            let mut watcher = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let watcher = watcher.get_or_insert_with(|| EventWatcher::start(Arc::clone(inventory)));
-            (watcher.hub.clone(), watcher.is_initialized.clone())
-        };
-        let _ = timeout(
-            INITIAL_LIST_TIMEOUT,
-            is_initialized.wait_for(|value| *value),
-        )
-        .await;
-        hub.watch()
+        let watcher = self
+            .0
+            .get_or_init(|| EventWatcher::start(Arc::clone(inventory)));
+        let mut is_initialized = watcher.is_initialized.clone();
+        let initialized = is_initialized.wait_for(|value| *value);
+        let _ = timeout(INITIAL_LIST_TIMEOUT, initialized).await;
+        watcher.hub.watch()
     }
 
     /// Inspects a container after a change that causes no event.
     pub(crate) fn refresh(&self, id: &str) {
-        let watcher = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(watcher) = watcher.as_ref() {
+        if let Some(watcher) = self.0.get() {
             let _ = watcher.refresh_requests.send(id.to_owned());
         }
     }
@@ -147,26 +142,20 @@ impl InspectQueue {
             return;
         }
         let inventory = Arc::clone(inventory);
-        self.running.push(
-            async move {
-                if !delay.is_zero() {
-                    sleep(delay).await;
-                }
-                let result = inventory.managed_container(&id).await;
-                (id, result)
+        self.running.push(Box::pin(async move {
+            if !delay.is_zero() {
+                sleep(delay).await;
             }
-            .boxed(),
-        );
+            let result = inventory.managed_container(&id).await;
+            (id, result)
+        }));
     }
 }
 
 impl WatcherTask {
     async fn run(mut self) {
         loop {
-            let error = match self.watch_events().await {
-                Ok(never) => match never {},
-                Err(error) => error,
-            };
+            let Err(error) = self.watch_events().await;
             if std::mem::replace(&mut self.is_lost, true) {
                 tracing::trace!(%error, "the docker engine is still unavailable");
             } else {
@@ -257,9 +246,8 @@ impl WatcherTask {
 
     fn start_listing(&self) -> Fuse<BoxFuture<'static, Result<Vec<String>>>> {
         let inventory = Arc::clone(&self.inventory);
-        async move { inventory.managed_candidates().await }
-            .boxed()
-            .fuse()
+        let listing = async move { inventory.managed_candidates().await };
+        listing.boxed().fuse()
     }
 
     /// Informs the watches if the list is complete.
@@ -277,11 +265,8 @@ impl WatcherTask {
         match result {
             Ok(Some(container)) => {
                 let name = container.name.clone();
-                if self
-                    .names_by_id
-                    .get(id)
-                    .is_some_and(|previous| *previous != name)
-                {
+                let previous = self.names_by_id.get(id);
+                if previous.is_some_and(|previous| *previous != name) {
                     self.remove(id);
                 }
                 self.names_by_id.insert(id.to_owned(), name.clone());

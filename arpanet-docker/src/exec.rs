@@ -4,8 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, ExecSpec, Output, OutputStream};
+use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, ExecSpec};
 use arpanet_core::{ContainerName, ErrorKind, Result};
+use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::errors::Error as Failure;
 use bollard::exec::{StartExecOptions, StartExecResults};
@@ -18,9 +19,10 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{OPERATION_TIMEOUT, QUERY_TIMEOUT};
+use crate::client::OPERATION_TIMEOUT;
 use crate::error::backend_error;
 use crate::inventory::ContainerInventory;
+use crate::logs::to_output;
 
 /// Number of chunks that are buffered for a slow reader or command.
 const CHANNEL_CAPACITY: usize = 16;
@@ -57,14 +59,9 @@ pub(crate) async fn exec(
         cmd: Some(spec.command.clone()),
         ..ExecConfig::default()
     };
-    let container = container_id.as_str();
-    let created = inventory
-        .client
-        .request(OPERATION_TIMEOUT, |docker| async move {
-            docker.create_exec(container, config).await
-        })
-        .await;
-    let exec_id = match created {
+    let client = &inventory.client;
+    let created = client.change(async |docker| docker.create_exec(&container_id, config).await);
+    let exec_id = match created.await {
         Ok(created) => created.id,
         Err(error) if error.kind() == ErrorKind::Conflict => {
             let message = format!("the container {name} is not running");
@@ -76,14 +73,8 @@ pub(crate) async fn exec(
         tty: spec.terminal.is_some(),
         ..StartExecOptions::default()
     };
-    let exec = exec_id.as_str();
-    let started = inventory
-        .client
-        .request(OPERATION_TIMEOUT, |docker| async move {
-            docker.start_exec(exec, Some(options)).await
-        })
-        .await;
-    let (frames, input) = match started {
+    let started = client.change(async |docker| docker.start_exec(&exec_id, Some(options)).await);
+    let (frames, input) = match started.await {
         Ok(StartExecResults::Attached { output, input }) => (output, input),
         Ok(StartExecResults::Detached) => {
             let message = "the engine started the command without a stream";
@@ -120,13 +111,8 @@ struct ExecSession {
 
 impl ExecSession {
     async fn inspect(&self) -> Result<ExecInspectResponse> {
-        let id = self.exec_id.as_str();
-        self.inventory
-            .client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker.inspect_exec(id).await
-            })
-            .await
+        let inspect = async |docker: Docker| docker.inspect_exec(&self.exec_id).await;
+        self.inventory.client.query(inspect).await
     }
 
     /// Waits until the command has started. Docker reports a failed start in the output stream.
@@ -169,15 +155,8 @@ impl ExecSession {
             .w(i32::from(columns))
             .h(i32::from(rows))
             .build();
-        let id = self.exec_id.as_str();
-        let resized = self
-            .inventory
-            .client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker.resize_exec(id, size).await
-            })
-            .await;
-        if let Err(error) = resized {
+        let resize = async |docker: Docker| docker.resize_exec(&self.exec_id, size).await;
+        if let Err(error) = self.inventory.client.query(resize).await {
             // The command has probably exited.
             tracing::debug!(%error, "cannot resize a terminal");
         }
@@ -191,23 +170,13 @@ impl ExecSession {
         commands: mpsc::Receiver<ExecInput>,
         results: mpsc::Sender<ExecOutput>,
     ) {
-        let receiver = results.clone();
-        let writing = self.forward_input(input, commands);
-        let reading = forward_output(frames, &results);
-        tokio::pin!(writing, reading);
-        let has_exited = {
-            let mut has_input = true;
-            loop {
-                tokio::select! {
-                    () = &mut reading => break true,
-                    () = &mut writing, if has_input => has_input = false,
-                    () = receiver.closed(), if !has_input => break false,
-                }
-            }
+        let abandoned = async {
+            self.forward_input(input, commands).await;
+            results.closed().await;
         };
-        if !has_exited {
-            self.kill().await;
-            return;
+        tokio::select! {
+            () = forward_output(frames, &results) => {}
+            () = abandoned => return self.kill().await,
         }
         if let Some(exit_code) = self.exit_code().await {
             // The caller may have dropped the receiver.
@@ -275,14 +244,8 @@ impl ExecSession {
 /// Forwards output at the speed of the reader. Continues without a reader, because the caller may still send input.
 async fn forward_output(mut frames: ExecOutputFrames, results: &mpsc::Sender<ExecOutput>) {
     while let Some(Ok(frame)) = frames.next().await {
-        let (stream, bytes) = match frame {
-            LogOutput::StdErr { message } => (OutputStream::Stderr, message),
-            LogOutput::StdOut { message } | LogOutput::Console { message } => {
-                (OutputStream::Stdout, message)
-            }
-            LogOutput::StdIn { .. } => continue,
-        };
-        let frame = ExecOutput::Output(Output::new(stream, bytes));
-        let _ = results.send(frame).await;
+        if let Some(output) = to_output(frame) {
+            let _ = results.send(ExecOutput::Output(output)).await;
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arpanet_core::runtime::Container;
 use arpanet_core::{ContainerName, ErrorKind, Result};
@@ -12,17 +12,17 @@ use futures_util::future::join_all;
 use crate::client::EngineClient;
 use crate::creator_settings;
 use crate::driver_endpoints::{self, DriverNetworkCache};
-use crate::error::backend_error;
+use crate::error::{backend_error, if_found};
 use crate::image::{DefaultsCache, ImageDefaults};
 use crate::label_store::{LabelChanges, LabelStore};
-use crate::resolver::{DnsSettings, read_settings};
+use crate::mutex::lock;
 use crate::spec::{InspectedContainer, container_name, from_inspection};
 
 #[derive(Debug)]
 pub(crate) struct ContainerInventory {
     pub(crate) client: EngineClient,
     pub(crate) label_store: Arc<LabelStore>,
-    driver_networks: DriverNetworkCache,
+    pub(crate) driver_networks: DriverNetworkCache,
     /// Ids of containers without any settings of arpanet2. They are inspected again only if a label changes, or if they join a
     /// network of our driver.
     unmanaged: Mutex<BTreeSet<String>>,
@@ -65,7 +65,7 @@ impl ContainerInventory {
         )
     }
 
-    async fn inspect(&self, name: &ContainerName) -> Result<ContainerInspectResponse> {
+    pub(crate) async fn inspect(&self, name: &ContainerName) -> Result<ContainerInspectResponse> {
         let missing =
             || backend_error(ErrorKind::NotFound, format!("there is no container {name}"));
         match self.client.inspect_container(name.as_str()).await {
@@ -90,13 +90,11 @@ impl ContainerInventory {
     /// the container.
     async fn managed_container_for_list(&self, id: &str) -> Result<Option<Container>> {
         let inspected = self.client.inspect_container(id).await?;
-        let image = self
-            .fetch_image_defaults(&inspected)
-            .await
-            .unwrap_or_else(|error| {
-                tracing::debug!(container = id, %error, "cannot inspect an image");
-                None
-            });
+        let image = self.fetch_image_defaults(&inspected).await;
+        let image = image.unwrap_or_else(|error| {
+            tracing::debug!(container = id, %error, "cannot inspect an image");
+            None
+        });
         self.to_managed_container(&inspected, image.as_ref()).await
     }
 
@@ -106,15 +104,12 @@ impl ContainerInventory {
         image: Option<&ImageDefaults>,
     ) -> Result<Option<Container>> {
         let id = inspected.id.as_deref().unwrap_or_default();
-        let InspectedContainer {
-            container,
-            is_managed,
-            ..
-        } = self.to_inspected_container(inspected, image).await?;
-        if !is_managed {
+        let converted = self.to_inspected_container(inspected, image).await?;
+        if !converted.is_managed {
             lock(&self.unmanaged).insert(id.to_owned());
             return Ok(None);
         }
+        let container = converted.container;
         let problems = &container.problems;
         if !problems.is_empty() && lock(&self.logged_problems).insert(id.to_owned()) {
             tracing::warn!(container = %container.name, ?problems, "a container has invalid settings");
@@ -147,16 +142,6 @@ impl ContainerInventory {
         container.is_managed |= !endpoints.is_empty();
         driver_endpoints::add_to_container(&mut container.container, endpoints);
         Ok(container)
-    }
-
-    /// Returns the DNS settings of a container.
-    pub(crate) async fn dns_settings(&self, name: &ContainerName) -> Result<DnsSettings> {
-        let inspected = self.inspect(name).await?;
-        let uses_engine_dns = self
-            .driver_networks
-            .uses_engine_dns(&self.client, &inspected)
-            .await?;
-        Ok(read_settings(&inspected, uses_engine_dns))
     }
 
     /// Returns the ids of all containers that arpanet2 may manage. Removes cached data and label changes of deleted containers.
@@ -217,19 +202,10 @@ impl ContainerInventory {
         let results = join_all(ids.iter().map(|id| self.managed_container_for_list(id))).await;
         let mut containers = Vec::new();
         for result in results {
-            match result {
-                Ok(container) => containers.extend(container),
-                // The container was removed in the meantime.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
+            // A container can be removed in the meantime.
+            containers.extend(if_found(result)?.flatten());
         }
         containers.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(containers)
     }
-}
-
-/// Ignores poisoning, because no code panics while it holds one of these locks.
-fn lock(set: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
-    set.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,10 +7,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::PersistedValue;
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::replace_file_durably;
 
-use crate::error::backend_error;
+use crate::error::{backend_error, file_error};
 
 /// Changes to the labels of a container; `None` for a removed label.
 pub(crate) type LabelChanges = BTreeMap<String, Option<String>>;
@@ -24,19 +24,14 @@ pub(crate) struct LabelStore(PersistedValue<ChangesByContainer>);
 impl LabelStore {
     /// Reads the stored changes. Without a path, changes are lost when the process ends.
     pub(crate) fn open(path: Option<PathBuf>) -> Result<Self> {
-        let changes = match &path {
-            Some(path) => Self::read(path)?,
-            None => ChangesByContainer::new(),
+        let changes = path.as_deref().map(Self::read).transpose()?;
+        let store = move |changes: &_| match &path {
+            Some(path) => write(path, changes).map_err(|error| file_error(path, "written", error)),
+            None => Ok(()),
         };
         Ok(Self(PersistedValue::new(
-            changes,
-            move |changes| match &path {
-                Some(path) => write_atomically(
-                    path,
-                    &serde_json::to_vec(changes).map_err(serialization_error)?,
-                ),
-                None => Ok(()),
-            },
+            changes.unwrap_or_default(),
+            store,
         )))
     }
 
@@ -49,7 +44,7 @@ impl LabelStore {
                     .with_source(error)
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ChangesByContainer::new()),
-            Err(error) => Err(file_error(path, "cannot be read", error)),
+            Err(error) => Err(file_error(path, "read", error)),
         }
     }
 
@@ -93,34 +88,23 @@ impl LabelStore {
     }
 }
 
-fn serialization_error(error: serde_json::Error) -> Error {
-    backend_error(ErrorKind::Internal, "labels cannot be serialized").with_source(error)
-}
-
-fn file_error(path: &Path, problem: &str, error: io::Error) -> Error {
-    let kind = match error.kind() {
-        io::ErrorKind::PermissionDenied => ErrorKind::PermissionDenied,
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::Exhausted,
-        _ => ErrorKind::Internal,
-    };
-    backend_error(kind, format!("{} {problem}", path.display())).with_source(error)
-}
-
 /// Replaces the file atomically. The new content is on disk when this function returns.
-fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
-    let write = || {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path.parent().unwrap_or(path))?;
-        replace_file_durably(path, bytes, 0o600)
-    };
-    write().map_err(|error| file_error(path, "cannot be written", error))
+fn write(path: &Path, changes: &ChangesByContainer) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path.parent().unwrap_or(path))?;
+    replace_file_durably(path, &serde_json::to_vec(changes)?, 0o600)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn set(store: &LabelStore, id: &str, label: &str, new: Option<&str>, old: Option<&str>) {
+        let (new, old) = (new.map(str::to_owned), old.map(str::to_owned));
+        store.set(id, label, new, old.as_ref()).await.unwrap();
+    }
 
     #[tokio::test]
     async fn keeps_changes_after_a_restart() {
@@ -128,18 +112,9 @@ mod tests {
         let path = directory.path().join("state/labels.json");
         let store = LabelStore::open(Some(path.clone())).unwrap();
         assert!(store.get("a").is_empty());
-        store
-            .set("a", "team", Some("two".to_owned()), Some(&"one".to_owned()))
-            .await
-            .unwrap();
-        store
-            .set("a", "tier", None, Some(&"front".to_owned()))
-            .await
-            .unwrap();
-        store
-            .set("b", "team", Some("one".to_owned()), None)
-            .await
-            .unwrap();
+        set(&store, "a", "team", Some("two"), Some("one")).await;
+        set(&store, "a", "tier", None, Some("front")).await;
+        set(&store, "b", "team", Some("one"), None).await;
         let expected: LabelChanges = [
             ("team".to_owned(), Some("two".to_owned())),
             ("tier".to_owned(), None),
@@ -163,18 +138,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("labels.json");
         let store = LabelStore::open(Some(path.clone())).unwrap();
-        let value = "one".to_owned();
-        store
-            .set("a", "team", Some(value.clone()), Some(&value))
-            .await
-            .unwrap();
-        store.set("a", "tier", None, None).await.unwrap();
+        set(&store, "a", "team", Some("one"), Some("one")).await;
+        set(&store, "a", "tier", None, None).await;
         assert!(!path.exists(), "there are no changes to store");
-        store.set("a", "team", None, Some(&value)).await.unwrap();
-        store
-            .set("a", "team", Some(value.clone()), Some(&value))
-            .await
-            .unwrap();
+        set(&store, "a", "team", None, Some("one")).await;
+        set(&store, "a", "team", Some("one"), Some("one")).await;
         assert!(store.container_ids().is_empty());
     }
 

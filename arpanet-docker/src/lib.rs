@@ -15,6 +15,7 @@ mod image;
 mod inventory;
 mod label_store;
 mod logs;
+mod mutex;
 mod resolver;
 mod runtime;
 mod sidecar;

@@ -114,14 +114,10 @@ impl LogReader {
         let docker = self.inventory.client.connect(LOG_STREAM_TIMEOUT).await?;
         let mut frames = docker.logs(&self.id, Some(options));
         while let Some(chunk) = frames.next().await {
-            let (stream, bytes) =
-                match chunk.map_err(|failure| self.inventory.client.map_error(failure))? {
-                    LogOutput::StdErr { message } => (OutputStream::Stderr, message),
-                    LogOutput::StdOut { message } | LogOutput::Console { message } => {
-                        (OutputStream::Stdout, message)
-                    }
-                    LogOutput::StdIn { .. } => continue,
-                };
+            let frame = chunk.map_err(|failure| self.inventory.client.map_error(failure))?;
+            let Some(Output { stream, bytes, .. }) = to_output(frame) else {
+                continue;
+            };
             let (timestamp, bytes) = split_timestamp(bytes, self.has_terminal);
             if let Some(timestamp) = timestamp {
                 // The engine's own filter is limited to whole seconds.
@@ -208,6 +204,16 @@ impl LogReader {
         // The connection to the engine is lost.
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Converts a frame of the engine. Returns `None` for input.
+pub(crate) fn to_output(frame: LogOutput) -> Option<Output> {
+    let stream = match frame {
+        LogOutput::StdOut { .. } | LogOutput::Console { .. } => OutputStream::Stdout,
+        LogOutput::StdErr { .. } => OutputStream::Stderr,
+        LogOutput::StdIn { .. } => return None,
+    };
+    Some(Output::new(stream, frame.into_bytes()))
 }
 
 fn unix_seconds(time: SystemTime) -> i32 {

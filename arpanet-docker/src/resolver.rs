@@ -6,14 +6,14 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::ResolverConfig;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 
-use crate::error::backend_error;
+use crate::error::{backend_error, file_error, if_found};
 use crate::inventory::ContainerInventory;
 
 /// First line of a changed file.
@@ -23,37 +23,9 @@ const HEADER: &str =
 /// Prefix of the original lines in a changed file.
 const ORIGINAL_LINE_PREFIX: &str = "#: ";
 
-/// DNS settings of a container, from its creator and its engine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DnsSettings {
-    pub(crate) is_running: bool,
-    /// Whether the creator specified name servers.
-    pub(crate) has_custom_servers: bool,
-    /// Whether the container needs the engine's DNS server, which resolves names in user-defined networks.
-    pub(crate) uses_engine_dns: bool,
-    /// Search domains that the creator specified.
-    pub(crate) search_domains: Vec<String>,
-    pub(crate) resolv_conf: Option<PathBuf>,
-}
-
-/// Reads the settings from an inspection.
-pub(crate) fn read_settings(
-    inspected: &ContainerInspectResponse,
-    uses_engine_dns: bool,
-) -> DnsSettings {
+fn is_running(inspected: &ContainerInspectResponse) -> bool {
     let state = inspected.state.as_ref();
-    let is_true = |field: Option<bool>| field == Some(true);
-    let host_config = inspected.host_config.as_ref();
-    let get_list =
-        |values: Option<&Option<Vec<String>>>| values.cloned().flatten().unwrap_or_default();
-    let file = inspected.resolv_conf_path.as_deref();
-    DnsSettings {
-        is_running: state.is_some_and(|state| is_true(state.running) && !is_true(state.restarting)),
-        has_custom_servers: !get_list(host_config.map(|config| &config.dns)).is_empty(),
-        uses_engine_dns,
-        search_domains: get_list(host_config.map(|config| &config.dns_search)),
-        resolv_conf: file.filter(|file| !file.is_empty()).map(PathBuf::from),
-    }
+    state.is_some_and(|state| state.running == Some(true) && state.restarting != Some(true))
 }
 
 /// Changes the name servers of a running container, or restores the engine's if `resolver` is `None`. Returns whether the
@@ -63,16 +35,21 @@ pub(crate) async fn set(
     name: &ContainerName,
     resolver: Option<ResolverConfig>,
 ) -> Result<bool> {
-    let settings = inventory.dns_settings(name).await?;
-    if !settings.is_running {
+    let inspected = inventory.inspect(name).await?;
+    if !is_running(&inspected) {
         let message = format!("the container {name} is not running");
         return Err(backend_error(ErrorKind::Unavailable, message));
     }
-    let file = match settings.resolv_conf {
-        Some(file) if !settings.has_custom_servers && !settings.uses_engine_dns => file,
-        _ => return Ok(false),
-    };
-    run_blocking(move || update_file(&file, resolver.as_ref(), &settings.search_domains)).await
+    let (networks, client) = (&inventory.driver_networks, &inventory.client);
+    let uses_engine_dns = networks.uses_engine_dns(client, &inspected).await?;
+    let config = inspected.host_config.unwrap_or_default();
+    let has_custom_servers = config.dns.is_some_and(|servers| !servers.is_empty());
+    let file = inspected.resolv_conf_path.unwrap_or_default();
+    if uses_engine_dns || has_custom_servers || file.is_empty() {
+        return Ok(false);
+    }
+    let domains = config.dns_search.unwrap_or_default();
+    run_blocking(move || update_file(file.as_ref(), resolver.as_ref(), &domains)).await
 }
 
 /// Updates the file. Returns whether it has the servers of `resolver`.
@@ -101,32 +78,24 @@ fn update_file(
 /// Restores the original files of all running containers.
 pub(crate) async fn restore_all(inventory: &ContainerInventory) -> Result<()> {
     let mut results = Vec::new();
-    for id in inventory.client.container_ids().await? {
-        let inspected = match inventory.client.inspect_container(&id).await {
-            Ok(inspected) => inspected,
-            // The container was removed in the meantime.
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => {
-                results.push(Err(error));
-                continue;
-            }
-        };
-        // The engine writes a new file when it starts a stopped container.
-        let settings = read_settings(&inspected, false);
-        if let Some(file) = settings.resolv_conf.filter(|_| settings.is_running)
-            && let Ok(text) = fs::read_to_string(&file)
-            && text.starts_with(HEADER)
-        {
-            let written = overwrite(&file, &original_text(&text));
-            results.push(written.map_err(|error| file_error(&file, "written", error)));
-        }
+    for container in inventory.client.list_containers().await? {
+        results.push(restore(inventory, &container.id.unwrap_or_default()).await);
     }
     results.into_iter().collect()
 }
 
-fn file_error(file: &Path, action: &str, source: io::Error) -> arpanet_core::Error {
-    let message = format!("{} cannot be {action}", file.display());
-    backend_error(ErrorKind::Internal, message).with_source(source)
+async fn restore(inventory: &ContainerInventory, id: &str) -> Result<()> {
+    // The engine writes a new file when it starts a stopped container.
+    if let Some(inspected) = if_found(inventory.client.inspect_container(id).await)?
+        && is_running(&inspected)
+        && let Some(file) = inspected.resolv_conf_path.as_ref().map(Path::new)
+        && let Ok(text) = fs::read_to_string(file)
+        && text.starts_with(HEADER)
+    {
+        overwrite(file, &original_text(&text))
+            .map_err(|error| file_error(file, "written", error))?;
+    }
+    Ok(())
 }
 
 /// Overwrites the file with one call before it is truncated. Concurrent readers see complete lines, because the changed text is
@@ -211,7 +180,7 @@ mod tests {
 
     #[test]
     fn replaces_the_name_servers_and_keeps_other_options() {
-        let asking = |creator_domains: &[&str]| {
+        let with_domains = |creator_domains: &[&str]| {
             let creator_domains: Vec<String> = creator_domains
                 .iter()
                 .map(|name| (*name).to_owned())
@@ -220,14 +189,14 @@ mod tests {
         };
         let servers = ["nameserver 169.254.1.1", "options ndots:0"];
         assert_eq!(
-            effective_lines(&asking(&[])),
+            effective_lines(&with_domains(&[])),
             [&["search service.consul lan example.com"][..], &servers].concat()
         );
         assert_eq!(
-            effective_lines(&asking(&["lan", "example.com"])),
+            effective_lines(&with_domains(&["lan", "example.com"])),
             [&["search lan example.com service.consul"][..], &servers].concat()
         );
-        assert_eq!(effective_lines(&asking(&["."])), servers);
+        assert_eq!(effective_lines(&with_domains(&["."])), servers);
         let bare = super::resolv_conf_for("nameserver 127.0.0.11\n", &ResolverConfig::new([]), &[]);
         assert_eq!(effective_lines(&bare), [""; 0]);
     }

@@ -12,18 +12,16 @@ use arpanet_core::watch::Watch;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
 use arpanet_util::keyed_mutex::{KeyedMutex, run_to_completion};
 use async_trait::async_trait;
+use bollard::errors::Error as Failure;
 use bollard::models::{ContainerUpdateBody, RestartPolicy as Restart, RestartPolicyNameEnum};
-use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, InspectNetworkOptions, RemoveContainerOptionsBuilder,
-    StartContainerOptions, StopContainerOptionsBuilder,
-};
+use futures_util::StreamExt;
 use ipnet::Ipv4Net;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{OPERATION_TIMEOUT, QUERY_TIMEOUT};
+use crate::client::{EngineClient, OPERATION_TIMEOUT};
 use crate::config::DockerConfig;
-use crate::error::{BACKEND, backend_error};
+use crate::error::{BACKEND, backend_error, if_found};
 use crate::event_watcher::LazyEventWatcher;
 use crate::inventory::ContainerInventory;
 use crate::label_store::LabelStore;
@@ -90,13 +88,8 @@ impl DockerRuntime {
     /// [`ErrorKind::Unavailable`] if the engine does not respond.
     pub async fn version(&self) -> Result<String> {
         let client = &self.inner.inventory.client;
-        let version = client
-            .request(
-                QUERY_TIMEOUT,
-                |docker| async move { docker.version().await },
-            )
-            .await
-            .map_err(|error| error.operation("connect to the engine"))?;
+        let version = client.query(async |docker| docker.version().await).await;
+        let version = version.map_err(|error| error.operation("connect to the engine"))?;
         Ok(version.version.unwrap_or_default())
     }
 
@@ -121,35 +114,33 @@ impl DockerRuntime {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let run = run(Arc::clone(&self.inner), name.clone());
-        let result = self
-            .inner
-            .container_locks
-            .run_exclusive(name.as_str(), run)
-            .await;
+        let locks = &self.inner.container_locks;
+        let result = locks.run_exclusive(name.as_str(), run).await;
         result.map_err(|error| error.operation(operation))
     }
 }
 
 impl EngineRuntime {
+    fn client(&self) -> &EngineClient {
+        &self.inventory.client
+    }
+
     async fn create(self: Arc<Self>, spec: ContainerSpec) -> Result<Container> {
         let name = spec::validate(&spec)?;
         let body = spec::create_body(&spec, name)?;
         if spec.pull == PullPolicy::Always {
-            match self.inventory.get(name).await {
-                Ok(existing) => return reuse_existing(existing, &spec),
-                Err(error) if error.kind() == ErrorKind::NotFound => self.pull(&spec).await?,
-                Err(error) => return Err(error),
+            match if_found(self.inventory.get(name).await)? {
+                Some(existing) => return reuse_existing(existing, &spec),
+                None => self.pull(&spec).await?,
             }
         }
         let deadline = Instant::now() + STATE_CHANGE_TIMEOUT;
         loop {
-            let error = match self.create_container(name, &body).await {
-                Ok(()) => {
-                    let container = self.inventory.get(name).await?.container;
-                    self.events.refresh(&container.id);
-                    return Ok(container);
-                }
-                Err(error) => error,
+            let created = self.client().create_container(name.as_str(), body.clone());
+            let Err(error) = created.await else {
+                let container = self.inventory.get(name).await?.container;
+                self.events.refresh(&container.id);
+                return Ok(container);
             };
             match error.kind() {
                 // Another container has the name.
@@ -178,25 +169,8 @@ impl EngineRuntime {
     async fn pull(&self, spec: &ContainerSpec) -> Result<()> {
         let image = spec.image.as_deref().unwrap_or_default();
         let request = PullRequest::new(image).policy(spec.pull);
-        let pulled = image::pull(&self.inventory.client, &request, &PullReporter::default()).await;
+        let pulled = image::pull(self.client(), &request, &PullReporter::default()).await;
         pulled.map(drop)
-    }
-
-    async fn create_container(
-        &self,
-        name: &ContainerName,
-        body: &bollard::models::ContainerCreateBody,
-    ) -> Result<()> {
-        let options = CreateContainerOptionsBuilder::default()
-            .name(name.as_str())
-            .build();
-        self.inventory
-            .client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker.create_container(Some(options), body.clone()).await
-            })
-            .await
-            .map(drop)
     }
 
     async fn start(self: Arc<Self>, name: ContainerName) -> Result<()> {
@@ -204,17 +178,7 @@ impl EngineRuntime {
         self.set_restart_policy(&inspected, RestartPolicyNameEnum::ALWAYS)
             .await?;
         let id = inspected.container.id;
-        let container_id = id.as_str();
-        let response = self
-            .inventory
-            .client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker
-                    .start_container(container_id, None::<StartContainerOptions>)
-                    .await
-            })
-            .await;
-        let Err(error) = response else {
+        let Err(error) = self.client().start_container(&id).await else {
             self.events.refresh(&id);
             return Ok(());
         };
@@ -244,7 +208,7 @@ impl EngineRuntime {
         if !has_always_policy || inspected.restart_policy == Some(policy) {
             return Ok(());
         }
-        let container_id = inspected.container.id.as_str();
+        let id = inspected.container.id.as_str();
         let body = ContainerUpdateBody {
             restart_policy: Some(Restart {
                 name: Some(policy),
@@ -252,18 +216,11 @@ impl EngineRuntime {
             }),
             ..ContainerUpdateBody::default()
         };
-        let updated = self
-            .inventory
-            .client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker.update_container(container_id, body).await
-            });
-        match updated.await {
-            // Either the container is gone, which the next request reports, or this is Podman before 5, which cannot change the
-            // policy.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        let client = self.client();
+        let updated = client.change(async |docker| docker.update_container(id, body).await);
+        // `NotFound` means that the container is gone, which the next request reports, or that this is Podman before 5, which
+        // cannot change the policy.
+        if_found(updated.await).map(drop)
     }
 
     async fn stop(self: Arc<Self>, name: ContainerName) -> Result<i32> {
@@ -276,33 +233,19 @@ impl EngineRuntime {
             _ => {}
         }
         let timeout = inspected.stop_timeout.unwrap_or(DEFAULT_STOP_TIMEOUT);
-        let seconds = i32::try_from(spec::round_up_to_seconds(timeout)).unwrap_or(i32::MAX);
-        let options = StopContainerOptionsBuilder::default().t(seconds).build();
         let id = inspected.container.id;
         let limit = OPERATION_TIMEOUT.saturating_add(timeout);
-        let stopping = async {
-            let container_id = id.as_str();
-            let client = &self.inventory.client;
-            client
-                .request(limit, |docker| async move {
-                    docker.stop_container(container_id, Some(options)).await
-                })
-                .await
-        };
+        let stopping = self.client().stop_container(&id, timeout);
         // The exit code of a container with `--rm` is lost unless a request is already waiting for it.
         let code = self.wait_for_exit_code(&id, limit);
         tokio::pin!(code, stopping);
         let mut received = None;
-        let stopped = loop {
+        loop {
             tokio::select! {
                 biased;
                 code = &mut code, if received.is_none() => received = Some(code),
-                stopped = &mut stopping => break stopped,
+                stopped = &mut stopping => break stopped?,
             }
-        };
-        match stopped {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            other => other?,
         }
         let final_code = async {
             match received {
@@ -312,34 +255,33 @@ impl EngineRuntime {
         };
         let deadline = Instant::now() + STATE_CHANGE_TIMEOUT;
         loop {
-            match self.inventory.get_without_image(&name).await {
-                Ok(inspected) if inspected.container.id == id => match inspected.container.state {
-                    ContainerState::Exited { code } if !inspected.is_restarting => return Ok(code),
-                    _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                    _ => {
-                        let message = format!("{name} does not stop");
-                        return Err(backend_error(ErrorKind::Timeout, message));
+            match if_found(self.inventory.get_without_image(&name).await)? {
+                Some(inspected) if inspected.container.id == id => {
+                    match inspected.container.state {
+                        ContainerState::Exited { code } if !inspected.is_restarting => {
+                            return Ok(code);
+                        }
+                        _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                        _ => {
+                            let message = format!("{name} does not stop");
+                            return Err(backend_error(ErrorKind::Timeout, message));
+                        }
                     }
-                },
-                Ok(_) => return final_code.await,
-                Err(error) if error.kind() == ErrorKind::NotFound => return final_code.await,
-                Err(error) => return Err(error),
+                }
+                _ => return final_code.await,
             }
         }
     }
 
     /// Waits until a running container exits, and returns its exit code.
     async fn wait_for_exit_code(&self, id: &str, limit: Duration) -> Result<i32> {
-        use bollard::errors::Error as Failure;
-        use bollard::query_parameters::WaitContainerOptions;
-        use futures_util::StreamExt;
-        let docker = self.inventory.client.connect(limit).await?;
-        let mut exits = docker.wait_container(id, None::<WaitContainerOptions>);
+        let docker = self.client().connect(limit).await?;
+        let mut exits = docker.wait_container(id, None);
         let exit = tokio::time::timeout(limit, exits.next()).await;
         let code = match exit.unwrap_or(Some(Err(Failure::RequestTimeoutError))) {
             Some(Ok(exit)) => exit.status_code,
             Some(Err(Failure::DockerContainerWaitError { code, .. })) => code,
-            Some(Err(failure)) => return Err(self.inventory.client.map_error(failure)),
+            Some(Err(failure)) => return Err(self.client().map_error(failure)),
             None => {
                 return Err(backend_error(
                     ErrorKind::Unavailable,
@@ -352,31 +294,15 @@ impl EngineRuntime {
 
     async fn remove(self: Arc<Self>, name: ContainerName) -> Result<()> {
         let deadline = Instant::now() + STATE_CHANGE_TIMEOUT;
-        loop {
-            let id = match self.inventory.get_without_image(&name).await {
-                Ok(inspected) => inspected.container.id,
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-                Err(error) => return Err(error),
-            };
-            let options = RemoveContainerOptionsBuilder::default()
-                .force(true)
-                .v(true)
-                .build();
-            let container_id = id.as_str();
-            let response = self
-                .inventory
-                .client
-                .request(OPERATION_TIMEOUT, |docker| async move {
-                    docker.remove_container(container_id, Some(options)).await
-                })
-                .await;
-            match response {
-                Ok(()) => {
+        while let Some(inspected) = if_found(self.inventory.get_without_image(&name).await)? {
+            let id = inspected.container.id;
+            match self.client().remove_container(&id).await {
+                Ok(true) => {
                     self.inventory.remove_label_changes([&id]);
                     self.events.refresh(&id);
-                    return Ok(());
+                    break;
                 }
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Ok(false) => {}
                 // Another client is removing the container.
                 Err(error) if error.kind() == ErrorKind::Conflict && Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
@@ -384,6 +310,7 @@ impl EngineRuntime {
                 Err(error) => return Err(error),
             }
         }
+        Ok(())
     }
 
     async fn set_label(
@@ -521,23 +448,10 @@ impl Runtime for DockerRuntime {
     }
 
     async fn bridge_address(&self) -> Result<Option<Ipv4Addr>> {
-        let response = self
-            .inner
-            .inventory
-            .client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker
-                    .inspect_network("bridge", None::<InspectNetworkOptions>)
-                    .await
-            })
-            .await;
-        let network = match response {
-            Ok(network) => network,
-            // The engine was started without its default bridge.
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error.operation("find the bridge")),
-        };
-        let pools = network.ipam.and_then(|ipam| ipam.config);
+        // An engine can run without its default bridge.
+        let network = if_found(self.inner.client().inspect_network("bridge").await)
+            .map_err(|error| error.operation("find the bridge"))?;
+        let pools = network.and_then(|network| network.ipam?.config);
         let pools = pools.unwrap_or_default().into_iter();
         Ok(pools
             .filter_map(|pool| pool.gateway.or(pool.subnet))

@@ -47,11 +47,14 @@ impl ApiClient<TcpStream> {
 /// # Errors
 /// If the connection to the client breaks.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
-    client: ApiClient<S>,
+    mut client: ApiClient<S>,
     context: &ServerContext,
 ) -> io::Result<()> {
     match connect_to_engine(context).await {
-        Ok(engine) => proxy(client, engine, context).await,
+        Ok(engine) => match forward_both_ways(&mut client, engine, context).await? {
+            LastSender::Engine => drain_client(&mut client.stream).await,
+            LastSender::Client => Ok(()),
+        },
         Err(error) => {
             tracing::warn!(engine = %context.config.engine_socket.display(), %error, "the docker engine is unavailable");
             let message = format!(
@@ -97,18 +100,6 @@ async fn connect_to_engine(context: &ServerContext) -> io::Result<UnixStream> {
             result => return result,
         }
     }
-}
-
-/// Forwards data in both directions.
-async fn proxy<S: AsyncRead + AsyncWrite + Unpin>(
-    mut client: ApiClient<S>,
-    engine: UnixStream,
-    context: &ServerContext,
-) -> io::Result<()> {
-    if forward_both_ways(&mut client, engine, context).await? == LastSender::Engine {
-        drain_client(&mut client.stream).await?;
-    }
-    Ok(())
 }
 
 /// The side that ended the exchange.

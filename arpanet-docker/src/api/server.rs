@@ -1,20 +1,23 @@
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use ipnet::IpNet;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{self, ApiClient};
 use super::error_response::error_response;
 use super::{ContainerDns, DockerApiConfig, ServerTls};
+use crate::mutex::lock;
 
 /// Detects clients whose host is gone within 30 seconds. Slow clients stay connected.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -38,7 +41,7 @@ const TLS_HANDSHAKE: u8 = 22;
 pub struct DockerApi {
     address: SocketAddr,
     context: Arc<ServerContext>,
-    accept_task: Mutex<Option<JoinHandle<()>>>,
+    accept_task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 /// State that all connections share.
@@ -63,11 +66,7 @@ impl ServerContext {
 
     /// Returns the DNS settings for new containers.
     pub(super) fn dns(&self) -> ContainerDns {
-        self.lock_dns().clone()
-    }
-
-    fn lock_dns(&self) -> MutexGuard<'_, ContainerDns> {
-        self.dns.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.dns).clone()
     }
 }
 
@@ -121,7 +120,7 @@ impl DockerApi {
         Ok(Self {
             address,
             context,
-            accept_task: Mutex::new(Some(accept_task)),
+            accept_task: Mutex::new(Some(AbortOnDropHandle::new(accept_task))),
         })
     }
 
@@ -133,32 +132,16 @@ impl DockerApi {
 
     /// Changes the DNS settings for new containers.
     pub fn set_dns(&self, dns: ContainerDns) {
-        *self.context.lock_dns() = dns;
+        *lock(&self.context.dns) = dns;
     }
 
     /// Closes the socket and all connections. A second call has no effect.
     pub async fn stop(&self) {
-        let accept_task = self.take_task();
+        let accept_task = lock(&self.accept_task).take();
         if let Some(accept_task) = accept_task {
             accept_task.abort();
-            // The result only says that the task was aborted.
+            // The result only reports that the task was aborted.
             let _ = accept_task.await;
-        }
-    }
-
-    fn take_task(&self) -> Option<JoinHandle<()>> {
-        let mut accept_task = self
-            .accept_task
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        accept_task.take()
-    }
-}
-
-impl Drop for DockerApi {
-    fn drop(&mut self) {
-        if let Some(accept_task) = self.take_task() {
-            accept_task.abort();
         }
     }
 }
@@ -192,15 +175,8 @@ async fn handle_connection(
     peer: SocketAddr,
     context: &ServerContext,
 ) -> io::Result<()> {
-    let is_allowed = match peer.ip().to_canonical() {
-        IpAddr::V4(ip) => context
-            .config
-            .allowed_sources
-            .iter()
-            .any(|net| net.contains(&ip)),
-        IpAddr::V6(_) => false,
-    };
-    if !is_allowed {
+    let mut allowed = context.config.allowed_sources.iter();
+    if !allowed.any(|net| IpNet::V4(*net).contains(&peer.ip().to_canonical())) {
         tracing::warn!(%peer, "rejected a client of the docker API");
         let message = format!("{} has no access to the docker API of this node", peer.ip());
         let response = error_response("403 Forbidden", &message);

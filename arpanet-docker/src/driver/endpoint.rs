@@ -3,22 +3,19 @@
 use arpanet_core::addr::{ROUTER_ADDRESS, system_range};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, EndpointId, Error, ErrorKind, Result};
+use serde_json::{Value, json};
 
-use super::NetworkDriver;
 use super::protocol::{
-    CreateEndpointRequest, CreateEndpointResponse, EmptyResponse, EndpointInfoResponse,
-    EndpointInterface, EndpointRef, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
+    CreateEndpointRequest, EndpointRef, JoinRequest, ROUTE_ON_LINK, ROUTE_VIA_NEXT_HOP,
 };
 use super::state::EndpointState;
+use super::{NetworkDriver, invalid_request};
 
 /// Prefix of interface names in containers; a number follows.
 const INTERFACE_PREFIX: &str = "eth";
 
 impl NetworkDriver {
-    pub(super) async fn create_endpoint(
-        &self,
-        request: CreateEndpointRequest,
-    ) -> Result<CreateEndpointResponse> {
+    pub(super) async fn create_endpoint(&self, request: CreateEndpointRequest) -> Result<Value> {
         let id: EndpointId = request.endpoint_id.parse()?;
         let interface = request.interface.unwrap_or_default();
         let addr: AppAddr = interface.address.parse().map_err(|error: Error| {
@@ -52,34 +49,26 @@ impl NetworkDriver {
             }
         };
         // The response must not repeat a MAC address that the engine requested.
-        let mac_address = match mac {
-            Some(_) => String::new(),
-            None => format_mac(link.mac),
-        };
-        Ok(CreateEndpointResponse {
-            interface: EndpointInterface {
-                mac_address,
-                ..EndpointInterface::default()
-            },
+        Ok(match mac {
+            Some(_) => json!({"Interface": {}}),
+            None => json!({"Interface": {"MacAddress": format_mac(link.mac)}}),
         })
     }
 
-    pub(super) fn endpoint_info(&self, request: EndpointRef) -> Result<EndpointInfoResponse> {
+    pub(super) fn endpoint_info(&self, request: EndpointRef) -> Result<Value> {
         let id: EndpointId = request.endpoint_id.parse()?;
-        let state = self.state.get();
-        let endpoint = state.endpoints.get(&id);
-        let value = endpoint.map(|endpoint| ("address".to_owned(), endpoint.addr.to_string()));
-        Ok(EndpointInfoResponse {
-            value: value.into_iter().collect(),
+        Ok(match self.state.get().endpoints.get(&id) {
+            Some(endpoint) => json!({"Value": {"address": endpoint.addr.to_string()}}),
+            None => json!({"Value": {}}),
         })
     }
 
-    pub(super) async fn delete_endpoint(&self, request: EndpointRef) -> Result<EmptyResponse> {
+    pub(super) async fn delete_endpoint(&self, request: EndpointRef) -> Result<Value> {
         // An endpoint with an invalid id was never created.
         if let Ok(id) = request.endpoint_id.parse() {
             self.remove_endpoint(&id).await?;
         }
-        Ok(EmptyResponse {})
+        Ok(json!({}))
     }
 
     pub(super) async fn remove_endpoint(&self, id: &EndpointId) -> Result<()> {
@@ -88,7 +77,7 @@ impl NetworkDriver {
         removed.await.map(drop)
     }
 
-    pub(super) async fn join(&self, request: JoinRequest) -> Result<JoinResponse> {
+    pub(super) async fn join(&self, request: JoinRequest) -> Result<Value> {
         let id: EndpointId = request.endpoint_id.parse()?;
         let link = self.ensure_link(&id).await?;
         let updated = self.state.change(|state| {
@@ -101,23 +90,25 @@ impl NetworkDriver {
         let has_routes = updated.await?;
         // The engine rejects a second route to the same destination. If the first endpoint leaves, the routes of the overlay's
         // attachment remain, which have a higher metric.
-        let mut static_routes = Vec::new();
+        let mut routes = Vec::new();
         if !has_routes {
-            let router = format_args!("{ROUTER_ADDRESS}/32").to_string();
-            static_routes.push(StaticRoute::on_link(router));
-            let system = system_range().map(|range| StaticRoute::via(range, ROUTER_ADDRESS));
-            static_routes.extend(system);
+            let router = format!("{ROUTER_ADDRESS}/32");
+            routes.push(json!({"Destination": router, "RouteType": ROUTE_ON_LINK, "NextHop": ""}));
+            for range in system_range() {
+                routes.push(json!({
+                    "Destination": range,
+                    "RouteType": ROUTE_VIA_NEXT_HOP,
+                    "NextHop": ROUTER_ADDRESS,
+                }));
+            }
         }
-        Ok(JoinResponse {
-            interface_name: InterfaceName {
-                src_name: link.name,
-                dst_prefix: INTERFACE_PREFIX,
-            },
-            static_routes,
-        })
+        Ok(json!({
+            "InterfaceName": {"SrcName": link.name, "DstPrefix": INTERFACE_PREFIX},
+            "StaticRoutes": routes,
+        }))
     }
 
-    pub(super) async fn leave(&self, request: EndpointRef) -> Result<EmptyResponse> {
+    pub(super) async fn leave(&self, request: EndpointRef) -> Result<Value> {
         if let Ok(id) = request.endpoint_id.parse::<EndpointId>() {
             let updated = self.state.change(|state| {
                 if let Some(endpoint) = state.endpoints.get_mut(&id) {
@@ -126,7 +117,7 @@ impl NetworkDriver {
             });
             updated.await?;
         }
-        Ok(EmptyResponse {})
+        Ok(json!({}))
     }
 
     /// Creates the link of a stored endpoint, or returns the existing one.
@@ -150,12 +141,7 @@ fn parse_mac(text: &str) -> Result<[u8; 6]> {
         .collect();
     bytes
         .and_then(|bytes| <[u8; 6]>::try_from(bytes).ok())
-        .ok_or_else(|| {
-            Error::new(
-                ErrorKind::InvalidInput,
-                format!("{text:?} is not a MAC address"),
-            )
-        })
+        .ok_or_else(|| invalid_request(format!("{text:?} is not a MAC address")))
 }
 
 fn format_mac(mac: [u8; 6]) -> String {

@@ -9,6 +9,7 @@
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use arpanet_core::AppAddr;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::unstructured::Unstructured;
 use async_trait::async_trait;
@@ -44,7 +45,7 @@ pub fn requests(bytes: &[u8]) {
         while !input.is_empty() {
             let method = input.choose(&METHODS);
             let response = driver.handle_request(method, input.bytes()).await;
-            let message: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+            let (_, message) = server::status_and_body(method, response);
             assert!(message.is_object());
         }
     });
@@ -83,7 +84,7 @@ impl NetworkBackend for UnlimitedCluster {
         Ok(())
     }
 
-    async fn create_endpoint(&self, _plug: &ContainerEndpoint) -> Result<EndpointLink> {
+    async fn create_endpoint(&self, _endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
         Ok(EndpointLink::new("ap0".to_owned(), [2; 6]))
     }
 

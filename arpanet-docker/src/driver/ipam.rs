@@ -3,14 +3,11 @@
 use std::net::Ipv4Addr;
 
 use arpanet_core::{AppAddr, AppNet, Error, ErrorKind, Result};
-use ipnet::Ipv4Net;
+use serde_json::{Value, json};
 
-use super::protocol::{
-    EmptyResponse, ReleaseAddressRequest, RequestAddressRequest, RequestAddressResponse,
-    RequestPoolRequest, RequestPoolResponse,
-};
+use super::protocol::{ReleaseAddressRequest, RequestAddressRequest, RequestPoolRequest};
 use super::state::AddressLease;
-use super::{NetworkDriver, UNUSED_LEASE_TIMEOUT, unix_time};
+use super::{NetworkDriver, UNUSED_LEASE_TIMEOUT, invalid_request, unix_time};
 
 /// Parses the CIDR of a network.
 pub(super) fn parse_net(cidr: &str) -> Result<AppNet> {
@@ -18,26 +15,17 @@ pub(super) fn parse_net(cidr: &str) -> Result<AppNet> {
         .map_err(|error| error.context(format!("{cidr} is not a valid network of the cluster")))
 }
 
-fn invalid_request(message: impl Into<String>, hint: &str) -> Error {
-    Error::new(ErrorKind::InvalidInput, message).with_hint(hint)
-}
-
 impl NetworkDriver {
-    pub(super) async fn request_pool(
-        &self,
-        request: RequestPoolRequest,
-    ) -> Result<RequestPoolResponse> {
+    pub(super) async fn request_pool(&self, request: RequestPoolRequest) -> Result<Value> {
         if request.v6 {
-            return Err(invalid_request(
-                "the overlay does not support IPv6",
-                "create the network without --ipv6 and without an IPv6 --subnet",
-            ));
+            return Err(invalid_request("the overlay does not support IPv6")
+                .with_hint("create the network without --ipv6 and without an IPv6 --subnet"));
         }
         if !request.sub_pool.is_empty() {
-            return Err(invalid_request(
-                "--ip-range is not supported, because all hosts share the addresses of the network",
-                "omit it: the hosts never assign the same address",
-            ));
+            let message =
+                "--ip-range is not supported, because all hosts share the addresses of the network";
+            return Err(invalid_request(message)
+                .with_hint("omit it: the hosts never assign the same address"));
         }
         let net = match request.pool.as_str() {
             "" => self.backend.find_free_network().await?,
@@ -45,26 +33,15 @@ impl NetworkDriver {
         };
         // Reports a conflict early, so that the engine has nothing to undo. `CreateNetwork` adds the network.
         self.check_no_overlap(net, "")?;
-        Ok(RequestPoolResponse {
-            pool_id: net.to_string(),
-            pool: net.to_string(),
-            data: Default::default(),
-        })
+        Ok(json!({"PoolID": net.to_string(), "Pool": net.to_string(), "Data": {}}))
     }
 
-    pub(super) async fn request_address(
-        &self,
-        request: RequestAddressRequest,
-    ) -> Result<RequestAddressResponse> {
+    pub(super) async fn request_address(&self, request: RequestAddressRequest) -> Result<Value> {
         let net = parse_net(&request.pool_id)?;
         let ip = match request.address.as_str() {
             "" => None,
             text => Some(text.parse::<Ipv4Addr>().map_err(|source| {
-                Error::new(
-                    ErrorKind::InvalidInput,
-                    format!("{text} is not an address of {net}"),
-                )
-                .with_source(source)
+                invalid_request(format!("{text} is not an address of {net}")).with_source(source)
             })?),
         };
         if request.is_gateway() {
@@ -73,7 +50,7 @@ impl NetworkDriver {
             let ip = ip.unwrap_or_else(|| Ipv4Addr::from(u32::from(net.cidr().network()) + 1));
             return address_response(net, ip);
         }
-        self.release_unused_addresses(unix_time()).await;
+        self.release_unused_addresses().await;
         if let Some(ip) = ip
             && let Some(reason) = self.state.get().conflict(ip, unix_time())
         {
@@ -96,27 +73,18 @@ impl NetworkDriver {
     }
 
     /// Releases an address, unless an endpoint has it. The engine also sends this request after a failed use.
-    pub(super) async fn release_address(
-        &self,
-        request: ReleaseAddressRequest,
-    ) -> Result<EmptyResponse> {
+    pub(super) async fn release_address(&self, request: ReleaseAddressRequest) -> Result<Value> {
         let text = request.address.split('/').next().unwrap_or_default();
         let Ok(ip) = text.parse::<Ipv4Addr>() else {
-            return Ok(EmptyResponse {});
+            return Ok(json!({}));
         };
-        let addr = {
-            let state = self.state.get();
-            let is_in_use = state
-                .endpoints
-                .values()
-                .any(|endpoint| endpoint.addr.ip() == ip);
-            let lease = state.leases.get(&ip).filter(|_| !is_in_use);
-            lease.map(|lease| lease.addr)
-        };
-        if let Some(addr) = addr {
-            self.return_address(addr).await?;
+        let state = self.state.get();
+        if let Some(lease) = state.leases.get(&ip)
+            && state.endpoint_at(ip).is_none()
+        {
+            self.return_address(lease.addr).await?;
         }
-        Ok(EmptyResponse {})
+        Ok(json!({}))
     }
 
     /// Returns an address to the cluster.
@@ -127,12 +95,9 @@ impl NetworkDriver {
     }
 
     /// Releases addresses that the engine requested but did not use.
-    pub(super) async fn release_unused_addresses(&self, now: u64) {
-        let unused = self
-            .state
-            .get()
-            .unused_leases(now.saturating_sub(UNUSED_LEASE_TIMEOUT.as_secs()));
-        for addr in unused {
+    pub(super) async fn release_unused_addresses(&self) {
+        let before = unix_time().saturating_sub(UNUSED_LEASE_TIMEOUT.as_secs());
+        for addr in self.state.get().unused_leases(before) {
             if let Err(error) = self.return_address(addr).await {
                 tracing::warn!(%addr, %error, "cannot release an unused address");
             }
@@ -141,18 +106,10 @@ impl NetworkDriver {
 }
 
 /// Creates the response for an address, with the prefix length of its network.
-fn address_response(net: AppNet, ip: Ipv4Addr) -> Result<RequestAddressResponse> {
-    let address = Ipv4Net::new(ip, net.cidr().prefix_len()).map_err(|source| {
-        Error::new(ErrorKind::Internal, "the prefix length is out of range").with_source(source)
-    })?;
+fn address_response(net: AppNet, ip: Ipv4Addr) -> Result<Value> {
     if !net.contains(ip) {
-        return Err(invalid_request(
-            format!("{ip} is not in {net}"),
-            "choose an address of the network",
-        ));
+        return Err(invalid_request(format!("{ip} is not in {net}"))
+            .with_hint("choose an address of the network"));
     }
-    Ok(RequestAddressResponse {
-        address: address.to_string(),
-        data: Default::default(),
-    })
+    Ok(json!({"Address": format!("{ip}/{}", net.cidr().prefix_len()), "Data": {}}))
 }

@@ -9,9 +9,11 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use arpanet_core::Result;
 use arpanet_core::blocking::run_blocking;
-use arpanet_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
+
+use crate::error::file_error;
 
 /// A request that the agent has to handle later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,13 +46,8 @@ impl RequestJournal {
                 file.lock()?;
                 Ok(file)
             };
-            match open() {
-                Ok(file) => Ok(Self {
-                    path,
-                    file: Arc::new(file),
-                }),
-                Err(error) => Err(journal_error(&path, error)),
-            }
+            let file = Arc::new(open().map_err(|error| file_error(&path, "opened", error))?);
+            Ok(Self { path, file })
         })
         .await
     }
@@ -60,7 +57,8 @@ impl RequestJournal {
         operation: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let (path, file) = (self.path.clone(), Arc::clone(&self.file));
-        run_blocking(move || operation(&file).map_err(|error| journal_error(&path, error))).await
+        run_blocking(move || operation(&file).map_err(|error| file_error(&path, "used", error)))
+            .await
     }
 
     /// Appends a request. It is on disk when this function returns.
@@ -94,14 +92,6 @@ impl RequestJournal {
     }
 }
 
-fn journal_error(path: &Path, source: io::Error) -> Error {
-    Error::new(
-        ErrorKind::Internal,
-        format!("cannot use the journal {}", path.display()),
-    )
-    .with_source(source)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,12 +111,8 @@ mod tests {
             let journal = RequestJournal::lock(&path).await.unwrap();
             journal.append(&deferred(body)).await.unwrap();
         }
-        fs::OpenOptions::new()
-            .append(true)
-            .open(&path)
-            .unwrap()
-            .write_all(b"{\"method\":\"Netw")
-            .unwrap();
+        let mut file = File::options().append(true).open(&path).unwrap();
+        file.write_all(b"{\"method\":\"Netw").unwrap();
         let journal = RequestJournal::lock(&path).await.unwrap();
         let read = journal.read().await.unwrap();
         assert_eq!(
@@ -142,16 +128,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         let first = RequestJournal::lock(&path).await.unwrap();
-        let second = tokio::spawn({
-            let path = path.clone();
-            async move {
-                RequestJournal::lock(&path)
-                    .await
-                    .unwrap()
-                    .read()
-                    .await
-                    .unwrap()
-            }
+        let second = tokio::spawn(async move {
+            let journal = RequestJournal::lock(&path).await.unwrap();
+            journal.read().await.unwrap()
         });
         first.append(&deferred("{}")).await.unwrap();
         drop(first);

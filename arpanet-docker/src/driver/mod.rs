@@ -42,9 +42,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::blocking::PersistedValue;
-use arpanet_core::{AppAddr, AppNet, EndpointId, Error, ErrorKind, Result};
-use serde::Serialize;
+use arpanet_core::{AppNet, EndpointId, Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 pub use self::backend::NetworkBackend;
 pub use self::network_sync::{NetworkSync, remove_networks};
@@ -62,7 +62,7 @@ pub const DRIVER_NAME: &str = "arpanet";
 /// crashed or not received the response.
 const UNUSED_LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Handles the requests of the engine; see [`handle_request`](Self::handle_request).
+/// Handles the requests that a [`DriverServer`] receives from the engine.
 #[derive(Debug)]
 pub struct NetworkDriver {
     backend: Arc<dyn NetworkBackend>,
@@ -70,23 +70,11 @@ pub struct NetworkDriver {
 }
 
 /// A response to the engine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PluginResponse {
-    /// Whether the driver has the requested method.
-    pub is_known_method: bool,
-    /// The message, in JSON.
-    pub body: Vec<u8>,
-}
-
-/// An endpoint that the driver has created for the engine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EngineEndpoint {
-    /// The engine's id of the endpoint.
-    pub id: EndpointId,
-    /// The address of the endpoint.
-    pub addr: AppAddr,
+#[derive(Debug)]
+enum PluginResponse {
+    /// The result or the error of a method.
+    Json(Value),
+    UnknownMethod,
 }
 
 impl NetworkDriver {
@@ -104,18 +92,13 @@ impl NetworkDriver {
     /// Restores the state of an earlier process in the cluster: reserves the addresses again, and removes links without an
     /// endpoint. Failures are only logged, because the cluster repairs them later.
     async fn restore(&self) {
-        self.release_unused_addresses(unix_time()).await;
+        self.release_unused_addresses().await;
         let state = self.state.get();
-        for lease in state.leases.values() {
-            let Some(net) = lease.addr.net() else {
-                continue;
-            };
-            if let Err(error) = self
-                .backend
-                .reserve_address(net, Some(lease.addr.ip()))
-                .await
+        for addr in state.leases.values().map(|lease| lease.addr) {
+            if let Some(net) = addr.net()
+                && let Err(error) = self.backend.reserve_address(net, Some(addr.ip())).await
             {
-                tracing::warn!(addr = %lease.addr, %error, "cannot reserve an address again");
+                tracing::warn!(%addr, %error, "cannot reserve an address again");
             }
         }
         match self.backend.container_endpoints().await {
@@ -141,13 +124,8 @@ impl NetworkDriver {
 
     /// Returns the endpoints that this driver has created for the engine.
     #[must_use]
-    pub fn endpoints(&self) -> Vec<EngineEndpoint> {
-        let state = self.state.get();
-        let to_endpoint = |(id, endpoint): (&EndpointId, &state::EndpointState)| EngineEndpoint {
-            id: id.clone(),
-            addr: endpoint.addr,
-        };
-        state.endpoints.iter().map(to_endpoint).collect()
+    pub fn endpoints(&self) -> BTreeSet<EndpointId> {
+        self.state.get().endpoints.keys().cloned().collect()
     }
 
     /// Removes endpoints that the engine has lost in a crash or with its data. Returns the first failure, after all endpoints
@@ -173,147 +151,70 @@ impl NetworkDriver {
         self.state
             .change(|state| state.networks.retain(|_, network| network.net != net))
             .await?;
-        self.release_unused_addresses(unix_time()).await;
+        self.release_unused_addresses().await;
         Ok(())
     }
 
     /// Handles a request. `method` is its path without the slash, such as `NetworkDriver.Join`.
-    pub async fn handle_request(&self, method: &str, body: &[u8]) -> PluginResponse {
-        if let Some(response) = static_response(method) {
-            return response;
-        }
-        match self.dispatch(method, body).await {
-            None => PluginResponse::unknown_method(method),
-            Some(Ok(body)) => PluginResponse {
-                is_known_method: true,
-                body,
-            },
-            Some(Err(error)) => {
-                tracing::warn!(
-                    method,
-                    error = full_message(&error),
-                    "a request of the engine has failed"
-                );
-                error_response(&error)
-            }
-        }
-    }
-
-    async fn dispatch(&self, method: &str, body: &[u8]) -> Option<Result<Vec<u8>>> {
-        Some(match method {
-            "NetworkDriver.CreateNetwork" => {
-                handle_json(body, async |request| self.create_network(request).await).await
-            }
-            "NetworkDriver.DeleteNetwork" => {
-                handle_json(body, async |request| self.delete_network(request).await).await
-            }
-            "NetworkDriver.CreateEndpoint" => {
-                handle_json(body, async |request| self.create_endpoint(request).await).await
-            }
-            "NetworkDriver.EndpointOperInfo" => {
-                handle_json(body, async |request| self.endpoint_info(request)).await
-            }
-            "NetworkDriver.DeleteEndpoint" => {
-                handle_json(body, async |request| self.delete_endpoint(request).await).await
-            }
-            "NetworkDriver.Join" => {
-                handle_json(body, async |request| self.join(request).await).await
-            }
-            "NetworkDriver.Leave" => {
-                handle_json(body, async |request| self.leave(request).await).await
-            }
-            "IpamDriver.RequestPool" => {
-                handle_json(body, async |request| self.request_pool(request).await).await
-            }
-            "IpamDriver.RequestAddress" => {
-                handle_json(body, async |request| self.request_address(request).await).await
-            }
-            "IpamDriver.ReleaseAddress" => {
-                handle_json(body, async |request| self.release_address(request).await).await
-            }
-            _ => return None,
+    async fn handle_request(&self, method: &str, body: &[u8]) -> PluginResponse {
+        self.dispatch(method, body).await.unwrap_or_else(|error| {
+            let error = full_message(&error);
+            tracing::warn!(method, error, "a request of the engine has failed");
+            PluginResponse::Json(error_body(&error))
         })
     }
+
+    async fn dispatch(&self, method: &str, body: &[u8]) -> Result<PluginResponse> {
+        Ok(PluginResponse::Json(match method {
+            "NetworkDriver.CreateNetwork" => self.create_network(parse(body)?).await?,
+            "NetworkDriver.DeleteNetwork" => self.delete_network(parse(body)?).await?,
+            "NetworkDriver.CreateEndpoint" => self.create_endpoint(parse(body)?).await?,
+            "NetworkDriver.EndpointOperInfo" => self.endpoint_info(parse(body)?)?,
+            "NetworkDriver.DeleteEndpoint" => self.delete_endpoint(parse(body)?).await?,
+            "NetworkDriver.Join" => self.join(parse(body)?).await?,
+            "NetworkDriver.Leave" => self.leave(parse(body)?).await?,
+            "IpamDriver.RequestPool" => self.request_pool(parse(body)?).await?,
+            "IpamDriver.RequestAddress" => self.request_address(parse(body)?).await?,
+            "IpamDriver.ReleaseAddress" => self.release_address(parse(body)?).await?,
+            _ => return Ok(static_response(method)),
+        }))
+    }
 }
 
-/// Parses a request, handles it, and serializes the response.
-async fn handle_json<Request: DeserializeOwned, Response: Serialize>(
-    body: &[u8],
-    handler: impl AsyncFnOnce(Request) -> Result<Response>,
-) -> Result<Vec<u8>> {
-    let request = serde_json::from_slice(body).map_err(|source| {
-        Error::new(
-            ErrorKind::InvalidInput,
-            "the request of the engine is invalid",
-        )
-        .with_source(source)
-    })?;
-    to_json(&handler(request).await?)
-}
-
-fn to_json(message: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(message).map_err(|source| {
-        Error::new(ErrorKind::Internal, "a response cannot be serialized").with_source(source)
+fn parse<Request: DeserializeOwned>(body: &[u8]) -> Result<Request> {
+    serde_json::from_slice(body).map_err(|source| {
+        invalid_request("the request of the engine is invalid").with_source(source)
     })
 }
 
+fn invalid_request(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, message)
+}
+
 /// Returns the response to requests that need no state: those about the driver itself, and those that have no effect.
-fn static_response(method: &str) -> Option<PluginResponse> {
-    let body = match method {
-        "Plugin.Activate" => to_json(&protocol::ActivateResponse {
-            implements: ["NetworkDriver", "IpamDriver"],
-        }),
-        "NetworkDriver.GetCapabilities" => {
-            to_json(&protocol::DriverCapabilitiesResponse { scope: "local" })
-        }
+fn static_response(method: &str) -> PluginResponse {
+    PluginResponse::Json(match method {
+        "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
+        "NetworkDriver.GetCapabilities" => json!({"Scope": "local"}),
         "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete"
-        | "IpamDriver.ReleasePool" => to_json(&protocol::EmptyResponse {}),
-        "IpamDriver.GetCapabilities" => to_json(&protocol::IpamCapabilitiesResponse {
-            requires_mac_address: false,
-            requires_request_replay: false,
-        }),
-        "IpamDriver.GetDefaultAddressSpaces" => to_json(&protocol::AddressSpacesResponse {
-            local_default_address_space: "ArpanetLocal",
-            global_default_address_space: "ArpanetGlobal",
-        }),
-        _ => return None,
-    };
-    Some(body.into())
-}
-
-fn error_response(error: &Error) -> PluginResponse {
-    PluginResponse {
-        is_known_method: true,
-        body: to_json(&protocol::PluginError::new(full_message(error))).unwrap_or_default(),
-    }
-}
-
-impl PluginResponse {
-    fn unknown_method(method: &str) -> Self {
-        let error = Error::new(
-            ErrorKind::Unsupported,
-            format!("the arpanet driver has no method {method}"),
-        );
-        Self {
-            is_known_method: false,
-            ..error_response(&error)
+        | "IpamDriver.ReleasePool" => json!({}),
+        "IpamDriver.GetCapabilities" => {
+            json!({"RequiresMACAddress": false, "RequiresRequestReplay": false})
         }
-    }
+        "IpamDriver.GetDefaultAddressSpaces" => json!({
+            "LocalDefaultAddressSpace": "ArpanetLocal",
+            "GlobalDefaultAddressSpace": "ArpanetGlobal",
+        }),
+        _ => return PluginResponse::UnknownMethod,
+    })
 }
 
-impl From<Result<Vec<u8>>> for PluginResponse {
-    fn from(body: Result<Vec<u8>>) -> Self {
-        match body {
-            Ok(body) => Self {
-                is_known_method: true,
-                body,
-            },
-            Err(error) => error_response(&error),
-        }
-    }
+/// Creates the body of an error response. Network plugins report errors in `Err`, IPAM plugins in `Error`.
+fn error_body(message: &str) -> Value {
+    json!({"Err": message, "Error": message})
 }
 
 /// Formats an error with its causes and its hint as one line, which the engine displays.

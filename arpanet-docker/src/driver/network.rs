@@ -4,17 +4,15 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use arpanet_core::{AppNet, Error, ErrorKind, Result};
+use serde_json::{Value, json};
 
 use super::ipam::parse_net;
-use super::protocol::{CreateNetworkRequest, DEFAULT_ADDRESS_SPACE, EmptyResponse, NetworkRef};
+use super::protocol::{CreateNetworkRequest, DEFAULT_ADDRESS_SPACE, NetworkRef};
 use super::state::NetworkConfig;
-use super::{DRIVER_NAME, NetworkDriver};
+use super::{DRIVER_NAME, NetworkDriver, invalid_request};
 
 impl NetworkDriver {
-    pub(super) async fn create_network(
-        &self,
-        request: CreateNetworkRequest,
-    ) -> Result<EmptyResponse> {
+    pub(super) async fn create_network(&self, request: CreateNetworkRequest) -> Result<Value> {
         let network = to_network_config(&request)?;
         self.check_no_overlap(network.net, &request.network_id)?;
         self.backend.add_network(network.net).await?;
@@ -22,23 +20,19 @@ impl NetworkDriver {
         self.state
             .change(|state| state.networks.insert(id, network))
             .await?;
-        Ok(EmptyResponse {})
+        Ok(json!({}))
     }
 
-    pub(super) async fn delete_network(&self, request: NetworkRef) -> Result<EmptyResponse> {
-        self.remove_network(&request.network_id).await?;
-        Ok(EmptyResponse {})
-    }
-
-    pub(super) async fn remove_network(&self, id: &str) -> Result<()> {
+    pub(super) async fn delete_network(&self, request: NetworkRef) -> Result<Value> {
+        let id = &request.network_id;
         let Some(network) = self.state.get().networks.get(id).cloned() else {
-            return Ok(());
+            return Ok(json!({}));
         };
         self.backend.remove_network(network.net).await?;
         self.state.change(|state| state.networks.remove(id)).await?;
         // Releases the addresses that were reserved for the network; the engine releases all others.
-        self.release_unused_addresses(super::unix_time()).await;
-        Ok(())
+        self.release_unused_addresses().await;
+        Ok(json!({}))
     }
 
     /// Rejects a network that overlaps another network of this engine.
@@ -57,8 +51,7 @@ impl NetworkDriver {
 /// Validates a request for a new network.
 fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
     let [ipam] = request.ipv4.as_deref().unwrap_or_default() else {
-        return Err(Error::new(
-            ErrorKind::InvalidInput,
+        return Err(invalid_request(
             "a network of the cluster needs exactly one --subnet",
         ));
     };
@@ -67,8 +60,7 @@ fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
             Ok(net) => net.to_string(),
             Err(_) => "10.1.0.0/16".to_owned(),
         };
-        return Err(Error::new(
-            ErrorKind::InvalidInput,
+        return Err(invalid_request(
             "without --ipam-driver arpanet, all hosts would assign the same addresses",
         )
         .with_hint(format!(
@@ -76,10 +68,8 @@ fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
         )));
     }
     if request.ipv6.as_ref().is_some_and(|ipam| !ipam.is_empty()) {
-        return Err(
-            Error::new(ErrorKind::InvalidInput, "the overlay does not support IPv6")
-                .with_hint("create the network without --ipv6"),
-        );
+        return Err(invalid_request("the overlay does not support IPv6")
+            .with_hint("create the network without --ipv6"));
     }
     let reserved: BTreeSet<Ipv4Addr> = ipam
         .aux_addresses
@@ -90,6 +80,5 @@ fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
     Ok(NetworkConfig {
         net: parse_net(&ipam.pool)?,
         reserved,
-        internal: request.is_internal(),
     })
 }

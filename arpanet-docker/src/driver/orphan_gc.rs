@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::EndpointId;
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::NetworkDriver;
 use super::network_sync::EngineNetworks;
@@ -18,12 +18,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task that removes lost endpoints. Dropping it ends the task.
 #[derive(Debug)]
-pub struct OrphanedEndpointGc(JoinHandle<()>);
-
-impl Drop for OrphanedEndpointGc {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+pub struct OrphanedEndpointGc {
+    _task: AbortOnDropHandle<()>,
 }
 
 impl OrphanedEndpointGc {
@@ -31,7 +27,9 @@ impl OrphanedEndpointGc {
     #[must_use]
     pub fn start(driver: Arc<NetworkDriver>, engine: impl Into<PathBuf>) -> Self {
         let engine = EngineNetworks::new(engine.into());
-        Self(tokio::spawn(collect_orphans(driver, engine)))
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(collect_orphans(driver, engine))),
+        }
     }
 }
 
@@ -40,11 +38,7 @@ async fn collect_orphans(driver: Arc<NetworkDriver>, engine: EngineNetworks) {
     loop {
         sleep(CHECK_INTERVAL).await;
         // Read before the engine's endpoints, so that new ones are not reported as missing.
-        let known: BTreeSet<EndpointId> = driver
-            .endpoints()
-            .into_iter()
-            .map(|endpoint| endpoint.id)
-            .collect();
+        let known = driver.endpoints();
         if known.is_empty() {
             continue;
         }

@@ -10,13 +10,14 @@ use arpanet_core::{Error, ErrorKind, Result};
 use axum::Router;
 use axum::body::Bytes;
 use axum::http::{StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
+use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 
 use super::journal::RequestJournal;
 use super::protocol::CONTENT_TYPE;
-use super::{NetworkDriver, PluginResponse};
+use super::{NetworkDriver, PluginResponse, error_body};
 
 /// The path where engines look for the plugin.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/arpanet.sock";
@@ -35,7 +36,7 @@ impl DriverServer {
     /// The driver first handles the requests in the proxy's journal, and restores its state in the cluster.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`] if the socket cannot be created, [`ErrorKind::Internal`] if the journal cannot be read.
+    /// [`ErrorKind::Unavailable`] if the socket cannot be created; another error if the journal cannot be read.
     pub async fn start(
         driver: Arc<NetworkDriver>,
         socket: impl Into<PathBuf>,
@@ -105,12 +106,14 @@ pub(super) async fn serve<F>(
     let handler = move |uri: Uri, body: Bytes| {
         let method = uri.path().trim_start_matches('/').to_owned();
         // Completes the request if the engine disconnects. The engine will repeat it, and find the result.
-        let handled = tokio::spawn(handle(method, body));
+        let handled = tokio::spawn(handle(method.clone(), body));
         async move {
-            match handled.await {
-                Ok(response) => to_http_response(response),
-                Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-            }
+            let Ok(response) = handled.await else {
+                return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+            };
+            let (status, body) = status_and_body(&method, response);
+            let headers = [(header::CONTENT_TYPE, CONTENT_TYPE)];
+            (status, headers, body.to_string()).into_response()
         }
     };
     if let Err(error) = axum::serve(listener, Router::new().fallback(handler)).await {
@@ -118,15 +121,12 @@ pub(super) async fn serve<F>(
     }
 }
 
-fn to_http_response(response: PluginResponse) -> Response {
-    let status = match response.is_known_method {
-        true => StatusCode::OK,
-        false => StatusCode::NOT_FOUND,
-    };
-    (
-        status,
-        [(header::CONTENT_TYPE, CONTENT_TYPE)],
-        response.body,
-    )
-        .into_response()
+pub(super) fn status_and_body(method: &str, response: PluginResponse) -> (StatusCode, Value) {
+    match response {
+        PluginResponse::Json(body) => (StatusCode::OK, body),
+        PluginResponse::UnknownMethod => {
+            let message = format!("the arpanet driver has no method {method}");
+            (StatusCode::NOT_FOUND, error_body(&message))
+        }
+    }
 }

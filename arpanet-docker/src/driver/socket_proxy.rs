@@ -23,11 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use serde_json::json;
+use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::{DeferredRequest, RequestJournal};
-use super::{PluginResponse, client, error_response, protocol, server, static_response, to_json};
+use super::{PluginResponse, client, error_body, full_message, server, static_response};
+use crate::error::file_error;
 
 /// Timeout of requests to the agent and to another proxy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,7 +110,7 @@ pub(super) struct PluginSocketProxy {
 /// [`ErrorKind::Unavailable`] if the socket cannot be created.
 pub async fn run_proxy(config: PluginProxyConfig, ready: impl FnOnce()) -> Result<()> {
     // Connects to the old proxy before its socket is replaced, and stops it afterwards.
-    let old_proxy = client::connect(&config.socket).await.ok();
+    let old_proxy = UnixStream::connect(&config.socket).await.ok();
     let listener = server::listen(&config.socket)?;
     let proxy = Arc::new(PluginSocketProxy {
         config,
@@ -118,7 +121,7 @@ pub async fn run_proxy(config: PluginProxyConfig, ready: impl FnOnce()) -> Resul
     if let Some(old_proxy) = old_proxy {
         tokio::spawn(async move {
             // A failure means that the old proxy has already stopped.
-            let _ = timeout(REQUEST_TIMEOUT, old_proxy.post(STOP_METHOD, b"{}")).await;
+            let _ = timeout(REQUEST_TIMEOUT, client::send(old_proxy, STOP_METHOD, b"{}")).await;
         });
     }
     let serving = server::serve(listener, {
@@ -137,17 +140,16 @@ pub async fn run_proxy(config: PluginProxyConfig, ready: impl FnOnce()) -> Resul
 /// Returns the version of the proxy at a socket, or `None` if there is none.
 pub async fn proxy_version(socket: &Path) -> Option<String> {
     let request = timeout(REQUEST_TIMEOUT, client::post(socket, VERSION_METHOD, b"{}")).await;
-    let response = request
-        .ok()?
-        .ok()
-        .filter(|response| response.is_known_method)?;
-    serde_json::from_slice(&response.body).ok()
+    match request {
+        Ok(Ok(PluginResponse::Json(version))) => version.as_str().map(str::to_owned),
+        _ => None,
+    }
 }
 
 /// Stops the proxy at a socket, and removes the socket. The engine has no driver afterwards. Succeeds if there is no proxy.
 ///
 /// # Errors
-/// [`ErrorKind::Internal`] if the socket cannot be removed.
+/// If the socket cannot be removed.
 pub async fn stop_proxy(socket: &Path) -> Result<()> {
     let _ = timeout(REQUEST_TIMEOUT, client::post(socket, STOP_METHOD, b"{}")).await;
     let removed = std::fs::remove_file(socket);
@@ -156,81 +158,47 @@ pub async fn stop_proxy(socket: &Path) -> Result<()> {
         let _ = std::fs::remove_dir(directory);
     }
     match removed {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::new(
-            ErrorKind::Internal,
-            format!("{} cannot be removed", socket.display()),
-        )
-        .with_source(source)),
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(file_error(socket, "removed", source))
+        }
         _ => Ok(()),
     }
 }
 
-/// The effect of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequestKind {
-    /// Removes something.
-    Teardown,
-    /// Creates something, or reads it.
-    Setup,
-}
-
-fn request_kind(method: &str) -> Option<RequestKind> {
-    Some(match method {
-        "NetworkDriver.Leave"
-        | "NetworkDriver.DeleteEndpoint"
-        | "NetworkDriver.DeleteNetwork"
-        | "IpamDriver.ReleaseAddress" => RequestKind::Teardown,
-        "NetworkDriver.CreateNetwork"
-        | "NetworkDriver.CreateEndpoint"
-        | "NetworkDriver.EndpointOperInfo"
-        | "NetworkDriver.Join"
-        | "IpamDriver.RequestPool"
-        | "IpamDriver.RequestAddress" => RequestKind::Setup,
-        _ => return None,
-    })
-}
-
 impl PluginSocketProxy {
     async fn handle_request(&self, method: &str, body: &[u8]) -> PluginResponse {
-        if let Some(response) = static_response(method) {
-            return response;
-        }
-        match method {
-            VERSION_METHOD => return to_json(&self.config.version).into(),
+        let result = match method {
+            VERSION_METHOD => Ok(PluginResponse::Json(json!(self.config.version))),
             STOP_METHOD => {
                 self.stop.notify_one();
-                return to_json(&protocol::EmptyResponse {}).into();
+                Ok(PluginResponse::Json(json!({})))
             }
-            _ => {}
-        }
-        match request_kind(method) {
-            Some(RequestKind::Teardown) => self.forward_or_defer(method, body).await,
-            Some(RequestKind::Setup) => self.forward_when_ready(method, body).await,
-            None => PluginResponse::unknown_method(method),
-        }
+            "NetworkDriver.Leave"
+            | "NetworkDriver.DeleteEndpoint"
+            | "NetworkDriver.DeleteNetwork"
+            | "IpamDriver.ReleaseAddress" => self.forward_or_defer(method, body).await,
+            "NetworkDriver.CreateNetwork"
+            | "NetworkDriver.CreateEndpoint"
+            | "NetworkDriver.EndpointOperInfo"
+            | "NetworkDriver.Join"
+            | "IpamDriver.RequestPool"
+            | "IpamDriver.RequestAddress" => self.forward_when_ready(method, body).await,
+            _ => Ok(static_response(method)),
+        };
+        result.unwrap_or_else(|error| PluginResponse::Json(error_body(&full_message(&error))))
     }
 
-    async fn forward_or_defer(&self, method: &str, body: &[u8]) -> PluginResponse {
-        let response = timeout(
-            REQUEST_TIMEOUT,
-            client::post(&self.config.agent_socket, method, body),
-        )
-        .await;
-        if let Ok(Ok(response)) = response {
-            return response;
+    async fn forward_or_defer(&self, method: &str, body: &[u8]) -> Result<PluginResponse> {
+        let request = client::post(&self.config.agent_socket, method, body);
+        if let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, request).await {
+            return Ok(response);
         }
-        match self.defer(method, body).await {
-            Ok(response) => response,
-            Err(error) => error_response(&error),
-        }
-    }
-
-    async fn defer(&self, method: &str, body: &[u8]) -> Result<PluginResponse> {
         let mut journal = RequestJournal::lock(&self.config.journal).await?;
         // An agent that started in the meantime may have read the journal already, so it gets the request directly.
-        if let Ok(agent) = client::connect(&self.config.agent_socket).await {
+        if let Ok(agent) = UnixStream::connect(&self.config.agent_socket).await {
             drop(journal);
-            if let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, agent.post(method, body)).await {
+            let request = client::send(agent, method, body);
+            if let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, request).await {
                 return Ok(response);
             }
             journal = RequestJournal::lock(&self.config.journal).await?;
@@ -240,23 +208,23 @@ impl PluginSocketProxy {
             body: String::from_utf8_lossy(body).into_owned(),
         };
         journal.append(&request).await?;
-        Ok(to_json(&protocol::EmptyResponse {}).into())
+        Ok(PluginResponse::Json(json!({})))
     }
 
-    async fn forward_when_ready(&self, method: &str, body: &[u8]) -> PluginResponse {
+    async fn forward_when_ready(&self, method: &str, body: &[u8]) -> Result<PluginResponse> {
         let timeout = self.config.agent_start_timeout;
         let deadline =
             (self.started_at + timeout).max(Instant::now() + AGENT_RESTART_TIMEOUT.min(timeout));
         loop {
             if let Ok(response) = client::post(&self.config.agent_socket, method, body).await {
-                return response;
+                return Ok(response);
             }
             if Instant::now() > deadline {
                 let error = Error::new(
                     ErrorKind::Unavailable,
                     "networks of the driver arpanet need the arpanet2 agent, which is not running on this host",
                 );
-                return error_response(&error.with_hint("start it with: arpanet2 start"));
+                return Err(error.with_hint("start it with: arpanet2 start"));
             }
             sleep(RETRY_INTERVAL).await;
         }

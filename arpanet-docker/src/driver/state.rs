@@ -7,9 +7,11 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::PersistedValue;
-use arpanet_core::{AppAddr, AppNet, EndpointId, Error, ErrorKind, Result};
+use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use arpanet_util::file::replace_file_unsynced;
 use serde::{Deserialize, Serialize};
+
+use crate::error::file_error;
 
 /// Networks, addresses and endpoints of the engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,8 +30,6 @@ pub(super) struct NetworkConfig {
     /// Addresses that are never assigned to containers (`--aux-address`).
     #[serde(default)]
     pub(super) reserved: BTreeSet<Ipv4Addr>,
-    #[serde(default)]
-    pub(super) internal: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,11 +53,15 @@ pub(super) struct EndpointState {
 }
 
 impl DriverState {
+    /// Returns the endpoint that has this address.
+    pub(super) fn endpoint_at(&self, ip: Ipv4Addr) -> Option<&EndpointId> {
+        let mut endpoints = self.endpoints.iter();
+        endpoints.find_map(|(id, endpoint)| (endpoint.addr.ip() == ip).then_some(id))
+    }
+
     /// Whether an endpoint or a network uses an address.
     fn is_in_use(&self, ip: Ipv4Addr) -> bool {
-        self.endpoints
-            .values()
-            .any(|endpoint| endpoint.addr.ip() == ip)
+        self.endpoint_at(ip).is_some()
             || self.networks.values().any(|net| net.reserved.contains(&ip))
     }
 
@@ -72,11 +76,7 @@ impl DriverState {
 
     /// Returns the reason why an address cannot be assigned again, or `None` if the engine may have repeated its request.
     pub(super) fn conflict(&self, ip: Ipv4Addr, now: u64) -> Option<String> {
-        if let Some((id, _)) = self
-            .endpoints
-            .iter()
-            .find(|(_, endpoint)| endpoint.addr.ip() == ip)
-        {
+        if let Some(id) = self.endpoint_at(ip) {
             let id = id.as_str().get(..12).unwrap_or(id.as_str());
             return Some(format!(
                 "{ip} is already the address of endpoint {id} on this host"
@@ -137,27 +137,13 @@ pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
     write().map_err(|error| file_error(path, "written", error))
 }
 
-fn file_error(path: &Path, action: &str, source: io::Error) -> Error {
-    let kind = match source.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::Exhausted,
-        _ => ErrorKind::Internal,
-    };
-    Error::new(kind, format!("{} cannot be {action}", path.display())).with_source(source)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lease(addr: &str, since: u64) -> (Ipv4Addr, AddressLease) {
+    fn lease(addr: &str, requested_at: u64) -> (Ipv4Addr, AddressLease) {
         let addr: AppAddr = addr.parse().unwrap();
-        (
-            addr.ip(),
-            AddressLease {
-                addr,
-                requested_at: since,
-            },
-        )
+        (addr.ip(), AddressLease { addr, requested_at })
     }
 
     fn endpoint(addr: &str, sandbox: Option<&str>) -> EndpointState {
@@ -173,7 +159,6 @@ mod tests {
         let network = NetworkConfig {
             net: "10.1.0.0/16".parse().unwrap(),
             reserved: ["10.1.0.9".parse().unwrap()].into(),
-            internal: false,
         };
         DriverState {
             networks: [("n1".to_owned(), network)].into(),
@@ -196,12 +181,12 @@ mod tests {
 
     #[test]
     fn rejects_addresses_in_use_but_accepts_repeated_requests() {
-        let refuses = |ip: &str, now| example_state().conflict(ip.parse().unwrap(), now);
-        assert!(refuses("10.1.0.5", 500).unwrap().contains("e1"));
-        assert!(refuses("10.1.0.9", 500).unwrap().contains("aux"));
-        assert!(refuses("10.1.0.6", 105).is_some());
-        assert!(refuses("10.1.0.6", 110).is_none());
-        assert!(refuses("10.1.0.7", 100).is_none());
+        let conflict = |ip: &str, now| example_state().conflict(ip.parse().unwrap(), now);
+        assert!(conflict("10.1.0.5", 500).unwrap().contains("e1"));
+        assert!(conflict("10.1.0.9", 500).unwrap().contains("aux"));
+        assert!(conflict("10.1.0.6", 105).is_some());
+        assert!(conflict("10.1.0.6", 110).is_none());
+        assert!(conflict("10.1.0.7", 100).is_none());
     }
 
     #[test]
@@ -233,12 +218,8 @@ mod tests {
         let path = directory.path().join("driver/state.json");
         let stored = open(path).unwrap();
         fs::write(directory.path().join("driver"), b"").unwrap();
-        assert!(
-            stored
-                .change(|state| *state = example_state())
-                .await
-                .is_err()
-        );
+        let changed = stored.change(|state| *state = example_state()).await;
+        assert!(changed.is_err());
         assert_eq!(*stored.get(), DriverState::default());
     }
 }

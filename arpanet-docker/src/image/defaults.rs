@@ -4,10 +4,10 @@
 //! privileges in the whole cluster. Therefore only entries count that differ from those of the image.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use arpanet_core::Result;
 use arpanet_core::label::WEAVE_CIDR;
-use arpanet_core::{ErrorKind, Result};
 use bollard::errors::Error as Failure;
 use bollard::models::{ContainerInspectResponse, OciDescriptor};
 use serde::Deserialize;
@@ -15,6 +15,8 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
+use crate::error::if_found;
+use crate::mutex::lock;
 use crate::spec::validate_image_name;
 
 /// Maximum number of concurrent image inspections.
@@ -93,10 +95,6 @@ impl Default for DefaultsCache {
 }
 
 impl DefaultsCache {
-    fn images(&self) -> MutexGuard<'_, HashMap<ImageKey, Arc<OnceCell<ImageDefaults>>>> {
-        self.images.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the defaults of a container's image; see [`inspect_defaults`]. Concurrent calls for one image share a request. A
     /// call takes at most 10 s.
     pub(crate) async fn get(
@@ -107,7 +105,7 @@ impl DefaultsCache {
         let manifest = container.image_manifest_descriptor.as_ref();
         let digest = manifest.and_then(|manifest| manifest.digest.clone());
         let key = (container.image.clone().unwrap_or_default(), digest);
-        let image = Arc::clone(self.images().entry(key).or_default());
+        let image = Arc::clone(lock(&self.images).entry(key).or_default());
         let defaults = image.get_or_try_init(|| async {
             let _slot = self.permits.acquire().await;
             let inspected = inspect_defaults(client, container).await.map_err(Some)?;
@@ -123,7 +121,7 @@ impl DefaultsCache {
 
     /// Removes images that are not in use.
     pub(crate) fn retain(&self, is_used: impl Fn(&str) -> bool) {
-        self.images().retain(|(image, _), _| is_used(image));
+        lock(&self.images).retain(|(image, _), _| is_used(image));
     }
 }
 
@@ -131,7 +129,7 @@ impl DefaultsCache {
 /// response is invalid or about another platform.
 ///
 /// # Errors
-/// Any failure except [`ErrorKind::NotFound`]: the image may exist, and a retry may succeed.
+/// Any failure except `NotFound`: the image may exist, and a retry may succeed.
 pub(crate) async fn inspect_defaults(
     client: &EngineClient,
     container: &ContainerInspectResponse,
@@ -141,11 +139,8 @@ pub(crate) async fn inspect_defaults(
         return Ok(None);
     }
     let manifest = container.image_manifest_descriptor.as_ref();
-    match client.get(&uri(image, manifest)).await {
-        Ok(body) => Ok(parse(&body, manifest)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let body = if_found(client.get(&uri(image, manifest)).await)?;
+    Ok(body.and_then(|body| parse(&body, manifest)))
 }
 
 /// Reads the defaults that a new container of this image would have. Returns `None` if they are unknown.
@@ -175,14 +170,9 @@ fn uri(image: &str, manifest: Option<&OciDescriptor>) -> String {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ImageInspection {
-    descriptor: Option<ManifestDescriptor>,
+    descriptor: Option<OciDescriptor>,
     architecture: Option<String>,
     config: Option<ImageConfig>,
-}
-
-#[derive(Deserialize)]
-struct ManifestDescriptor {
-    digest: String,
 }
 
 #[derive(Deserialize)]
@@ -200,7 +190,7 @@ struct ImageConfig {
 fn parse(body: &[u8], manifest: Option<&OciDescriptor>) -> Option<ImageDefaults> {
     let inspected: ImageInspection = serde_json::from_slice(body).ok()?;
     if let Some(manifest) = manifest {
-        let digest = inspected.descriptor.map(|descriptor| descriptor.digest);
+        let digest = inspected.descriptor?.digest;
         if digest.is_none() || digest != manifest.digest {
             return None;
         }

@@ -12,8 +12,8 @@ pub(crate) use self::defaults::{
 use arpanet_core::runtime::{PullPolicy, PullReporter, PullRequest, PulledImage};
 use arpanet_core::{ErrorKind, Result};
 
-use crate::client::{EngineClient, QUERY_TIMEOUT};
-use crate::error::backend_error;
+use crate::client::EngineClient;
+use crate::error::{backend_error, if_found};
 
 /// Pulls an image as its pull policy requires.
 pub(crate) async fn pull(
@@ -49,14 +49,6 @@ pub(crate) async fn pull(
 
 /// Returns the id of a local image.
 pub(crate) async fn find_image_id(client: &EngineClient, image: &str) -> Result<Option<String>> {
-    let inspected = client
-        .request(QUERY_TIMEOUT, |docker| async move {
-            docker.inspect_image(image).await
-        })
-        .await;
-    match inspected {
-        Ok(image) => Ok(Some(image.id.unwrap_or_default())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let inspected = client.query(async |docker| docker.inspect_image(image).await);
+    Ok(if_found(inspected.await)?.map(|image| image.id.unwrap_or_default()))
 }

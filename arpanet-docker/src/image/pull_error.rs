@@ -221,91 +221,65 @@ mod tests {
 
     #[test]
     fn classifies_messages_of_docker_and_podman() {
-        for (message, kind) in [
-            // docker 20.10
-            (
+        // The messages are from Docker 20.10, Docker with the containerd store, and Podman.
+        let check = |kind, messages: &[&str]| {
+            for message in messages {
+                let error = pull_error(&PullRequest::new("web:1"), message);
+                assert_eq!(error.kind(), kind, "{message}");
+                assert!(error.hint().is_some(), "{message}");
+                let source = error.source().unwrap().to_string();
+                assert!(source.contains(message), "{source}");
+            }
+        };
+        check(
+            ErrorKind::NotFound,
+            &[
                 "manifest for 127.0.0.1:5000/web:2 not found: manifest unknown: manifest unknown",
-                ErrorKind::NotFound,
-            ),
-            (
                 "pull access denied for nonexistent, repository does not exist or may require 'docker login': denied: requested access to the resource is denied",
-                ErrorKind::NotFound,
-            ),
-            (
-                "Get \"http://127.0.0.1:5000/v2/\": dial tcp 127.0.0.1:5000: connect: connection refused",
-                ErrorKind::Unavailable,
-            ),
-            (
-                "Get \"https://registry.example/v2/\": dial tcp: lookup registry.example: no such host",
-                ErrorKind::Unavailable,
-            ),
-            (
-                "Get \"https://registry.example/v2/\": net/http: request canceled while waiting for connection (Client.Timeout exceeded while awaiting headers)",
-                ErrorKind::Unavailable,
-            ),
-            (
-                "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": no basic auth credentials",
-                ErrorKind::Unauthenticated,
-            ),
-            (
-                "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": unauthorized: authentication required",
-                ErrorKind::Unauthenticated,
-            ),
-            (
-                "Get \"https://10.0.0.1:5000/v2/\": http: server gave HTTP response to HTTPS client",
-                ErrorKind::Incompatible,
-            ),
-            (
-                "Get \"https://10.0.0.1:5000/v2/\": x509: certificate signed by unknown authority",
-                ErrorKind::Incompatible,
-            ),
-            (
-                "no matching manifest for linux/arm64/v8 in the manifest list entries",
-                ErrorKind::Incompatible,
-            ),
-            (
-                "toomanyrequests: You have reached your pull rate limit",
-                ErrorKind::Unavailable,
-            ),
-            (
-                "write /var/lib/docker/tmp/GetImageBlob1: no space left on device",
-                ErrorKind::Exhausted,
-            ),
-            (
-                "invalid reference format: repository name must be lowercase",
-                ErrorKind::InvalidInput,
-            ),
-            // with containerd's store
-            (
                 "failed to resolve reference \"registry.example/web:1\": registry.example/web:1: not found",
-                ErrorKind::NotFound,
-            ),
-            (
-                "failed to authorize: failed to fetch anonymous token: unexpected status: 401 Unauthorized",
-                ErrorKind::Unauthenticated,
-            ),
-            ("error from registry: denied", ErrorKind::PermissionDenied),
-            // Podman
-            (
                 "initializing source docker://127.0.0.1:5000/web:2: reading manifest 2 in 127.0.0.1:5000/web: manifest unknown",
-                ErrorKind::NotFound,
-            ),
-            (
-                "initializing source docker://127.0.0.1:5000/web:1: unable to retrieve auth token: invalid username/password: unauthorized: authentication required",
-                ErrorKind::Unauthenticated,
-            ),
-            (
+            ],
+        );
+        check(
+            ErrorKind::Unavailable,
+            &[
+                "Get \"http://127.0.0.1:5000/v2/\": dial tcp 127.0.0.1:5000: connect: connection refused",
+                "Get \"https://registry.example/v2/\": dial tcp: lookup registry.example: no such host",
+                "Get \"https://registry.example/v2/\": net/http: request canceled while waiting for connection (Client.Timeout exceeded while awaiting headers)",
+                "toomanyrequests: You have reached your pull rate limit",
                 "initializing source docker://127.0.0.1:1/web:1: pinging container registry 127.0.0.1:1: Get \"http://127.0.0.1:1/v2/\": dial tcp 127.0.0.1:1: connect: connection refused",
-                ErrorKind::Unavailable,
-            ),
-            ("something else", ErrorKind::Unavailable),
-        ] {
-            let error = pull_error(&PullRequest::new("web:1"), message);
-            assert_eq!(error.kind(), kind, "{message}");
-            assert!(error.hint().is_some(), "{message}");
-            let source = error.source().unwrap().to_string();
-            assert!(source.contains(message), "{source}");
-        }
+                "something else",
+            ],
+        );
+        check(
+            ErrorKind::Unauthenticated,
+            &[
+                "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": no basic auth credentials",
+                "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": unauthorized: authentication required",
+                "failed to authorize: failed to fetch anonymous token: unexpected status: 401 Unauthorized",
+                "initializing source docker://127.0.0.1:5000/web:1: unable to retrieve auth token: invalid username/password: unauthorized: authentication required",
+            ],
+        );
+        check(
+            ErrorKind::Incompatible,
+            &[
+                "Get \"https://10.0.0.1:5000/v2/\": http: server gave HTTP response to HTTPS client",
+                "Get \"https://10.0.0.1:5000/v2/\": x509: certificate signed by unknown authority",
+                "no matching manifest for linux/arm64/v8 in the manifest list entries",
+            ],
+        );
+        check(
+            ErrorKind::Exhausted,
+            &["write /var/lib/docker/tmp/GetImageBlob1: no space left on device"],
+        );
+        check(
+            ErrorKind::InvalidInput,
+            &["invalid reference format: repository name must be lowercase"],
+        );
+        check(
+            ErrorKind::PermissionDenied,
+            &["error from registry: denied"],
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Decodes the engine's messages during a pull, a stream of JSON objects. Without I/O.
 
 use arpanet_core::runtime::{PullPhase, PullProgress};
+use bollard::models::{ErrorDetail, ProgressDetail};
 use serde::Deserialize;
 
 /// Maximum length of a message.
@@ -25,19 +26,6 @@ struct PullMessage {
     error: Option<String>,
     #[serde(rename = "errorDetail")]
     error_detail: Option<ErrorDetail>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ProgressDetail {
-    current: Option<i64>,
-    total: Option<i64>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ErrorDetail {
-    message: Option<String>,
 }
 
 impl PullMessage {
@@ -119,6 +107,10 @@ mod tests {
         "{\"status\":\"Status: Downloaded newer image for 127.0.0.1:5000/team/web:1\"}\r\n",
     );
 
+    fn decode(bytes: &[u8]) -> serde_json::Result<Vec<PullStreamEvent>> {
+        JsonStreamDecoder::default().decode(bytes)
+    }
+
     fn expected_events() -> Vec<PullStreamEvent> {
         [
             PullProgress::new("83ec", PullPhase::Waiting),
@@ -151,9 +143,7 @@ mod tests {
             ),
             (r#"{"error":"manifest unknown"}"#, "manifest unknown"),
         ] {
-            let events = JsonStreamDecoder::default()
-                .decode(line.as_bytes())
-                .unwrap();
+            let events = decode(line.as_bytes()).unwrap();
             assert_eq!(events, [PullStreamEvent::Failed(text.to_owned())]);
         }
     }
@@ -162,9 +152,7 @@ mod tests {
     fn ignores_invalid_byte_counts() {
         let line = r#"{"status":"Downloading","progressDetail":{"current":9,"total":-1},"id":"a"}
             {"status":"Downloading","progressDetail":{"current":12,"total":9},"id":"a"}"#;
-        let events = JsonStreamDecoder::default()
-            .decode(line.as_bytes())
-            .unwrap();
+        let events = decode(line.as_bytes()).unwrap();
         let layer = |current, total| {
             PullStreamEvent::Layer(
                 PullProgress::new("a", PullPhase::Downloading).bytes(current, total),
@@ -175,15 +163,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_and_oversized_messages() {
-        assert!(JsonStreamDecoder::default().decode(b"<html>").is_err());
-        let endless = vec![b' '; 10];
-        assert!(
-            JsonStreamDecoder::default()
-                .decode(&endless)
-                .unwrap()
-                .is_empty()
-        );
+        assert!(decode(b"<html>").is_err());
+        assert!(decode(&[b' '; 10]).unwrap().is_empty());
         let long = [b"{\"status\":\"".to_vec(), vec![b'a'; MAX_MESSAGE_BYTES]].concat();
-        assert!(JsonStreamDecoder::default().decode(&long).is_err());
+        assert!(decode(&long).is_err());
     }
 }

@@ -1,33 +1,25 @@
 //! Sends pull requests to the engine.
 //!
-//! Bollard is not used here: it does not encode credentials with the URL-safe base64 alphabet, which engines expect, so some
-//! passwords would be rejected.
+//! Bollard 0.21 is not used here. It does not encode credentials with the URL-safe base64 alphabet, so engines would reject some
+//! passwords. It also ignores the field `error` of progress messages.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use arpanet_core::runtime::{PullReporter, PullRequest, RegistryCredentials};
-use arpanet_core::{Error, ErrorKind, Result};
-use axum::body::{Body, Bytes, to_bytes};
-use axum::http::{HeaderValue, Request, Response, StatusCode, header};
+use arpanet_core::{ErrorKind, Result};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE;
-use futures_util::StreamExt;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use serde::{Deserialize, Serialize};
-use tokio::net::UnixStream;
+use reqwest::header::HeaderValue;
+use reqwest::{Method, RequestBuilder, StatusCode};
+use serde_json::{Value, json};
 
 use super::pull_error::pull_error;
 use super::pull_events::{JsonStreamDecoder, PullStreamEvent};
 use crate::client::EngineClient;
-use crate::error::{backend_error, connection_error};
+use crate::error::{backend_error, http_error};
 
 /// How long the engine can be silent, for example while it contacts the registry or verifies a layer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Maximum length of an error response.
-const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// Pulls an image and reports the progress. Dropping the future cancels the pull in the engine.
 pub(super) async fn pull(
@@ -35,65 +27,22 @@ pub(super) async fn pull(
     request: &PullRequest,
     reporter: &PullReporter,
 ) -> Result<()> {
-    let http_request = build_request(request)?;
-    let stream = UnixStream::connect(client.socket())
-        .await
-        .map_err(|source| connection_error(client.socket(), source))?;
-    let broken = |source| {
-        let message = "the engine interrupted the pull";
-        backend_error(ErrorKind::Unavailable, message).with_source(source)
-    };
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(broken)?;
-    let exchange = async {
-        let response = with_idle_timeout(sender.send_request(http_request))
+    let response = with_idle_timeout(build_request(client, request)?.send()).await?;
+    let mut response = response.map_err(|source| http_error(client.socket(), source))?;
+    if response.status() != StatusCode::OK {
+        let body = with_idle_timeout(response.text())
             .await?
-            .map_err(broken)?;
-        read_progress(request, response.map(Body::new), reporter).await
-    };
-    let connection = async {
-        let _ = connection.await;
-        // The reader of the response reports the end of the connection.
-        std::future::pending::<Infallible>().await
-    };
-    tokio::select! {
-        result = exchange => result,
-        never = connection => match never {},
+            .unwrap_or_default();
+        return Err(pull_error(request, &error_message(&body)));
     }
-}
-
-async fn with_idle_timeout<T>(operation: impl Future<Output = T>) -> Result<T> {
-    tokio::time::timeout(IDLE_TIMEOUT, operation)
-        .await
-        .map_err(|_| {
-            let message =
-                format!("the engine has reported no progress of the pull for {IDLE_TIMEOUT:?}");
-            backend_error(ErrorKind::Timeout, message)
-                .with_hint("try again: complete layers are kept")
-        })
-}
-
-async fn read_progress(
-    request: &PullRequest,
-    response: Response<Body>,
-    reporter: &PullReporter,
-) -> Result<()> {
-    let status = response.status();
-    if status != StatusCode::OK {
-        let body = with_idle_timeout(to_bytes(response.into_body(), MAX_ERROR_BYTES)).await?;
-        return Err(pull_error(
-            request,
-            &error_message(&body.unwrap_or_default()),
-        ));
-    }
-    let mut body = response.into_body().into_data_stream();
+    let interrupted = |source| {
+        backend_error(ErrorKind::Unavailable, "the engine interrupted the pull").with_source(source)
+    };
     let mut decoder = JsonStreamDecoder::default();
-    while let Some(chunk) = with_idle_timeout(body.next()).await? {
-        let chunk = chunk.map_err(|source| {
-            let message = "the engine interrupted the pull";
-            backend_error(ErrorKind::Unavailable, message).with_source(source)
-        })?;
+    while let Some(chunk) = with_idle_timeout(response.chunk())
+        .await?
+        .map_err(interrupted)?
+    {
         let events = decoder.decode(&chunk).map_err(|source| {
             let message = "the engine sent an invalid progress message";
             backend_error(ErrorKind::Incompatible, message).with_source(source)
@@ -108,30 +57,30 @@ async fn read_progress(
     Ok(())
 }
 
+async fn with_idle_timeout<T>(operation: impl Future<Output = T>) -> Result<T> {
+    tokio::time::timeout(IDLE_TIMEOUT, operation)
+        .await
+        .map_err(|_| {
+            let message =
+                format!("the engine has reported no progress of the pull for {IDLE_TIMEOUT:?}");
+            backend_error(ErrorKind::Timeout, message)
+                .with_hint("try again: complete layers are kept")
+        })
+}
+
 /// Returns the message of an error response.
-fn error_message(body: &Bytes) -> String {
-    #[derive(Deserialize)]
-    struct EngineErrorBody {
-        message: String,
-    }
-    serde_json::from_slice::<EngineErrorBody>(body).map_or_else(
-        |_| String::from_utf8_lossy(body).into_owned(),
-        |body| body.message,
-    )
+fn error_message(body: &str) -> String {
+    let json: Value = serde_json::from_str(body).unwrap_or_default();
+    json["message"].as_str().unwrap_or(body).to_owned()
 }
 
-fn build_request(request: &PullRequest) -> Result<Request<Body>> {
-    // Valid image names need no URL encoding; see [`validate_image_name`](crate::spec::validate_image_name).
-    let uri = format!("/images/create?fromImage={}", with_tag(&request.image));
-    let mut http_request = Request::post(uri).header(header::HOST, "docker");
-    if let Some(credentials) = &request.credentials {
-        http_request = http_request.header("X-Registry-Auth", encode_credentials(credentials)?);
-    }
-    http_request.body(Body::empty()).map_err(request_error)
-}
-
-fn request_error(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-    backend_error(ErrorKind::Internal, "cannot create the pull request").with_source(source)
+fn build_request(client: &EngineClient, request: &PullRequest) -> Result<RequestBuilder> {
+    let post = client.http(Method::POST, "/images/create")?;
+    let post = post.query(&[("fromImage", with_tag(&request.image))]);
+    Ok(match &request.credentials {
+        Some(credentials) => post.header("X-Registry-Auth", encode_credentials(credentials)?),
+        None => post,
+    })
 }
 
 /// Adds the tag `latest` if there is none. Docker would pull all tags otherwise.
@@ -145,32 +94,19 @@ fn with_tag(image: &str) -> String {
 
 /// Encodes credentials for the header `X-Registry-Auth`.
 fn encode_credentials(credentials: &RegistryCredentials) -> Result<HeaderValue> {
-    #[derive(Default, Serialize)]
-    struct AuthConfig<'a> {
-        #[serde(skip_serializing_if = "str::is_empty")]
-        username: &'a str,
-        #[serde(skip_serializing_if = "str::is_empty")]
-        password: &'a str,
-        #[serde(skip_serializing_if = "str::is_empty")]
-        identitytoken: &'a str,
-        #[serde(skip_serializing_if = "str::is_empty")]
-        registrytoken: &'a str,
-    }
-    let mut encoded = AuthConfig::default();
-    match credentials {
+    let json = match credentials {
         RegistryCredentials::Password { username, password } => {
-            (encoded.username, encoded.password) = (username, password);
+            json!({"username": username, "password": password})
         }
-        RegistryCredentials::IdentityToken(token) => encoded.identitytoken = token,
-        RegistryCredentials::RegistryToken(token) => encoded.registrytoken = token,
+        RegistryCredentials::IdentityToken(token) => json!({"identitytoken": token}),
+        RegistryCredentials::RegistryToken(token) => json!({"registrytoken": token}),
         _ => {
             let message = "the engine does not support this type of credentials";
             return Err(backend_error(ErrorKind::Unsupported, message));
         }
-    }
-    let encoded = serde_json::to_vec(&encoded).map_err(request_error)?;
-    let mut value =
-        HeaderValue::try_from(BASE64_URL_SAFE.encode(encoded)).map_err(request_error)?;
+    };
+    let mut value = HeaderValue::try_from(BASE64_URL_SAFE.encode(json.to_string()))
+        .map_err(|_| backend_error(ErrorKind::Internal, "cannot encode the credentials"))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -203,7 +139,8 @@ mod tests {
             let decoded: serde_json::Value = serde_json::from_slice(&decoded).unwrap();
             assert_eq!(decoded["password"], password);
             let request = PullRequest::new("web").credentials(Some(credentials));
-            let shown = format!("{:?}", build_request(&request).unwrap());
+            let client = EngineClient::new("/run/docker.sock".into());
+            let shown = format!("{:?}", build_request(&client, &request).unwrap());
             assert!(!shown.contains(text), "{shown}");
         }
         let token = RegistryCredentials::IdentityToken("abc".to_owned());
@@ -221,7 +158,7 @@ mod tests {
             ("Bad Gateway", "Bad Gateway"),
             ("", ""),
         ] {
-            assert_eq!(error_message(&Bytes::from(body)), expected);
+            assert_eq!(error_message(body), expected);
         }
     }
 }

@@ -1,23 +1,19 @@
 //! Containers that share the network and the processes of the host, for programs that configure its network.
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::PathBuf;
 
 use arpanet_core::runtime::{HostContainerRuntime, HostContainerSpec, PullReporter, PullRequest};
 use arpanet_core::{ErrorKind, Result};
 use async_trait::async_trait;
-use bollard::container::LogOutput;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
-use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, InspectContainerOptions, LogsOptionsBuilder,
-    RemoveContainerOptionsBuilder, StartContainerOptions,
-};
-use futures_util::StreamExt;
+use bollard::query_parameters::LogsOptionsBuilder;
+use futures_util::TryStreamExt;
 
-use super::ignore_not_found;
+use super::running_pid;
 use crate::DockerConfig;
-use crate::client::{EngineClient, OPERATION_TIMEOUT, QUERY_TIMEOUT};
-use crate::error::backend_error;
+use crate::client::EngineClient;
+use crate::error::{backend_error, if_found};
 use crate::{image, spec};
 
 /// Capabilities for networks, packets, namespaces and kernel modules, but not for disks and devices.
@@ -69,91 +65,22 @@ impl DockerHostContainers {
     }
 
     async fn run(&self, container: &HostContainerSpec) -> Result<i32> {
-        self.pull_image(&container.image).await?;
-        self.remove_container(&container.name).await?;
-        let options = CreateContainerOptionsBuilder::default()
-            .name(&container.name)
-            .build();
+        let HostContainerSpec { name, image, .. } = container;
+        self.pull_image(image).await?;
+        self.client.remove_container(name).await?;
         let body = create_body(container);
-        self.client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker.create_container(Some(options), body).await
-            })
-            .await?;
-        let name = container.name.as_str();
-        self.client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker
-                    .start_container(name, None::<StartContainerOptions>)
-                    .await
-            })
-            .await?;
-        let inspected = self.client.inspect_container(name).await?;
-        let pid = inspected
-            .state
-            .and_then(|state| state.pid)
-            .unwrap_or_default();
-        match i32::try_from(pid) {
-            Ok(pid) if pid > 0 => Ok(pid),
-            _ => {
-                let message = format!(
-                    "the container {name} of the image {} exited immediately",
-                    container.image
-                );
-                let output = self.recent_logs(name).await.unwrap_or_default();
-                let error = backend_error(ErrorKind::Unavailable, message);
-                Err(match output.is_empty() {
-                    true => error,
-                    false => error.with_source(backend_error(ErrorKind::Unavailable, output)),
-                })
-            }
+        self.client.create_container(name, body).await?;
+        self.client.start_container(name).await?;
+        if let Some(pid) = running_pid(&self.client.inspect_container(name).await?) {
+            return Ok(pid);
         }
-    }
-
-    async fn remove_container(&self, name: &str) -> Result<()> {
-        let options = RemoveContainerOptionsBuilder::default()
-            .force(true)
-            .v(true)
-            .build();
-        let removed = self
-            .client
-            .request(OPERATION_TIMEOUT, |docker| async move {
-                docker.remove_container(name, Some(options)).await
-            })
-            .await;
-        ignore_not_found(removed)
-    }
-
-    async fn recent_logs(&self, name: &str) -> Result<String> {
-        let options = LogsOptionsBuilder::default()
-            .stdout(true)
-            .stderr(true)
-            .tail(LOG_TAIL_LINES)
-            .build();
-        let logs = self
-            .client
-            .request(QUERY_TIMEOUT, |docker| async move {
-                docker
-                    .inspect_container(name, None::<InspectContainerOptions>)
-                    .await?;
-                let mut output = String::new();
-                let mut frames = docker.logs(name, Some(options));
-                while let Some(frame) = frames.next().await {
-                    if let LogOutput::StdOut { message }
-                    | LogOutput::StdErr { message }
-                    | LogOutput::Console { message } = frame?
-                    {
-                        output.push_str(&String::from_utf8_lossy(&message));
-                    }
-                }
-                Ok(output)
-            })
-            .await;
-        match logs {
-            Ok(output) => Ok(output.lines().map(str::trim).collect::<Vec<_>>().join("; ")),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-            Err(error) => Err(error),
-        }
+        let message = format!("the container {name} of the image {image} exited immediately");
+        let output = self.recent_output(name).await.unwrap_or_default();
+        let error = backend_error(ErrorKind::Unavailable, message);
+        Err(match output.is_empty() {
+            true => error,
+            false => error.with_source(backend_error(ErrorKind::Unavailable, output)),
+        })
     }
 }
 
@@ -165,18 +92,30 @@ impl HostContainerRuntime for DockerHostContainers {
     }
 
     async fn remove(&self, name: &str) -> Result<()> {
-        let removed = self.remove_container(name).await;
+        let removed = self.client.remove_container(name).await.map(drop);
         removed.map_err(|error| error.operation("remove a container on the host's network"))
     }
 
     async fn recent_output(&self, name: &str) -> Result<String> {
-        let output = self.recent_logs(name).await;
-        output.map_err(|error| error.operation("read logs"))
+        let options = LogsOptionsBuilder::default()
+            .stdout(true)
+            .stderr(true)
+            .tail(LOG_TAIL_LINES)
+            .build();
+        let logs = self.client.query(async |docker| {
+            docker.inspect_container(name, None).await?;
+            let frames = docker.logs(name, Some(options));
+            frames.map_ok(|frame| frame.to_string()).try_collect().await
+        });
+        let output: String = if_found(logs.await)
+            .map_err(|error| error.operation("read logs"))?
+            .unwrap_or_default();
+        Ok(output.lines().map(str::trim).collect::<Vec<_>>().join("; "))
     }
 }
 
 fn create_body(container: &HostContainerSpec) -> ContainerCreateBody {
-    let bind = |directory: &Path| format!("{0}:{0}", directory.display());
+    let bind = |directory: &PathBuf| format!("{0}:{0}", directory.display());
     let env = container.env.0.iter();
     let log_options = [("max-size", MAX_LOG_FILE_SIZE), ("max-file", "2")];
     let log_options = log_options.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -199,13 +138,7 @@ fn create_body(container: &HostContainerSpec) -> ContainerCreateBody {
             ]),
             network_mode: Some("host".to_owned()),
             pid_mode: Some("host".to_owned()),
-            binds: Some(
-                container
-                    .mounts
-                    .iter()
-                    .map(|directory| bind(directory))
-                    .collect(),
-            ),
+            binds: Some(container.mounts.iter().map(bind).collect()),
             log_config: Some(HostConfigLogConfig {
                 typ: Some("json-file".to_owned()),
                 config: Some(HashMap::from(log_options)),

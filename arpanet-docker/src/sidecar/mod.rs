@@ -4,24 +4,23 @@ mod host_containers;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use arpanet_core::runtime::{PullReporter, PullRequest};
 use arpanet_core::{ContainerName, ErrorKind, Result};
+use bollard::Docker;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, HostConfig, Mount, MountType,
 };
-use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptionsBuilder,
-    StartContainerOptions, StopContainerOptionsBuilder,
-};
+use bollard::query_parameters::RemoveVolumeOptions;
 use serde::{Deserialize, Serialize};
 
 pub use self::host_containers::DockerHostContainers;
 
-use crate::client::{EngineClient, OPERATION_TIMEOUT};
+use crate::client::EngineClient;
 use crate::config::DockerConfig;
 use crate::creator_settings;
-use crate::error::backend_error;
+use crate::error::{backend_error, if_found};
 use crate::image;
 use crate::spec::validate_image_name;
 
@@ -117,7 +116,7 @@ impl SidecarContainer {
         let existing = match self.inspect().await? {
             Some(inspected) if self.matches_config(&inspected).await? => Some(inspected),
             Some(_) => {
-                self.remove_container().await?;
+                self.client.remove_container(name).await?;
                 None
             }
             None => None,
@@ -127,19 +126,10 @@ impl SidecarContainer {
         }
         if existing.is_none() {
             self.pull_image().await?;
-            let options = CreateContainerOptionsBuilder::default().name(name).build();
             let body = self.create_body()?;
-            let created = self.client.request(OPERATION_TIMEOUT, |docker| async move {
-                docker.create_container(Some(options), body).await
-            });
-            created.await?;
+            self.client.create_container(name, body).await?;
         }
-        let started = self.client.request(OPERATION_TIMEOUT, |docker| async move {
-            docker
-                .start_container(name, None::<StartContainerOptions>)
-                .await
-        });
-        started.await.map_err(|error| {
+        self.client.start_container(name).await.map_err(|error| {
             let message = format!("the container {name} cannot be started");
             backend_error(error.kind(), message)
                 .with_source(error)
@@ -158,11 +148,9 @@ impl SidecarContainer {
     /// [`Unavailable`](ErrorKind::Unavailable) if the engine does not respond.
     pub async fn stop(&self) -> Result<()> {
         let name = self.config.name.as_str();
-        let options = StopContainerOptionsBuilder::default().t(1).build();
-        let stopped = self.client.request(OPERATION_TIMEOUT, |docker| async move {
-            docker.stop_container(name, Some(options)).await
-        });
-        ignore_not_found(stopped.await)
+        self.client
+            .stop_container(name, Duration::from_secs(1))
+            .await
     }
 
     /// Removes the container and its volume. A second call has no effect.
@@ -173,37 +161,21 @@ impl SidecarContainer {
     pub async fn remove(&self) -> Result<()> {
         if let Some(inspected) = self.inspect().await? {
             self.matches_config(&inspected).await?;
-            self.remove_container().await?;
+            self.client
+                .remove_container(self.config.name.as_str())
+                .await?;
         }
         let Some((volume, _)) = &self.config.volume else {
             return Ok(());
         };
-        let options = RemoveVolumeOptionsBuilder::default().force(true).build();
-        let removed = self.client.request(OPERATION_TIMEOUT, |docker| async move {
-            docker.remove_volume(volume, Some(options)).await
-        });
-        ignore_not_found(removed.await)
+        let options = RemoveVolumeOptions { force: true };
+        let remove = async |docker: Docker| docker.remove_volume(volume, Some(options)).await;
+        if_found(self.client.change(remove).await).map(drop)
     }
 
     async fn inspect(&self) -> Result<Option<ContainerInspectResponse>> {
-        match self
-            .client
-            .inspect_container(self.config.name.as_str())
-            .await
-        {
-            Ok(inspected) => Ok(Some(inspected)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn remove_container(&self) -> Result<()> {
         let name = self.config.name.as_str();
-        let options = RemoveContainerOptionsBuilder::default().force(true).build();
-        let removed = self.client.request(OPERATION_TIMEOUT, |docker| async move {
-            docker.remove_container(name, Some(options)).await
-        });
-        ignore_not_found(removed.await)
+        if_found(self.client.inspect_container(name).await)
     }
 
     /// Whether a container was created with this configuration.
@@ -269,11 +241,4 @@ fn running_pid(inspected: &ContainerInspectResponse) -> Option<i32> {
     let state = inspected.state.as_ref()?;
     let pid = i32::try_from(state.pid?).ok()?;
     (state.running == Some(true) && pid > 0).then_some(pid)
-}
-
-fn ignore_not_found(result: Result<()>) -> Result<()> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }

@@ -48,12 +48,19 @@ fn inspected_from_spec(spec: &ContainerSpec) -> ContainerInspectResponse {
 }
 
 /// Converts an inspection of a container whose image has no defaults.
-fn read_with_plain_image(inspected: &ContainerInspectResponse) -> Result<InspectedContainer> {
-    from_inspection(
-        inspected,
-        &LabelChanges::new(),
-        Some(&ImageDefaults::default()),
-    )
+fn read_with_changes(
+    inspected: &ContainerInspectResponse,
+    changes: LabelChanges,
+) -> InspectedContainer {
+    from_inspection(inspected, &changes, Some(&ImageDefaults::default())).unwrap()
+}
+
+fn read(inspected: &ContainerInspectResponse) -> InspectedContainer {
+    read_with_changes(inspected, LabelChanges::new())
+}
+
+fn attached_address() -> (String, Option<String>) {
+    ("arpanet.addresses".into(), Some("+10.3.0.5/16@1".into()))
 }
 
 fn running(mode: &str) -> ContainerInspectResponse {
@@ -73,7 +80,7 @@ fn running(mode: &str) -> ContainerInspectResponse {
 
 #[test]
 fn reads_back_the_original_spec() {
-    let inspected = read_with_plain_image(&inspected_from_spec(&spec())).unwrap();
+    let inspected = read(&inspected_from_spec(&spec()));
     assert_eq!(inspected.original_spec, Some(spec()));
     assert_eq!(inspected.container.spec, spec());
     assert_eq!(inspected.container.state, ContainerState::Created);
@@ -91,19 +98,8 @@ fn keeps_environment_values_out_of_labels() {
 
 #[test]
 fn applies_label_changes_without_changing_the_original_spec() {
-    let changes = [
-        ("team".to_owned(), None),
-        (
-            "arpanet.addresses".to_owned(),
-            Some("+10.3.0.5/16@1".to_owned()),
-        ),
-    ];
-    let inspected = from_inspection(
-        &inspected_from_spec(&spec()),
-        &changes.into(),
-        Some(&ImageDefaults::default()),
-    )
-    .unwrap();
+    let changes = [("team".to_owned(), None), attached_address()];
+    let inspected = read_with_changes(&inspected_from_spec(&spec()), changes.into());
     let labels = &inspected.container.spec.labels;
     assert_eq!(labels.len(), 1);
     assert_eq!(labels["arpanet.addresses"], "+10.3.0.5/16@1");
@@ -158,7 +154,7 @@ fn reports_no_namespace_if_it_is_shared() {
         ("container:0123", false),
         ("ns:/run/netns/x", false),
     ] {
-        let inspected = read_with_plain_image(&running(mode)).unwrap();
+        let inspected = read(&running(mode));
         assert_eq!(inspected.container.state, ContainerState::Running);
         let path = NetNamespace::Path(PathBuf::from("/proc/77/ns/net"));
         assert_eq!(inspected.container.namespace, own.then_some(path), "{mode}");
@@ -171,7 +167,7 @@ fn reports_a_restarting_container_as_exited() {
     let state = inspected.state.as_mut().unwrap();
     state.restarting = Some(true);
     state.exit_code = Some(7);
-    let inspected = read_with_plain_image(&inspected).unwrap();
+    let inspected = read(&inspected);
     assert_eq!(
         inspected.container.state,
         ContainerState::Exited { code: 7 }
@@ -184,33 +180,16 @@ fn ignores_an_unreadable_spec_label() {
     let mut inspected = inspected_from_spec(&spec());
     let labels = inspected.config.as_mut().unwrap().labels.as_mut().unwrap();
     labels.insert(SPEC_LABEL.to_owned(), "{\"later\":1}".to_owned());
-    let inspected = read_with_plain_image(&inspected).unwrap();
+    let inspected = read(&inspected);
     assert_eq!(inspected.original_spec, None);
     assert_eq!(inspected.container.name.as_str(), "w1");
 }
 
 #[test]
 fn manages_only_containers_with_settings() {
-    let body = ContainerCreateBody::default();
-    assert!(
-        !read_with_plain_image(&inspected(body, "x"))
-            .unwrap()
-            .is_managed
-    );
-    let changes = [(
-        "arpanet.addresses".to_owned(),
-        Some("+10.3.0.5/16@1".to_owned()),
-    )];
-    let body = ContainerCreateBody::default();
-    assert!(
-        from_inspection(
-            &inspected(body, "x"),
-            &changes.into(),
-            Some(&ImageDefaults::default())
-        )
-        .unwrap()
-        .is_managed
-    );
+    let plain = inspected(ContainerCreateBody::default(), "x");
+    assert!(!read(&plain).is_managed);
+    assert!(read_with_changes(&plain, [attached_address()].into()).is_managed);
 }
 
 /// Returns a container that was created without options, and its image with these entries.
@@ -269,7 +248,7 @@ fn ignores_settings_of_the_image() {
             assert_eq!(inspected.original_spec, None);
         }
         // Without the image's defaults, the same entries would take effect.
-        let passed = read_with_plain_image(&container).unwrap();
+        let passed = read(&container);
         assert!(!has_no_settings(&passed.container.spec), "{labels:?}");
     }
 }
@@ -315,7 +294,7 @@ fn ignores_build_arguments() {
     };
     let mut container = inspected(body, "build");
     container.image = Some(id);
-    let inspected = read_with_plain_image(&container).unwrap();
+    let inspected = read(&container);
     assert!(has_no_settings(&inspected.container.spec));
     assert_eq!(inspected.container.problems.len(), 1);
 }

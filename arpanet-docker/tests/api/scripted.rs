@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio::time::timeout;
 
@@ -43,15 +43,30 @@ impl ScriptedEngineFixture {
         self.api.address()
     }
 
+    /// Sends text from a new client.
+    async fn send(&self, text: &str) -> TcpStream {
+        let mut client = TcpStream::connect(self.address()).await.unwrap();
+        write(&mut client, text).await;
+        client
+    }
+
+    /// Accepts the next connection to the engine.
+    async fn accept(&self) -> UnixStream {
+        let accepting = self.engine.as_ref().unwrap().accept();
+        timeout(TIMEOUT, accepting).await.unwrap().unwrap().0
+    }
+
     /// Connects a client and sends `text`. Returns both ends of the connection after the engine has received it.
     async fn connect(&self, text: &str) -> (TcpStream, UnixStream) {
-        let mut client = TcpStream::connect(self.address()).await.unwrap();
-        client.write_all(text.as_bytes()).await.unwrap();
-        let accepting = self.engine.as_ref().unwrap().accept();
-        let (mut engine, _) = timeout(TIMEOUT, accepting).await.unwrap().unwrap();
+        let client = self.send(text).await;
+        let mut engine = self.accept().await;
         expect_text(&mut engine, text).await;
         (client, engine)
     }
+}
+
+async fn write(to: &mut (impl AsyncWrite + Unpin), text: &str) {
+    to.write_all(text.as_bytes()).await.unwrap();
 }
 
 /// Reads exactly this text.
@@ -81,25 +96,22 @@ const UPGRADED: &str = "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade:
 async fn an_upgraded_stream_closes_each_direction_separately() {
     let fixture = ScriptedEngineFixture::new();
     let (mut client, mut engine) = fixture.connect(UPGRADE).await;
-    engine.write_all(UPGRADED.as_bytes()).await.unwrap();
+    write(&mut engine, UPGRADED).await;
     expect_text(&mut client, UPGRADED).await;
-    client.write_all(b"P").await.unwrap();
+    write(&mut client, "P").await;
     expect_text(&mut engine, "P").await;
-    client
-        .write_all(b"OST what looks like a head")
-        .await
-        .unwrap();
+    write(&mut client, "OST what looks like a head").await;
     client.shutdown().await.unwrap();
     assert_eq!(read_to_end(&mut engine).await, "OST what looks like a head");
-    engine.write_all(b"and a response").await.unwrap();
+    write(&mut engine, "and a response").await;
     drop(engine);
     assert_eq!(read_to_end(&mut client).await, "and a response");
 
     let (mut client, mut engine) = fixture.connect(UPGRADE).await;
-    engine.write_all(b"output").await.unwrap();
+    write(&mut engine, "output").await;
     engine.shutdown().await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "output");
-    client.write_all(b"still listening").await.unwrap();
+    write(&mut client, "still listening").await;
     expect_text(&mut engine, "still listening").await;
     drop(client);
     assert_eq!(read_to_end(&mut engine).await, "");
@@ -114,13 +126,10 @@ async fn forwards_pipelined_requests_on_one_connection() {
         5;a=b\r\nhello\r\n0\r\nT: 1\r\n\r\n";
     let sized = "POST /v1.41/build HTTP/1.1\r\nHost: docker\r\nContent-Length: 5\r\n\r\nhello";
     let all = [chunked, sized, get, chunked].concat();
-    client.write_all(all.as_bytes()).await.unwrap();
+    write(&mut client, &all).await;
     expect_text(&mut engine, &all).await;
     let create = "POST /v1.41/containers/create?name=a HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: 13\r\n\r\n{\"Image\":\"a\"}";
-    client
-        .write_all([create, get].concat().as_bytes())
-        .await
-        .unwrap();
+    write(&mut client, &[create, get].concat()).await;
     let body = r#"{"Image":"a","HostConfig":{"Dns":["172.17.0.1"]}}"#;
     let length = body.len();
     let head = format!(
@@ -136,62 +145,41 @@ async fn adds_dns_to_chunked_and_delayed_bodies() {
     let changed = format!("{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
     let chunked = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
     let (mut client, mut engine) = fixture.connect(chunked).await;
-    client
-        .write_all(b"3\r\n{\"I\r\na\r\nmage\":\"a\"}\r\n0\r\n\r\n")
-        .await
-        .unwrap();
+    write(&mut client, "3\r\n{\"I\r\na\r\nmage\":\"a\"}\r\n0\r\n\r\n").await;
     expect_text(&mut engine, &changed).await;
 
-    let mut client = TcpStream::connect(fixture.address()).await.unwrap();
     let expecting = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: 13\r\nExpect: 100-continue\r\n\r\n";
-    client.write_all(expecting.as_bytes()).await.unwrap();
-    let (mut engine, _) = fixture.engine.as_ref().unwrap().accept().await.unwrap();
+    let mut client = fixture.send(expecting).await;
+    let mut engine = fixture.accept().await;
     let head = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n";
     expect_text(&mut engine, head).await;
-    engine
-        .write_all(b"HTTP/1.1 100 Continue\r\n\r\n")
-        .await
-        .unwrap();
+    write(&mut engine, "HTTP/1.1 100 Continue\r\n\r\n").await;
     expect_text(&mut client, "HTTP/1.1 100 Continue\r\n\r\n").await;
-    client.write_all(b"{\"Image\":\"a\"}").await.unwrap();
+    write(&mut client, "{\"Image\":\"a\"}").await;
     expect_text(&mut engine, &changed).await;
 }
 
 #[tokio::test]
 async fn asks_the_engine_for_the_driver_of_a_network() {
     let fixture = ScriptedEngineFixture::new();
-    let engine = fixture.engine.as_ref().unwrap();
+    let head = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json";
+    let create = |body: &str| format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     for (network, server) in [
         (r#"{"Name":"shop","Driver":"arpanet"}"#, "169.254.1.1"),
         (r#"{"Name":"shop","Driver":"bridge"}"#, "172.17.0.1"),
         (r#"{"message":"network shop not found"}"#, "172.17.0.1"),
     ] {
-        let body = r#"{"HostConfig":{"NetworkMode":"shop"}}"#;
-        let length = body.len();
-        let head = format!(
-            "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
-        );
-        let mut client = TcpStream::connect(fixture.address()).await.unwrap();
-        client
-            .write_all([&head, body].concat().as_bytes())
-            .await
-            .unwrap();
-        let (mut create_request, _) = timeout(TIMEOUT, engine.accept()).await.unwrap().unwrap();
-        let (mut network_request, _) = timeout(TIMEOUT, engine.accept()).await.unwrap().unwrap();
-        let expected = "GET /networks/shop HTTP/1.0\r\nHost: docker\r\n\r\n";
+        let request = create(r#"{"HostConfig":{"NetworkMode":"shop"}}"#);
+        let _client = fixture.send(&request).await;
+        let mut create_request = fixture.accept().await;
+        let mut network_request = fixture.accept().await;
+        let expected = "GET /networks/shop HTTP/1.1\r\naccept: */*\r\nhost: docker\r\n\r\n";
         expect_text(&mut network_request, expected).await;
         let response = format!("HTTP/1.0 200 OK\r\n\r\n{network}");
-        network_request
-            .write_all(response.as_bytes())
-            .await
-            .unwrap();
+        write(&mut network_request, &response).await;
         drop(network_request);
         let body = format!(r#"{{"HostConfig":{{"NetworkMode":"shop","Dns":["{server}"]}}}}"#);
-        let length = body.len();
-        let head = format!(
-            "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
-        );
-        expect_text(&mut create_request, &(head + &body)).await;
+        expect_text(&mut create_request, &create(&body)).await;
     }
 }
 
@@ -209,10 +197,9 @@ async fn forwards_invalid_create_requests_unchanged() {
         let (_client, _engine) = fixture.connect(request).await;
     }
     let cut = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{\"Image";
-    let mut client = TcpStream::connect(fixture.address()).await.unwrap();
-    client.write_all(cut.as_bytes()).await.unwrap();
+    let mut client = fixture.send(cut).await;
     client.shutdown().await.unwrap();
-    let (mut engine, _) = fixture.engine.as_ref().unwrap().accept().await.unwrap();
+    let mut engine = fixture.accept().await;
     assert_eq!(read_to_end(&mut engine).await, cut);
 }
 
@@ -222,10 +209,7 @@ async fn forwards_an_early_error_response_and_the_end_of_the_engine() {
     let (mut client, mut engine) = fixture
         .connect("GET /events HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await;
-    engine
-        .write_all(b"HTTP/1.1 200 OK\r\n\r\nhalf")
-        .await
-        .unwrap();
+    write(&mut engine, "HTTP/1.1 200 OK\r\n\r\nhalf").await;
     drop(engine);
     assert_eq!(
         read_to_end(&mut client).await,
@@ -238,7 +222,7 @@ async fn forwards_an_early_error_response_and_the_end_of_the_engine() {
     // More than all buffers can hold, so some of it is never read.
     let sending = tokio::spawn(async move { writer.write_all(&vec![b'x'; 50_000_000]).await });
     let error_response = "HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n";
-    engine.write_all(error_response.as_bytes()).await.unwrap();
+    write(&mut engine, error_response).await;
     drop(engine);
     expect_text(&mut reader, error_response).await;
     drop(reader);
@@ -298,8 +282,7 @@ async fn responds_503_until_the_engine_is_back() {
     let mut fixture = ScriptedEngineFixture::new();
     drop(fixture.engine.take());
     let get = "GET /info HTTP/1.1\r\nHost: docker\r\n\r\n";
-    let mut client = TcpStream::connect(fixture.address()).await.unwrap();
-    client.write_all(get.as_bytes()).await.unwrap();
+    let mut client = fixture.send(get).await;
     let response = read_to_end(&mut client).await;
     assert!(
         response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"),
@@ -322,11 +305,9 @@ async fn responds_503_until_the_engine_is_back() {
 #[tokio::test]
 async fn rejects_sources_outside_the_system_subnets() {
     let fixture = ScriptedEngineFixture::with(|config| config);
-    let mut client = TcpStream::connect(fixture.address()).await.unwrap();
-    client
-        .write_all(b"GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
-        .await
-        .unwrap();
+    let mut client = fixture
+        .send("GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
+        .await;
     let response = read_to_end(&mut client).await;
     assert!(
         response.starts_with("HTTP/1.1 403 Forbidden\r\n"),
@@ -344,9 +325,9 @@ async fn send_rejected(fixture: &ScriptedEngineFixture, request: &str) -> (Strin
     let get = "GET /info HTTP/1.1\r\nHost: docker\r\n\r\n";
     let (mut client, mut engine) = fixture.connect(get).await;
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-    engine.write_all(response.as_bytes()).await.unwrap();
+    write(&mut engine, response).await;
     expect_text(&mut client, response).await;
-    client.write_all(request.as_bytes()).await.unwrap();
+    write(&mut client, request).await;
     assert_eq!(read_to_end(&mut engine).await, "", "{request:?}");
     drop(engine);
     let response = read_to_end(&mut client).await;
@@ -401,7 +382,7 @@ async fn rejects_a_request_hidden_in_a_malformed_chunk() {
     let head = "POST /build HTTP/1.1\r\nHost: docker\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na";
     let (mut client, mut engine) = fixture.connect(head).await;
     let hidden = "GET /info HTTP/1.1\r\nHost: evil.example\r\n\r\n";
-    client.write_all(hidden.as_bytes()).await.unwrap();
+    write(&mut client, hidden).await;
     assert_eq!(read_to_end(&mut engine).await, "");
     drop(engine);
     let response = read_to_end(&mut client).await;

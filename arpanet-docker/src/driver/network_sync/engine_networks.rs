@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
-use arpanet_core::{AppNet, EndpointId, ErrorKind, Result};
+use arpanet_core::{AppNet, EndpointId, Result};
 use bollard::Docker;
 use bollard::models::{
     EndpointResource, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest,
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
 use crate::driver::DRIVER_NAME;
+use crate::error::if_found;
 
 /// The settings of a network that are the same on all engines, except for its subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +25,6 @@ pub(super) struct NetworkSpec {
     options: BTreeMap<String, String>,
     #[serde(default)]
     ipam_options: BTreeMap<String, String>,
-    #[serde(default)]
     gateway: Option<String>,
     #[serde(default)]
     aux_addresses: BTreeMap<String, String>,
@@ -109,26 +109,21 @@ impl EngineNetworks {
     async fn list_raw(&self) -> Result<Vec<Network>> {
         let filters: HashMap<&str, Vec<&str>> = [("driver", vec![DRIVER_NAME])].into();
         let options = ListNetworksOptionsBuilder::new().filters(&filters).build();
-        let list = |docker: Docker| async move { docker.list_networks(Some(options)).await };
-        self.0.request(QUERY_TIMEOUT, list).await
+        let list = async |docker: Docker| docker.list_networks(Some(options)).await;
+        self.0.query(list).await
     }
 
     /// Returns the endpoints in a network, by container.
     async fn inspect(&self, id: &str) -> Result<HashMap<String, EndpointResource>> {
-        let inspect = |docker: Docker| async move { docker.inspect_network(id, None).await };
-        let network = self.0.request(QUERY_TIMEOUT, inspect).await?;
+        let network = self.0.inspect_network(id).await?;
         Ok(network.containers.unwrap_or_default())
     }
 
     /// Returns all endpoints in the driver's networks, including those without a container.
     pub(in crate::driver) async fn endpoints(&self) -> Result<BTreeSet<EndpointId>> {
         let mut endpoints = BTreeSet::new();
-        for id in self
-            .list_raw()
-            .await?
-            .into_iter()
-            .filter_map(|network| network.id)
-        {
+        let networks = self.list_raw().await?.into_iter();
+        for id in networks.filter_map(|network| network.id) {
             let containers = self.inspect(&id).await?.into_values();
             endpoints
                 .extend(containers.filter_map(|container| container.endpoint_id?.parse().ok()));
@@ -138,17 +133,14 @@ impl EngineNetworks {
 
     pub(super) async fn create(&self, net: AppNet, spec: &NetworkSpec) -> Result<()> {
         let request = create_request(net, spec);
-        let create = |docker: Docker| async move { docker.create_network(request).await };
+        let create = async |docker: Docker| docker.create_network(request).await;
         self.0.request(QUERY_TIMEOUT, create).await.map(drop)
     }
 
     /// Removes a network. Succeeds if it does not exist.
     pub(super) async fn remove(&self, id: &str) -> Result<()> {
-        let remove = |docker: Docker| async move { docker.remove_network(id).await };
-        match self.0.request(QUERY_TIMEOUT, remove).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        let remove = async |docker: Docker| docker.remove_network(id).await;
+        if_found(self.0.request(QUERY_TIMEOUT, remove).await).map(drop)
     }
 
     /// Disconnects all containers from a network.
@@ -158,8 +150,7 @@ impl EngineNetworks {
                 container,
                 force: Some(true),
             };
-            let disconnect =
-                |docker: Docker| async move { docker.disconnect_network(id, request).await };
+            let disconnect = async |docker: Docker| docker.disconnect_network(id, request).await;
             self.0.request(QUERY_TIMEOUT, disconnect).await?;
         }
         Ok(())
@@ -192,9 +183,9 @@ mod tests {
                 "Options": {"a": "b"}, "Labels": {"com.docker.compose.network": "default"}}"#,
         )
         .unwrap();
-        let container = parse_network(inspected.clone()).unwrap();
-        assert_eq!(container.net, "10.1.0.0/16".parse().unwrap());
-        let recreated = create_request(container.net, &container.spec);
+        let network = parse_network(inspected.clone()).unwrap();
+        assert_eq!(network.net, "10.1.0.0/16".parse().unwrap());
+        let recreated = create_request(network.net, &network.spec);
         let created = Network {
             id: Some("other".to_owned()),
             name: Some(recreated.name),
@@ -205,7 +196,7 @@ mod tests {
             labels: recreated.labels,
             ..Network::default()
         };
-        assert_eq!(parse_network(created).unwrap().spec, container.spec);
+        assert_eq!(parse_network(created).unwrap().spec, network.spec);
         let other_driver = Network {
             driver: Some("bridge".to_owned()),
             ..inspected

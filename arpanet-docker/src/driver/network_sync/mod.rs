@@ -5,7 +5,7 @@ mod revision;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use arpanet_core::blocking::{PersistedValue, run_blocking};
@@ -14,8 +14,8 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
 use bytes::Bytes;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use self::engine_networks::EngineNetworks;
 pub use self::engine_networks::remove_networks;
@@ -23,6 +23,7 @@ use self::engine_networks::{ExistingNetwork, NetworkSpec};
 use self::revision::{NetworkRevision, RECORD_PREFIX};
 use super::NetworkDriver;
 use super::state::write_json;
+use crate::mutex::lock;
 
 /// Retry interval while the engine has not finished a change.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,7 +39,7 @@ const LOSS_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct NetworkSync {
     context: Arc<SyncContext>,
-    task: JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
@@ -46,7 +47,7 @@ struct SyncContext {
     local_node: NodeAddr,
     discovery: Arc<dyn Discovery>,
     engine: EngineNetworks,
-    /// The latest state revision of each network.
+    /// The latest known revision of each network.
     revisions: PersistedValue<BTreeMap<AppNet, NetworkRevision>>,
     /// The driver of this engine, which knows the networks that the engine has created.
     driver: Mutex<Weak<NetworkDriver>>,
@@ -62,12 +63,6 @@ struct EngineSyncState {
     missing: BTreeMap<AppNet, Instant>,
     /// Revisions that this node has published.
     published: BTreeMap<AppNet, NetworkRevision>,
-}
-
-impl Drop for NetworkSync {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl NetworkSync {
@@ -98,8 +93,8 @@ impl NetworkSync {
             engine_state: Mutex::default(),
             wake: Notify::new(),
         });
-        let task = tokio::spawn(run(Arc::clone(&context), records));
-        Ok(Self { context, task })
+        let _task = AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&context), records)));
+        Ok(Self { context, _task })
     }
 
     /// Sets the driver of this engine. Networks that the driver knows and the engine has lost are created again.
@@ -333,9 +328,4 @@ impl SyncContext {
         }
         Ok(())
     }
-}
-
-/// Ignores poisoning, because no code panics while it holds one of these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -64,33 +64,16 @@ mod tests {
     fn selects_the_latest_revision_in_any_order() {
         let net: AppNet = "10.1.0.0/16".parse().unwrap();
         let node = |number| NodeAddr::new(0, number).unwrap();
-        let cases = [
-            (
-                vec![(1, revision(1, Some("a"))), (2, revision(2, Some("b")))],
-                revision(2, Some("b")),
-            ),
-            (
-                vec![(1, revision(2, Some("a"))), (2, revision(2, None))],
-                revision(2, None),
-            ),
-            (
-                vec![(1, revision(3, Some("a"))), (2, revision(2, None))],
-                revision(3, Some("a")),
-            ),
-            (
-                vec![(2, revision(1, Some("b"))), (1, revision(1, Some("a")))],
-                revision(1, Some("a")),
-            ),
-        ];
-        for (published, expected) in cases {
-            for published in [published.clone(), published.into_iter().rev().collect()] {
-                let published = published
-                    .iter()
-                    .map(|(number, revision)| (net, node(*number), revision));
-                assert_eq!(
-                    latest_revisions(published),
-                    [(net, expected.clone())].into()
-                );
+        for (winner, loser) in [
+            ((2, revision(2, Some("b"))), (1, revision(1, Some("a")))),
+            ((2, revision(2, None)), (1, revision(2, Some("a")))),
+            ((1, revision(3, Some("a"))), (2, revision(2, None))),
+            ((1, revision(1, Some("a"))), (2, revision(1, Some("b")))),
+        ] {
+            for published in [[&winner, &loser], [&loser, &winner]] {
+                let published = published.map(|(number, revision)| (net, node(*number), revision));
+                let latest = latest_revisions(published);
+                assert_eq!(latest, [(net, winner.1.clone())].into());
             }
         }
         assert_eq!(parse_record_key(&record_key(net)), Some(net));

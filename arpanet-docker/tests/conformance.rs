@@ -5,19 +5,18 @@
 mod engines;
 mod registry;
 
-use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arpanet_core::Runtime;
-use arpanet_core::runtime::{ContainerSpec, ContainerState, RestartPolicy};
+use arpanet_core::runtime::{ContainerState, RestartPolicy};
 use arpanet_docker::{DockerConfig, DockerRuntime};
-use arpanet_lab::{Engine, IMAGE};
+use arpanet_lab::IMAGE;
 use arpanet_testkit::conformance::{self, RuntimeHarness};
 use async_trait::async_trait;
 
-use self::engines::is_available;
+use self::engines::{EngineFixture, shell};
 use self::registry::TestRegistry;
 
 /// A host with an engine and a registry.
@@ -26,22 +25,6 @@ struct EngineHost {
     config: DockerConfig,
     /// The runtime of the current process. It is shared, because Podman takes a second to negotiate its version.
     runtime: Mutex<Arc<DockerRuntime>>,
-    harness_count: AtomicUsize,
-}
-
-impl EngineHost {
-    async fn new(engine: &Engine, directory: &Path) -> Self {
-        let config = DockerConfig::default()
-            .socket(engine.socket())
-            .labels(directory.join("labels.json"));
-        let runtime = DockerRuntime::open(config.clone()).unwrap();
-        Self {
-            registry: TestRegistry::serve(&engine.namespace().unwrap()).await,
-            config,
-            runtime: Mutex::new(Arc::new(runtime)),
-            harness_count: AtomicUsize::new(0),
-        }
-    }
 }
 
 struct DockerHarness {
@@ -80,11 +63,18 @@ impl RuntimeHarness for DockerHarness {
 }
 
 /// Runs the whole suite, and checks that nothing was skipped.
-async fn run_conformance_suite(engine: &Engine) {
+async fn run_conformance_suite(fixture: &EngineFixture) {
     let directory = tempfile::tempdir().unwrap();
-    let host = Arc::new(EngineHost::new(engine, directory.path()).await);
+    let labels = directory.path().join("labels.json");
+    let config = fixture.config.clone().labels(labels);
+    let host = Arc::new(EngineHost {
+        registry: TestRegistry::serve(&fixture.engine.namespace().unwrap()).await,
+        runtime: Mutex::new(Arc::new(DockerRuntime::open(config.clone()).unwrap())),
+        config,
+    });
+    let harness_count = AtomicUsize::new(0);
     let report = conformance::runtime(|| async {
-        let number = host.harness_count.fetch_add(1, Ordering::Relaxed);
+        let number = harness_count.fetch_add(1, Ordering::Relaxed);
         let host = Arc::clone(&host);
         DockerHarness { host, number }
     })
@@ -96,31 +86,26 @@ async fn run_conformance_suite(engine: &Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn docker_passes_the_conformance_suite() {
-    if is_available("docker", "/usr/sbin/dockerd") {
-        run_conformance_suite(&Engine::start().await.unwrap()).await;
+    if let Some(fixture) = EngineFixture::start().await {
+        run_conformance_suite(&fixture).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_passes_the_conformance_suite() {
-    if is_available("podman", "/usr/bin/podman") {
-        run_conformance_suite(&Engine::start_podman().await.unwrap()).await;
+    if let Some(fixture) = EngineFixture::start_podman().await {
+        run_conformance_suite(&fixture).await;
     }
 }
 
 /// Podman before 5 cannot change the restart policy of an existing container.
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_stops_and_restarts_a_container_with_restart_policy_always() {
-    if !is_available("podman", "/usr/bin/podman") {
+    let Some(fixture) = EngineFixture::start_podman().await else {
         return;
-    }
-    let engine = Engine::start_podman().await.unwrap();
-    let config = DockerConfig::default().socket(engine.socket());
-    let runtime = DockerRuntime::connect(config).await.unwrap();
-    let mut spec = ContainerSpec::default();
-    spec.name = Some("always".parse().unwrap());
-    spec.image = Some(IMAGE.to_owned());
-    spec.command = ["sleep", "600"].map(str::to_owned).into();
+    };
+    let runtime = &fixture.runtime;
+    let mut spec = shell("always", "exec sleep 600");
     spec.restart = RestartPolicy::Always;
     spec.stop_grace = Some(Duration::ZERO);
     let name = runtime.create(&spec).await.unwrap().name;

@@ -11,11 +11,14 @@ use arpanet_core::runtime::{Container, Runtime};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{ContainerName, ErrorKind};
 use arpanet_docker::{DockerConfig, DockerRuntime, SidecarConfig, SidecarContainer};
+use axum::body::{Body, Bytes};
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use futures_util::stream;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinHandle;
+use tokio::net::UnixListener;
 use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -43,15 +46,8 @@ struct ScriptedEngineState {
 /// An engine that responds from a table, without real containers.
 struct ScriptedEngine {
     state: Arc<Mutex<ScriptedEngineState>>,
-    task: JoinHandle<()>,
     config: DockerConfig,
     _directory: TempDir,
-}
-
-impl Drop for ScriptedEngine {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl ScriptedEngine {
@@ -61,15 +57,13 @@ impl ScriptedEngine {
         let listener = UnixListener::bind(&socket).unwrap();
         let state = Arc::<Mutex<ScriptedEngineState>>::default();
         let shared = Arc::clone(&state);
-        let task = tokio::spawn(async move {
-            loop {
-                let (client, _) = listener.accept().await.unwrap();
-                tokio::spawn(serve(client, Arc::clone(&shared)));
-            }
-        });
+        let handler = move |method: Method, uri: Uri| {
+            let response = respond(method.as_str(), uri.path(), &mut shared.lock().unwrap());
+            async { response }
+        };
+        tokio::spawn(axum::serve(listener, Router::new().fallback(handler)).into_future());
         Self {
             state,
-            task,
             config: DockerConfig::default().socket(socket),
             _directory: directory,
         }
@@ -91,60 +85,23 @@ impl ScriptedEngine {
     }
 }
 
-async fn serve(client: UnixStream, state: Arc<Mutex<ScriptedEngineState>>) {
-    let mut client = BufReader::new(client);
-    let mut request = String::new();
-    client.read_line(&mut request).await.unwrap();
-    let mut length = 0;
-    loop {
-        let mut line = String::new();
-        client.read_line(&mut line).await.unwrap();
-        let line = line.trim().to_ascii_lowercase();
-        if line.is_empty() {
-            break;
-        }
-        if let Some(value) = line.strip_prefix("content-length:") {
-            length = value.trim().parse().unwrap();
-        }
-    }
-    client.read_exact(&mut vec![0; length]).await.unwrap();
-    let (status, body) = respond(&request, &mut state.lock().unwrap());
-    let head = format!("HTTP/1.1 {status} x\r\nContent-Type: application/json\r\n");
-    let Some(body) = body else {
-        // An event stream without events.
-        let head = format!("{head}Transfer-Encoding: chunked\r\n\r\n");
-        client.write_all(head.as_bytes()).await.unwrap();
-        return std::future::pending().await;
-    };
-    let body = if status == 204 {
-        String::new()
-    } else {
-        body.to_string()
-    };
-    let length = body.len();
-    let response = format!("{head}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}");
-    // The client may have disconnected.
-    let _ = client.write_all(response.as_bytes()).await;
-}
-
-/// Returns the status and body of the response to a request line.
-fn respond(request: &str, state: &mut ScriptedEngineState) -> (u16, Option<Value>) {
-    let mut words = request.split(' ');
-    let method = words.next().unwrap();
-    let path = words.next().unwrap().split('?').next().unwrap();
+fn respond(method: &str, path: &str, state: &mut ScriptedEngineState) -> Response {
     let mut path: Vec<&str> = path.split('/').skip(1).collect();
     if path[0].starts_with("v1.") {
         path.remove(0);
     }
-    let missing = (404, Some(json!({"message": "no such container"})));
+    let ok = |body: Value| Json(body).into_response();
+    let missing = StatusCode::NOT_FOUND.into_response();
     match (method, &path[..]) {
-        ("GET", ["version"]) => (200, Some(json!({"ApiVersion": "1.41", "Version": "20.10"}))),
-        ("GET", ["events"]) => (200, None),
+        ("GET", ["version"]) => ok(json!({"ApiVersion": "1.41", "Version": "20.10"})),
+        ("GET", ["events"]) => {
+            Body::from_stream(stream::pending::<std::io::Result<Bytes>>()).into_response()
+        }
         ("GET", ["containers", "json"]) => {
             let containers = state.containers.iter();
             let containers =
                 containers.map(|(id, container)| json!({"Id": id, "ImageID": container.image}));
-            (200, Some(containers.collect()))
+            ok(containers.collect())
         }
         ("GET", ["containers", id, "json"]) => {
             let Some(container) = state.containers.get(*id) else {
@@ -157,31 +114,31 @@ fn respond(request: &str, state: &mut ScriptedEngineState) -> (u16, Option<Value
                 "Config": {"Image": "busybox", "Labels": container.labels},
                 "State": {"Running": container.is_running, "StartedAt": "2026-11-24T21:45:30Z", "ExitCode": 7},
             });
-            (200, Some(body))
+            ok(body)
         }
         ("POST", ["containers", id, "stop"]) => {
             state.containers.get_mut(*id).unwrap().is_running = false;
-            (204, Some(Value::Null))
+            StatusCode::NO_CONTENT.into_response()
         }
-        ("POST", ["containers", _, "wait"]) => (200, Some(json!({"StatusCode": 7}))),
+        ("POST", ["containers", _, "wait"]) => ok(json!({"StatusCode": 7})),
         ("DELETE", ["containers", id]) => match state.containers.remove(*id) {
-            Some(_) => (204, Some(Value::Null)),
+            Some(_) => StatusCode::NO_CONTENT.into_response(),
             None => missing,
         },
         ("GET", ["images", image, "json"]) => {
             state.inspected_images += 1;
             let status = match state.is_repaired {
-                true => 200,
+                true => StatusCode::OK,
                 false => image.parse().unwrap(),
             };
             let body = json!({"message": "x", "Architecture": "amd64", "Config": {"Labels": null}});
-            (status, Some(body))
+            (status, Json(body)).into_response()
         }
-        _ => panic!("{request}"),
+        _ => panic!("{method} {path:?}"),
     }
 }
 
-fn container_name(name: &str) -> ContainerName {
+fn name(name: &str) -> ContainerName {
     name.parse().unwrap()
 }
 
@@ -204,16 +161,13 @@ async fn lists_stops_and_removes_containers_with_a_damaged_image() {
     }
 
     // The settings of the container are unknown, which is not the same as none.
-    let error = runtime
-        .inspect(&container_name("damaged"))
-        .await
-        .unwrap_err();
+    let error = runtime.inspect(&name("damaged")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Internal);
-    let inspected = runtime.inspect(&container_name("gone")).await.unwrap();
+    let inspected = runtime.inspect(&name("gone")).await.unwrap();
     assert_eq!(inspected.spec.nets, []);
 
-    assert_eq!(runtime.stop(&container_name("damaged")).await.unwrap(), 7);
-    runtime.remove(&container_name("damaged")).await.unwrap();
+    assert_eq!(runtime.stop(&name("damaged")).await.unwrap(), 7);
+    runtime.remove(&name("damaged")).await.unwrap();
     assert_eq!(runtime.list().await.unwrap().len(), 2);
 }
 
@@ -243,10 +197,10 @@ async fn a_watch_is_stale_until_all_containers_are_read() {
             Change::Stale => is_stale = true,
             other => panic!("{other:?}"),
         }
-        is_stale && known.contains_key(&container_name("good"))
+        is_stale && known.contains_key(&name("good"))
     })
     .await;
-    assert!(!known.contains_key(&container_name("damaged")), "{known:?}");
+    assert!(!known.contains_key(&name("damaged")), "{known:?}");
 
     engine.state.lock().unwrap().is_repaired = true;
     // The changes can arrive in any order.
@@ -259,7 +213,7 @@ async fn a_watch_is_stale_until_all_containers_are_read() {
             Change::Fresh => is_stale = false,
             other => panic!("{other:?}"),
         }
-        !is_stale && known.contains_key(&container_name("damaged"))
+        !is_stale && known.contains_key(&name("damaged"))
     })
     .await;
 }
@@ -277,7 +231,7 @@ async fn an_image_of_many_containers_is_inspected_once() {
 #[tokio::test]
 async fn recognizes_a_sidecar_without_its_image() {
     let engine = ScriptedEngine::new();
-    let config = SidecarConfig::new(container_name("sidecar"), "consul");
+    let config = SidecarConfig::new(name("sidecar"), "consul");
     let label = serde_json::to_string(&config).unwrap();
     engine.add("sidecar", REMOVED, json!({"arpanet.sidecar": label}));
     let sidecar = SidecarContainer::new(&engine.config, config).unwrap();

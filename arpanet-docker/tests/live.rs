@@ -5,6 +5,7 @@
 
 mod engines;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use arpanet_core::runtime::{
@@ -13,133 +14,106 @@ use arpanet_core::runtime::{
 };
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{ContainerName, ErrorKind};
-use arpanet_docker::{DockerConfig, DockerRuntime};
-use arpanet_lab::{Engine, IMAGE, StopMode};
+use arpanet_lab::{IMAGE, StopMode};
 use bytes::Bytes;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use self::engines::{docker, is_available};
+use self::engines::{EngineFixture, shell, within};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct DockerFixture {
-    engine: Engine,
-    runtime: DockerRuntime,
-}
-
-/// Starts an engine. Returns `None` if there is none, and fails if `ARPANET_LIVE` requires one.
-async fn start_fixture() -> Option<DockerFixture> {
-    if !is_available("docker", "/usr/sbin/dockerd") {
-        return None;
-    }
-    let engine = Engine::start().await.unwrap();
-    let config = DockerConfig::default().socket(engine.socket());
-    let runtime = DockerRuntime::connect(config).await.unwrap();
-    Some(DockerFixture { engine, runtime })
-}
-
-impl DockerFixture {
-    /// Runs a `docker` command, as another client of the engine.
-    fn docker(&self, args: &[&str]) -> String {
-        docker(&self.engine, args)
-    }
-
+impl EngineFixture {
     /// Runs `sleep` with these options, as another client.
-    fn run_sleep(&self, name: &str, options: &[&str]) -> String {
-        let command = ["run", "-d", "--name", name];
-        self.docker(&[&command, options, &[IMAGE, "sleep", "600"]].concat())
+    fn run_sleep(&self, name: &str, options: &str) -> String {
+        self.docker(&format!("run -d --name {name} {options} $IMAGE sleep 600"))
     }
 
-    async fn run(&self, name: &str, script: &str) -> ContainerName {
-        let spec = shell(name, script);
-        let created = self.runtime.create(&spec).await.unwrap();
+    async fn run(&self, spec: &ContainerSpec) -> ContainerName {
+        let created = self.runtime.create(spec).await.unwrap();
         self.runtime.start(&created.name).await.unwrap();
         created.name
     }
 }
 
-fn shell(name: &str, script: &str) -> ContainerSpec {
-    let mut spec = ContainerSpec::image(IMAGE).named(name.parse().unwrap());
-    spec.command = ["sh", "-c", script].map(str::to_owned).to_vec();
-    spec
-}
-
 type Containers = Watch<ContainerName, Container>;
+type ContainerChange = Change<ContainerName, Container>;
 
 /// Waits for a matching change.
-async fn wait_for_change(
-    watch: &mut Containers,
-    expected: impl Fn(&Change<ContainerName, Container>) -> bool,
-) {
-    timeout(TIMEOUT, async {
-        loop {
-            if expected(&watch.next().await.unwrap()) {
-                return;
+async fn wait_for_change(watch: &mut Containers, matches: impl Fn(&ContainerChange) -> bool) {
+    let found = async { while !matches(&watch.next().await.unwrap()) {} };
+    within(TIMEOUT, "no matching change", found).await;
+}
+
+async fn wait_until_running(watch: &mut Containers, name: &str) {
+    let name: ContainerName = name.parse().unwrap();
+    let is_running = |container: &Container| container.state == ContainerState::Running;
+    wait_for_change(watch, |change| match change {
+        Change::Upsert(key, container) => *key == name && is_running(container),
+        Change::Snapshot(all) => all.get(&name).is_some_and(is_running),
+        _ => false,
+    })
+    .await;
+}
+
+async fn wait_until_removed(watch: &mut Containers, name: &str) {
+    let removal = Change::Removed(name.parse().unwrap());
+    wait_for_change(watch, |change| *change == removal).await;
+}
+
+/// Applies the changes of a new watch until its containers, sorted by name, match.
+async fn wait_for_containers(mut watch: Containers, matches: impl Fn(Vec<Container>) -> bool) {
+    let mut known = BTreeMap::new();
+    let follow = async {
+        while !matches(known.values().cloned().collect()) {
+            match watch.next().await.unwrap() {
+                Change::Snapshot(all) => known = all,
+                Change::Upsert(name, container) => drop(known.insert(name, container)),
+                Change::Removed(name) => drop(known.remove(&name)),
+                _ => {}
             }
         }
-    })
-    .await
-    .expect("no matching change");
+    };
+    let result = timeout(TIMEOUT, follow).await;
+    assert!(result.is_ok(), "unexpected containers: {known:?}");
 }
 
-fn has_state(change: &Change<ContainerName, Container>, name: &str, state: ContainerState) -> bool {
-    match change {
-        Change::Upsert(at, container) => at.as_str() == name && container.state == state,
-        Change::Snapshot(set) => set
-            .iter()
-            .any(|(at, container)| at.as_str() == name && container.state == state),
-        _ => false,
-    }
-}
-
-async fn read_all(mut receiver: Receiver<Output>) -> String {
+/// Reads standard output until it has this length or ends.
+async fn read_output(receiver: &mut Receiver<Output>, length: usize) -> String {
     let mut text = String::new();
-    timeout(TIMEOUT, async {
-        while let Some(chunk) = receiver.recv().await {
+    let reading = async {
+        while text.len() < length
+            && let Some(chunk) = receiver.recv().await
+        {
             assert_eq!(chunk.stream, OutputStream::Stdout);
             text.push_str(&String::from_utf8_lossy(&chunk.bytes));
         }
-    })
-    .await
-    .expect("the output has not ended");
+    };
+    within(TIMEOUT, "the output is incomplete", reading).await;
     text
+}
+
+async fn read_all(mut receiver: Receiver<Output>) -> String {
+    read_output(&mut receiver, usize::MAX).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_containers_of_other_clients_with_their_settings() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
     let runtime = &fixture.runtime;
     let mut watch = runtime.watch().await.unwrap();
-    fixture.run_sleep("plain", &[]);
+    fixture.run_sleep("plain", "");
     fixture.run_sleep(
         "shop_web_1",
-        &[
-            "--label",
-            "arpanet.ip=10.1.0.5/16",
-            "--label",
-            "arpanet.service=web", //
-            "--label",
-            "arpanet.port=80",
-            "--label",
-            "arpanet.check=http:/health",
-        ],
+        "--label arpanet.ip=10.1.0.5/16 --label arpanet.service=web \
+         --label arpanet.port=80 --label arpanet.check=http:/health",
     );
-    fixture.run_sleep(
-        "weaver",
-        &["-e", "WEAVE_CIDR=net:10.2.0.0/16 ip:10.3.0.7/16"],
-    );
-    fixture.run_sleep("wrong", &["--label", "arpanet.net=nonsense/99"]);
-    fixture.run_sleep(
-        "shared",
-        &["--net", "host", "--label", "arpanet.net=10.1.0.0/16"],
-    );
-    wait_for_change(&mut watch, |change| {
-        has_state(change, "shared", ContainerState::Running)
-    })
-    .await;
+    fixture.run_sleep("weaver", "-e 'WEAVE_CIDR=net:10.2.0.0/16 ip:10.3.0.7/16'");
+    fixture.run_sleep("wrong", "--label arpanet.net=nonsense/99");
+    fixture.run_sleep("shared", "--net host --label arpanet.net=10.1.0.0/16");
+    wait_until_running(&mut watch, "shared").await;
 
     let listed = runtime.list().await.unwrap();
     let names: Vec<&str> = listed
@@ -162,27 +136,15 @@ async fn lists_containers_of_other_clients_with_their_settings() {
     // A container without settings is managed as soon as it gets one.
     let plain = "plain".parse().unwrap();
     runtime.inspect(&plain).await.unwrap();
-    runtime
-        .set_label(
-            &plain,
-            "arpanet.addresses",
-            Some("+10.1.0.9/16@1".to_owned()),
-        )
-        .await
-        .unwrap();
-    wait_for_change(&mut watch, |change| {
-        has_state(change, "plain", ContainerState::Running)
-    })
-    .await;
+    let address = Some("+10.1.0.9/16@1".to_owned());
+    let changed = runtime.set_label(&plain, "arpanet.addresses", address);
+    changed.await.unwrap();
+    wait_until_running(&mut watch, "plain").await;
 
-    fixture.docker(&["rename", "weaver", "weaver2"]);
-    wait_for_change(&mut watch, |change| {
-        has_state(change, "weaver2", ContainerState::Running)
-    })
-    .await;
-    fixture.docker(&["rm", "-f", "shop_web_1"]);
-    let is_removed = |change: &Change<ContainerName, Container>| matches!(change, Change::Removed(name) if name.as_str() == "shop_web_1");
-    wait_for_change(&mut watch, is_removed).await;
+    fixture.docker("rename weaver weaver2");
+    wait_until_running(&mut watch, "weaver2").await;
+    fixture.docker("rm -f shop_web_1");
+    wait_until_removed(&mut watch, "shop_web_1").await;
     let spec = shell("plain", "true");
     let error = runtime.create(&spec).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
@@ -190,42 +152,37 @@ async fn lists_containers_of_other_clients_with_their_settings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn does_not_accept_id_prefixes_as_names() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
-    let id = fixture.run_sleep("plain", &[]);
+    let id = fixture.run_sleep("plain", "");
     for length in [2, 12, 64] {
         let name: ContainerName = id[..length].parse().unwrap();
         let error = fixture.runtime.inspect(&name).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound);
         fixture.runtime.remove(&name).await.unwrap();
     }
-    let state = ["inspect", "-f", "{{.State.Running}}", "plain"];
-    assert_eq!(fixture.docker(&state), "true");
+    let state = fixture.docker("inspect -f {{.State.Running}} plain");
+    assert_eq!(state, "true");
     let bridge = fixture.runtime.bridge_address().await.unwrap();
-    let route = ["exec", "plain", "ip", "route", "show", "default"];
+    let route = fixture.docker("exec plain ip route show default");
     let expected = format!("via {} ", bridge.unwrap());
-    assert!(fixture.docker(&route).contains(&expected), "{expected}");
+    assert!(route.contains(&expected), "{expected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_is_up_to_date_one_second_after_an_engine_restart() {
-    let Some(mut fixture) = start_fixture().await else {
+    let Some(mut fixture) = EngineFixture::start().await else {
         return;
     };
     let mut always = shell("always", "exec sleep 600");
     always.restart = RestartPolicy::Always;
     let mut watch = fixture.runtime.watch().await.unwrap();
     wait_for_change(&mut watch, |change| matches!(change, Change::Snapshot(_))).await;
-    for spec in [&always, &shell("once", "exec sleep 600")] {
-        let created = fixture.runtime.create(spec).await.unwrap();
-        fixture.runtime.start(&created.name).await.unwrap();
-    }
+    fixture.run(&always).await;
+    fixture.run(&shell("once", "exec sleep 600")).await;
     for name in ["always", "once"] {
-        wait_for_change(&mut watch, |change| {
-            has_state(change, name, ContainerState::Running)
-        })
-        .await;
+        wait_until_running(&mut watch, name).await;
     }
     for mode in [StopMode::Graceful, StopMode::Kill] {
         fixture.engine.stop(mode).await.unwrap();
@@ -235,32 +192,22 @@ async fn a_watch_is_up_to_date_one_second_after_an_engine_restart() {
         fixture.engine.start_again().await.unwrap();
         let back = Instant::now();
         wait_for_change(&mut watch, |change| *change == Change::Fresh).await;
-        assert!(
-            back.elapsed() < Duration::from_secs(1),
-            "{:?}",
-            back.elapsed()
-        );
+        let delay = back.elapsed();
+        assert!(delay < Duration::from_secs(1), "{delay:?}");
     }
     // The runtime and its watch keep working.
     let always: ContainerName = "always".parse().unwrap();
     let listed = fixture.runtime.list().await.unwrap();
     assert_eq!(listed.len(), 2);
     fixture.runtime.remove(&always).await.unwrap();
-    wait_for_change(&mut watch, |change| {
-        *change == Change::Removed(always.clone())
-    })
-    .await;
-    fixture.docker(&["rm", "-f", "once"]);
-    let once: ContainerName = "once".parse().unwrap();
-    wait_for_change(&mut watch, |change| {
-        *change == Change::Removed(once.clone())
-    })
-    .await;
+    wait_until_removed(&mut watch, "always").await;
+    fixture.docker("rm -f once");
+    wait_until_removed(&mut watch, "once").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_running_but_not_stopped_containers_after_a_crash() {
-    let Some(mut fixture) = start_fixture().await else {
+    let Some(mut fixture) = EngineFixture::start().await else {
         return;
     };
     let mut names = Vec::new();
@@ -268,8 +215,7 @@ async fn restarts_running_but_not_stopped_containers_after_a_crash() {
         let mut spec = shell(name, "exec sleep 600");
         spec.restart = RestartPolicy::Always;
         spec.stop_grace = Some(Duration::ZERO);
-        names.push(fixture.runtime.create(&spec).await.unwrap().name);
-        fixture.runtime.start(names.last().unwrap()).await.unwrap();
+        names.push(fixture.run(&spec).await);
     }
     for name in &names[1..] {
         fixture.runtime.stop(name).await.unwrap();
@@ -280,38 +226,22 @@ async fn restarts_running_but_not_stopped_containers_after_a_crash() {
     for mode in [StopMode::Kill, StopMode::Graceful, StopMode::Kill] {
         fixture.engine.stop(mode).await.unwrap();
         fixture.engine.start_again().await.unwrap();
-        let mut watch = fixture.runtime.watch().await.unwrap();
-        let mut running = std::collections::BTreeSet::new();
-        let expected = [names[0].clone(), names[2].clone()].into();
-        while running != expected {
-            let change = timeout(TIMEOUT, watch.next()).await;
-            match change
-                .unwrap_or_else(|_| panic!("{mode:?}: {running:?}"))
-                .unwrap()
-            {
-                Change::Snapshot(all) => {
-                    let all = all.into_values();
-                    let all = all.filter(|container| container.state == ContainerState::Running);
-                    running = all.map(|container| container.name).collect();
-                }
-                Change::Upsert(name, container) if container.state == ContainerState::Running => {
-                    running.insert(name);
-                }
-                Change::Upsert(name, _) | Change::Removed(name) => {
-                    running.remove(&name);
-                }
-                _ => {}
-            }
-        }
+        let watch = fixture.runtime.watch().await.unwrap();
+        wait_for_containers(watch, |mut containers| {
+            containers.retain(|container| container.state == ContainerState::Running);
+            let running = containers.iter().map(|container| container.name.as_str());
+            running.eq(["runs", "started"])
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_converges_to_the_list_after_many_changes() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
-    let mut watch = fixture.runtime.watch().await.unwrap();
+    let watch = fixture.runtime.watch().await.unwrap();
     let script = "for i in $(seq 1 20); do docker run -d --name a$i --label arpanet.net=10.1.0.0/16 IMAGE true; done; \
                   for i in $(seq 1 2 20); do docker rm -f a$i; done; docker run -d --name last --label arpanet.net=10.1.0.0/16 IMAGE sleep 600";
     let script = script
@@ -319,95 +249,43 @@ async fn a_watch_converges_to_the_list_after_many_changes() {
         .replace("IMAGE", IMAGE);
     let output = fixture.engine.command("sh").args(["-c", &script]).output();
     assert!(output.unwrap().status.success());
-    let mut set = std::collections::BTreeMap::new();
     let listed = fixture.runtime.list().await.unwrap();
     assert_eq!(listed.len(), 11);
-    let follow = async {
-        while set.values().cloned().collect::<Vec<Container>>() != listed {
-            match watch.next().await.unwrap() {
-                Change::Snapshot(all) => set = all,
-                Change::Upsert(name, container) => drop(set.insert(name, container)),
-                Change::Removed(name) => drop(set.remove(&name)),
-                _ => {}
-            }
-        }
-    };
-    let followed = timeout(TIMEOUT, follow).await;
-    assert!(
-        followed.is_ok(),
-        "the watch does not come to what is listed"
-    );
+    wait_for_containers(watch, |containers| containers == listed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follows_logs_over_a_restart_without_gaps() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
     let runtime = &fixture.runtime;
-    let name = fixture
-        .run(
-            "w1",
-            "i=0; while [ $i -lt 1000 ]; do i=$((i+1)); echo line $i; done",
-        )
-        .await;
-    let mut following = runtime
-        .logs(&name, LogOptions::all().follow())
-        .await
-        .unwrap();
-    let expected: String = (1..=1000).map(|args| format!("line {args}\n")).collect();
-    let mut read = String::new();
-    timeout(TIMEOUT, async {
-        while read.len() < expected.len() {
-            read.push_str(&String::from_utf8_lossy(
-                &following.recv().await.unwrap().bytes,
-            ));
-        }
-    })
-    .await
-    .unwrap();
-    assert_eq!(read, expected);
-    assert_eq!(
-        read_all(runtime.logs(&name, LogOptions::all()).await.unwrap()).await,
-        expected
-    );
-    let tail = runtime
-        .logs(&name, LogOptions::all().tail(2))
-        .await
-        .unwrap();
+    let script = "i=0; while [ $i -lt 1000 ]; do i=$((i+1)); echo line $i; done";
+    let name = fixture.run(&shell("w1", script)).await;
+    let logs = async |options| runtime.logs(&name, options).await.unwrap();
+    let mut following = logs(LogOptions::all().follow()).await;
+    let expected: String = (1..=1000).map(|line| format!("line {line}\n")).collect();
+    assert_eq!(read_output(&mut following, expected.len()).await, expected);
+    assert_eq!(read_all(logs(LogOptions::all()).await).await, expected);
+    let tail = logs(LogOptions::all().tail(2)).await;
     assert_eq!(read_all(tail).await, "line 999\nline 1000\n");
 
+    // The output of the second run follows, and that of the first is not repeated.
     runtime.stop(&name).await.unwrap();
     runtime.start(&name).await.unwrap();
-    read.clear();
-    timeout(TIMEOUT, async {
-        while read.len() < expected.len() {
-            read.push_str(&String::from_utf8_lossy(
-                &following.recv().await.unwrap().bytes,
-            ));
-        }
-    })
-    .await
-    .unwrap();
-    assert_eq!(
-        read, expected,
-        "the second run, and nothing of the first again"
-    );
+    assert_eq!(read_output(&mut following, expected.len()).await, expected);
     runtime.remove(&name).await.unwrap();
     assert_eq!(read_all(following).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_transfers_megabytes_in_both_directions() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
-    let name = fixture.run("w1", "exec sleep 600").await;
-    let exec = fixture
-        .runtime
-        .exec(&name, &ExecSpec::new(["cat"]))
-        .await
-        .unwrap();
+    let name = fixture.run(&shell("w1", "exec sleep 600")).await;
+    let cat = ExecSpec::new(["cat"]);
+    let exec = fixture.runtime.exec(&name, &cat).await.unwrap();
     let (input, mut output) = (exec.input, exec.output);
     let sent: Vec<u8> = (0..10_000_000_u32).map(|at| (at % 251) as u8).collect();
     let data = Bytes::from(sent.clone());
@@ -455,20 +333,12 @@ async fn exec_transfers_megabytes_in_both_directions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_the_health_check_of_the_engine() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
     let mut watch = fixture.runtime.watch().await.unwrap();
-    let check = [
-        "--health-cmd",
-        "test -e /tmp/well",
-        "--health-interval",
-        "200ms",
-        "--health-retries",
-        "1",
-    ];
-    let options = [&check[..], &["--label", "arpanet.net=10.1.0.0/16"]].concat();
-    fixture.run_sleep("w1", &options);
+    let check = "--health-cmd 'test -e /tmp/well' --health-interval 200ms --health-retries 1";
+    fixture.run_sleep("w1", &format!("{check} --label arpanet.net=10.1.0.0/16"));
     let health = |change: &Change<ContainerName, Container>| match change {
         Change::Upsert(_, container) => container.health,
         _ => None,
@@ -477,7 +347,7 @@ async fn reports_the_health_check_of_the_engine() {
         health(change) == Some(EngineHealth::Unhealthy)
     })
     .await;
-    fixture.docker(&["exec", "w1", "touch", "/tmp/well"]);
+    fixture.docker("exec w1 touch /tmp/well");
     wait_for_change(&mut watch, |change| {
         health(change) == Some(EngineHealth::Healthy)
     })
@@ -486,7 +356,7 @@ async fn reports_the_health_check_of_the_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_an_unavailable_image() {
-    let Some(fixture) = start_fixture().await else {
+    let Some(fixture) = EngineFixture::start().await else {
         return;
     };
     let spec = ContainerSpec::image("nowhere.invalid/web:1").named("w1".parse().unwrap());

@@ -4,9 +4,11 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
-use arpanet_lab::{Engine, IMAGE};
+use arpanet_lab::{Engine, IMAGE, StopMode};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 
-use crate::engines::is_available;
+use crate::engines::{arguments, has_docker};
 
 const DOCKER: &str = "/usr/bin/docker";
 
@@ -18,19 +20,13 @@ struct RealEngineFixture {
 impl RealEngineFixture {
     /// Returns `None` if there is no engine. Fails if `ARPANET_LIVE` requires one.
     async fn new() -> Option<Self> {
-        if !is_available("docker", "/usr/sbin/dockerd") {
+        if !has_docker() {
             return None;
         }
         let engine = Engine::start().await.unwrap();
         let address = ["addr", "add", "10.254.2.12/32", "dev", "lo"];
-        assert!(
-            engine
-                .command("ip")
-                .args(address)
-                .status()
-                .unwrap()
-                .success()
-        );
+        let added = engine.command("ip").args(address).status();
+        assert!(added.unwrap().success());
         let bind = || std::net::TcpListener::bind("10.254.2.12:2375");
         let listener = engine.namespace().unwrap().run(bind).unwrap().unwrap();
         let dns = ContainerDns::default()
@@ -42,28 +38,22 @@ impl RealEngineFixture {
         Some(Self { engine, api })
     }
 
-    fn docker(&self, args: &[&str]) -> Command {
+    fn docker(&self, args: &str) -> Command {
         let mut command = self.engine.command(DOCKER);
         command
             .args(["-H", "tcp://10.254.2.12:2375"])
-            .args(args)
+            .args(arguments(args))
             .env("DOCKER_BUILDKIT", "0");
         command
     }
 
     /// Runs a `docker` command that succeeds, and returns its output.
-    fn docker_output(&self, args: &[&str]) -> String {
-        self.with_input(args, &[])
+    fn docker_output(&self, args: &str) -> String {
+        let output = String::from_utf8(self.docker_bytes(args, &[])).unwrap();
+        output.trim().to_owned()
     }
 
-    fn with_input(&self, args: &[&str], input: &[u8]) -> String {
-        String::from_utf8(self.docker_bytes(args, input))
-            .unwrap()
-            .trim()
-            .to_owned()
-    }
-
-    fn docker_bytes(&self, args: &[&str], input: &[u8]) -> Vec<u8> {
+    fn docker_bytes(&self, args: &str, input: &[u8]) -> Vec<u8> {
         let output = run_with_input(self.docker(args), input);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{args:?}: {error}");
@@ -88,14 +78,9 @@ fn run_with_input(mut command: Command, input: &[u8]) -> Output {
 
 /// Returns ten megabytes of random data.
 fn random_bytes() -> Vec<u8> {
-    let mut state = 1_u64;
-    let step = |_| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    };
-    (0..1_310_720).flat_map(step).collect()
+    let mut bytes = vec![0; 10 << 20];
+    SmallRng::seed_from_u64(1).fill_bytes(&mut bytes);
+    bytes
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +89,7 @@ async fn streams_data_in_both_directions() {
         return;
     };
     let data = random_bytes();
-    let received = fixture.docker_bytes(&["run", "--rm", "-i", IMAGE, "cat"], &data);
+    let received = fixture.docker_bytes("run --rm -i $IMAGE cat", &data);
     assert!(
         received == data,
         "{} bytes of {} came back",
@@ -112,30 +97,16 @@ async fn streams_data_in_both_directions() {
         data.len()
     );
 
-    fixture.docker_output(&[
-        "run",
-        "-d",
-        "--name",
-        "talker",
-        IMAGE,
-        "sh",
-        "-c",
-        "echo first; while [ ! -e /tmp/end ]; do sleep 0.1; done; echo last",
-    ]);
-    let failing = fixture.docker(&[
-        "exec",
-        "talker",
-        "sh",
-        "-c",
-        "echo out; echo err >&2; exit 42",
-    ]);
+    let script = "echo first; while [ ! -e /tmp/end ]; do sleep 0.1; done; echo last";
+    fixture.docker_output(&format!("run -d --name w1 $IMAGE sh -c '{script}'"));
+    let failing = fixture.docker("exec w1 sh -c 'echo out; echo err >&2; exit 42'");
     let failed = run_with_input(failing, &[]);
     assert_eq!(failed.status.code(), Some(42));
     assert_eq!(
         (&failed.stdout[..], &failed.stderr[..]),
         (&b"out\n"[..], &b"err\n"[..])
     );
-    let received = fixture.docker_bytes(&["exec", "-i", "talker", "cat"], &data);
+    let received = fixture.docker_bytes("exec -i w1 cat", &data);
     assert!(received == data);
 
     let directory = tempfile::tempdir().unwrap();
@@ -144,21 +115,15 @@ async fn streams_data_in_both_directions() {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(directory.path()).args(["-c", "noise"]);
     let archive = run_with_input(tar, &[]);
-    fixture.with_input(&["cp", "-", "talker:/tmp"], &archive.stdout);
-    let received = fixture.docker_bytes(&["cp", "talker:/tmp/noise", "-"], &[]);
-    let start = data[..4096].to_vec();
-    assert!(
-        received
-            .chunks(512)
-            .collect::<Vec<_>>()
-            .windows(8)
-            .any(|part| part.concat() == start)
-    );
+    fixture.docker_bytes("cp - w1:/tmp", &archive.stdout);
+    let received = fixture.docker_bytes("cp w1:/tmp/noise -", &[]);
+    let mut blocks = received.windows(4096).step_by(512);
+    assert!(blocks.any(|block| block == &data[..4096]));
     assert!(received.len() > data.len());
 
-    let following = fixture.docker(&["logs", "-f", "talker"]);
+    let following = fixture.docker("logs -f w1");
     let reader = tokio::task::spawn_blocking(move || run_with_input(following, &[]));
-    fixture.docker_output(&["exec", "talker", "touch", "/tmp/end"]);
+    fixture.docker_output("exec w1 touch /tmp/end");
     assert_eq!(reader.await.unwrap().stdout, b"first\nlast\n");
     fixture.api.stop().await;
 }
@@ -181,15 +146,15 @@ async fn builds_an_image() {
         .output()
         .unwrap()
         .stdout;
-    fixture.with_input(&["build", "-t", "built", "-"], &context);
-    assert_eq!(fixture.docker_output(&["run", "--rm", "built"]), "10485760");
+    fixture.docker_bytes("build -t built -", &context);
+    assert_eq!(fixture.docker_output("run --rm built"), "10485760");
 
     // A BuildKit session is an upgraded stream on which the engine sends requests.
-    let mut session = fixture.docker(&["build", "--no-cache", "-t", "again", "-"]);
+    let mut session = fixture.docker("build --no-cache -t again -");
     session.env("DOCKER_BUILDKIT", "1");
     let output = run_with_input(session, &context);
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(fixture.docker_output(&["run", "--rm", "again"]), "10485760");
+    assert_eq!(fixture.docker_output("run --rm again"), "10485760");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,28 +163,20 @@ async fn creates_overlay_containers_with_cluster_dns() {
         return;
     };
     let dns = "{{json .HostConfig.Dns}} {{json .HostConfig.DnsSearch}}";
-    for (args, expected) in [
+    let cluster_dns = r#"["169.254.1.1"] ["service.consul"]"#;
+    for (options, expected) in [
+        ("--label arpanet.net=10.1.0.0/16", cluster_dns),
+        ("-e WEAVE_CIDR=10.1.0.0/16", cluster_dns),
         (
-            &["--label", "arpanet.net=10.1.0.0/16"][..],
-            r#"["169.254.1.1"] ["service.consul"]"#,
-        ),
-        (
-            &["-e", "WEAVE_CIDR=10.1.0.0/16"],
-            r#"["169.254.1.1"] ["service.consul"]"#,
-        ),
-        (
-            &["--label", "arpanet.net=shop", "--dns", "8.8.8.8"],
+            "--label arpanet.net=shop --dns 8.8.8.8",
             r#"["8.8.8.8"] []"#,
         ),
-        (&["--label", "arpanet.net=shop", "--net", "host"], "[] []"),
-        (&[], "[] []"),
+        ("--label arpanet.net=shop --net host", "[] []"),
+        ("", "[] []"),
     ] {
-        let id = fixture.docker_output(&[&["create"], args, &[IMAGE, "true"]].concat());
-        assert_eq!(
-            fixture.docker_output(&["inspect", "-f", dns, &id]),
-            expected,
-            "{args:?}"
-        );
+        let id = fixture.docker_output(&format!("create {options} $IMAGE true"));
+        let actual = fixture.docker_output(&format!("inspect -f '{dns}' {id}"));
+        assert_eq!(actual, expected, "{options}");
     }
 }
 
@@ -228,17 +185,13 @@ async fn reports_a_stopped_engine_to_the_client() {
     let Some(mut fixture) = RealEngineFixture::new().await else {
         return;
     };
-    fixture
-        .engine
-        .stop(arpanet_lab::StopMode::Graceful)
-        .await
-        .unwrap();
-    let output = run_with_input(fixture.docker(&["ps"]), &[]);
+    fixture.engine.stop(StopMode::Graceful).await.unwrap();
+    let output = run_with_input(fixture.docker("ps"), &[]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && error.contains("the docker engine of this node"),
         "{error}"
     );
     fixture.engine.start_again().await.unwrap();
-    fixture.docker_output(&["ps"]);
+    fixture.docker_output("ps");
 }

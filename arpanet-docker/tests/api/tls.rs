@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::admission::{ClusterKey, Secret};
 use arpanet_core::roster::ClusterId;
-use arpanet_docker::{ApiCertificates, DockerApi, DockerApiConfig, DockerConfig, ServerTls};
+use arpanet_docker::{
+    ApiCertificates, ClientCertificate, DockerApi, DockerApiConfig, DockerConfig, ServerTls,
+};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
@@ -82,6 +84,17 @@ impl TlsFixture {
     async fn request(&self, client: Arc<ClientConfig>) -> std::io::Result<String> {
         self.request_as("10.254.0.2", client).await
     }
+
+    /// Sends a request that fails with this text in its error.
+    async fn assert_rejects(&self, client: Arc<ClientConfig>, text: &str) {
+        let error = self.request(client).await.unwrap_err().to_string();
+        assert!(error.contains(text), "{error}");
+    }
+
+    fn renew(&self, certificates: &ApiCertificates) {
+        let tls = certificates.server(in_an_hour()).unwrap();
+        self.tls.send_replace(tls);
+    }
 }
 
 /// Creates a client with the files of a node's Docker client. It has no certificate if `expires` is `None`.
@@ -90,6 +103,11 @@ fn client(certificates: &ApiCertificates, expires: Option<SystemTime>) -> Arc<Cl
     let files = certificates
         .client(&key, expires.unwrap_or_else(in_an_hour))
         .unwrap();
+    client_with_files(&files, expires.map(|_| key.as_str()))
+}
+
+/// Creates a client that presents its certificate if it has a private key.
+fn client_with_files(files: &ClientCertificate, key: Option<&str>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for authority in CertificateDer::pem_slice_iter(files.authorities.as_bytes()) {
         roots.add(authority.unwrap()).unwrap();
@@ -99,8 +117,8 @@ fn client(certificates: &ApiCertificates, expires: Option<SystemTime>) -> Arc<Cl
         .unwrap()
         .with_root_certificates(roots);
     let chain = CertificateDer::pem_slice_iter(files.certificate.as_bytes());
-    Arc::new(match expires {
-        Some(_) => builder
+    Arc::new(match key {
+        Some(key) => builder
             .with_client_auth_cert(
                 chain.collect::<Result<_, _>>().unwrap(),
                 PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
@@ -126,26 +144,21 @@ async fn accepts_only_valid_certificates_of_the_cluster() {
     let error = other_server.await.unwrap_err().to_string();
     assert!(error.contains("not valid for name"), "{error}");
 
-    let error = fixture
-        .request(client(&local, None))
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("CertificateRequired"), "{error}");
+    let anonymous = client(&local, None);
+    fixture
+        .assert_rejects(anonymous, "CertificateRequired")
+        .await;
     let expired = client(&local, Some(SystemTime::now() - HOUR));
-    let error = fixture.request(expired).await.unwrap_err().to_string();
-    assert!(error.contains("CertificateExpired"), "{error}");
+    fixture.assert_rejects(expired, "CertificateExpired").await;
     // Certificates of other clusters and of other keys are rejected.
     for other_cluster in [
         certificates(2, &key(1), "0.14"),
         certificates(1, &key(2), "0.14"),
     ] {
-        let error = fixture
-            .request(client(&other_cluster, Some(in_an_hour())))
-            .await
-            .unwrap_err();
-        let error = error.to_string();
-        assert!(error.contains("invalid peer certificate"), "{error}");
+        let client = client(&other_cluster, Some(in_an_hour()));
+        fixture
+            .assert_rejects(client, "invalid peer certificate")
+            .await;
     }
 }
 
@@ -154,29 +167,11 @@ async fn rejects_a_client_of_another_cluster_that_trusts_this_one() {
     let local = certificates(1, &key(1), "0.2");
     let fixture = TlsFixture::new(&local);
     let other_key = ApiCertificates::client_key().unwrap();
-    let other_cluster = certificates(2, &key(1), "0.2")
-        .client(&other_key, in_an_hour())
-        .unwrap();
-    let trusted = local.client(&other_key, in_an_hour()).unwrap().authorities;
-    let mut roots = RootCertStore::empty();
-    roots
-        .add(CertificateDer::from_pem_slice(trusted.as_bytes()).unwrap())
-        .unwrap();
-    let client = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_client_auth_cert(
-            vec![CertificateDer::from_pem_slice(other_cluster.certificate.as_bytes()).unwrap()],
-            PrivateKeyDer::from_pem_slice(other_key.as_bytes()).unwrap(),
-        )
-        .unwrap();
-    let error = fixture
-        .request(Arc::new(client))
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("fatal alert"), "{error}");
+    let other_cluster = certificates(2, &key(1), "0.2");
+    let mut files = other_cluster.client(&other_key, in_an_hour()).unwrap();
+    files.authorities = local.client(&other_key, in_an_hour()).unwrap().authorities;
+    let client = client_with_files(&files, Some(&other_key));
+    fixture.assert_rejects(client, "fatal alert").await;
 }
 
 #[tokio::test]
@@ -193,16 +188,12 @@ async fn accepts_both_keys_during_a_rotation() {
         RESPONSE
     );
     server.rotate(&key(2)).unwrap();
-    fixture
-        .tls
-        .send_replace(server.server(in_an_hour()).unwrap());
+    fixture.renew(&server);
     for client in [&old_client, &new_client] {
         assert_eq!(fixture.request(Arc::clone(client)).await.unwrap(), RESPONSE);
     }
     server.drop_previous();
-    fixture
-        .tls
-        .send_replace(server.server(in_an_hour()).unwrap());
+    fixture.renew(&server);
     assert_eq!(fixture.request(new_client).await.unwrap(), RESPONSE);
     fixture.request(old_client).await.unwrap_err();
 }

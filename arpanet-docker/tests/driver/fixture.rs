@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use arpanet_core::addr::ROUTER_ADDRESS;
@@ -20,14 +20,15 @@ use async_trait::async_trait;
 use ipnet::Ipv4Net;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::engines::is_available;
+use crate::engines::{arguments, has_docker};
 
-/// Whether a Docker engine can be started. Prints the reason if not, or fails if `ARPANET_LIVE` requires one.
-pub(crate) fn has_engine() -> bool {
-    is_available("docker", "/usr/sbin/dockerd")
-}
+/// The subnet of the network `shop`.
+pub(crate) const SHOP: &str = "10.1.0.0/16";
+/// The command that creates a network of the driver, without its options and its name.
+pub(crate) const CREATE_NETWORK: &str = "network create -d arpanet --ipam-driver arpanet";
 
 /// A cluster of one host. Its router is a namespace with 169.254.1.1 and the links of the containers.
 #[derive(Debug)]
@@ -61,12 +62,16 @@ impl SingleHostCluster {
         }
     }
 
+    fn state(&self) -> MutexGuard<'_, SingleHostState> {
+        self.state.lock().unwrap()
+    }
+
     pub(crate) fn networks(&self) -> Vec<AppNet> {
-        self.state.lock().unwrap().networks.clone()
+        self.state().networks.clone()
     }
 
     pub(crate) fn reserved(&self) -> Vec<AppAddr> {
-        self.state.lock().unwrap().reserved.clone()
+        self.state().reserved.clone()
     }
 
     pub(crate) async fn link_count(&self) -> usize {
@@ -81,7 +86,7 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn add_network(&self, net: AppNet) -> Result<()> {
-        let networks = &mut self.state.lock().unwrap().networks;
+        let networks = &mut self.state().networks;
         if net == "10.66.0.0/16".parse().unwrap() {
             return Err(Error::new(
                 ErrorKind::Conflict,
@@ -98,11 +103,7 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn remove_network(&self, net: AppNet) -> Result<()> {
-        self.state
-            .lock()
-            .unwrap()
-            .networks
-            .retain(|other| *other != net);
+        self.state().networks.retain(|other| *other != net);
         match self.network_sync.get() {
             Some(network_sync) => network_sync.remove_network(net).await,
             None => Ok(()),
@@ -110,7 +111,7 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn reserve_address(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
-        let reserved = &mut self.state.lock().unwrap().reserved;
+        let reserved = &mut self.state().reserved;
         let first = u32::from(net.cidr().network());
         let ip = ip.unwrap_or_else(|| {
             (first + 2..)
@@ -126,13 +127,13 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {
-        let reserved = &mut self.state.lock().unwrap().reserved;
+        let reserved = &mut self.state().reserved;
         reserved.retain(|other| *other != addr);
         Ok(())
     }
 
     async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
-        if let Some((_, link)) = self.state.lock().unwrap().endpoints.get(&endpoint.id) {
+        if let Some((_, link)) = self.state().endpoints.get(&endpoint.id) {
             return Ok(link.clone());
         }
         let ip = endpoint.addr.ip();
@@ -151,13 +152,13 @@ impl NetworkBackend for SingleHostCluster {
         let route = Route::new(Ipv4Net::from(ip)).link(&link);
         self.router.set_routes(&[route]).await?;
         let link = EndpointLink::new(link, mac);
-        let endpoints = &mut self.state.lock().unwrap().endpoints;
+        let endpoints = &mut self.state().endpoints;
         endpoints.insert(endpoint.id.clone(), (endpoint.addr, link.clone()));
         Ok(link)
     }
 
     async fn delete_endpoint(&self, endpoint: &EndpointId) -> Result<()> {
-        let link = self.state.lock().unwrap().endpoints.remove(endpoint);
+        let link = self.state().endpoints.remove(endpoint);
         match link {
             Some((_, link)) => self.router.delete_link(&link.name).await,
             None => Ok(()),
@@ -165,7 +166,7 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>> {
-        let endpoints = &self.state.lock().unwrap().endpoints;
+        let endpoints = &self.state().endpoints;
         Ok(endpoints
             .iter()
             .map(|(id, (addr, _))| (id.clone(), *addr))
@@ -184,14 +185,8 @@ pub(crate) struct DriverAgent {
 }
 
 impl DriverAgent {
-    fn new(directory: PathBuf, socket: PathBuf, cluster: &Arc<SingleHostCluster>) -> Self {
-        Self {
-            driver: open_driver(&directory, cluster),
-            cluster: Arc::clone(cluster),
-            directory,
-            socket,
-            server: None,
-        }
+    pub(crate) fn stop(&mut self) {
+        self.server = None;
     }
 
     pub(crate) async fn start(&mut self) {
@@ -213,89 +208,69 @@ impl DriverAgent {
 }
 
 /// Tests with one engine read-lock this, and tests with several write-lock it, because these measure the timing of engines.
-static EXCLUSIVE_ENGINES: LazyLock<Arc<RwLock<()>>> = LazyLock::new(Arc::default);
-
-/// Waits until no other test uses an engine, and keeps them from starting one.
-pub(crate) async fn lock_engines() -> OwnedRwLockWriteGuard<()> {
-    Arc::clone(&EXCLUSIVE_ENGINES).write_owned().await
-}
+pub(crate) static EXCLUSIVE_ENGINES: RwLock<()> = RwLock::const_new(());
 
 /// An engine with the driver.
 #[derive(Debug)]
 pub(crate) struct DriverFixture {
     pub(crate) engine: Engine,
     pub(crate) cluster: Arc<SingleHostCluster>,
-    agent: Option<DriverAgent>,
-    proxies: Vec<AbortOnDrop>,
+    pub(crate) agent: DriverAgent,
+    proxies: Vec<AbortOnDropHandle<()>>,
     directory: TempDir,
-    _engines_lock: Option<OwnedRwLockReadGuard<()>>,
-}
-
-#[derive(Debug)]
-struct AbortOnDrop(tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    _engines_lock: Option<RwLockReadGuard<'static, ()>>,
 }
 
 impl DriverFixture {
-    /// Starts an engine whose plugin socket belongs to the agent.
-    pub(crate) async fn start() -> Self {
-        let engines_lock = Arc::clone(&EXCLUSIVE_ENGINES).read_owned().await;
-        Self::with_agent(Some(engines_lock)).await
+    /// Starts an engine whose plugin socket belongs to the agent. Returns `None` if the test is skipped.
+    pub(crate) async fn start() -> Option<Self> {
+        if !has_docker() {
+            return None;
+        }
+        Some(Self::new(Some(EXCLUSIVE_ENGINES.read().await), None).await)
+    }
+
+    /// Starts an engine whose plugin socket belongs to a proxy. Returns `None` if the test is skipped.
+    pub(crate) async fn start_with_proxy(timeout: Duration) -> Option<Self> {
+        if !has_docker() {
+            return None;
+        }
+        Some(Self::new(Some(EXCLUSIVE_ENGINES.read().await), Some(timeout)).await)
     }
 
     /// Starts one of several engines in a test with exclusive access.
-    pub(crate) async fn start_exclusive(_alone: &OwnedRwLockWriteGuard<()>) -> Self {
-        Self::with_agent(None).await
+    pub(crate) async fn start_exclusive(_lock: &RwLockWriteGuard<'_, ()>) -> Self {
+        Self::new(None, None).await
     }
 
-    async fn with_agent(engines_lock: Option<OwnedRwLockReadGuard<()>>) -> Self {
-        let mut fixture = Self::without_agent(engines_lock).await;
-        let directory = fixture.directory.path().to_owned();
-        let agent = DriverAgent::new(directory, fixture.plugin_socket(), &fixture.cluster);
-        fixture.agent = Some(agent);
-        fixture.start_agent().await;
-        fixture
-    }
-
-    /// Starts an engine whose plugin socket belongs to a proxy.
-    pub(crate) async fn start_with_proxy(timeout: Duration) -> Self {
-        let engines_lock = Arc::clone(&EXCLUSIVE_ENGINES).read_owned().await;
-        let mut fixture = Self::without_agent(Some(engines_lock)).await;
-        fixture.start_proxy(timeout).await;
-        fixture.agent = Some(fixture.agent());
-        fixture.start_agent().await;
-        fixture
-    }
-
-    async fn without_agent(engines_lock: Option<OwnedRwLockReadGuard<()>>) -> Self {
+    async fn new(
+        lock: Option<RwLockReadGuard<'static, ()>>,
+        proxy_timeout: Option<Duration>,
+    ) -> Self {
         let engine = Engine::start().await.unwrap();
         let cluster = Arc::new(SingleHostCluster::new(&engine.namespace().unwrap()).await);
-        Self {
+        let directory = tempfile::tempdir().unwrap();
+        let agent = DriverAgent {
+            driver: open_driver(directory.path(), &cluster),
+            cluster: Arc::clone(&cluster),
+            directory: directory.path().to_owned(),
+            socket: directory.path().join("agent.sock"),
+            server: None,
+        };
+        let mut fixture = Self {
             engine,
             cluster,
-            agent: None,
+            agent,
             proxies: Vec::new(),
-            directory: tempfile::tempdir().unwrap(),
-            _engines_lock: engines_lock,
-        }
-    }
-
-    /// Creates an agent behind the proxy, without starting it.
-    pub(crate) fn agent(&self) -> DriverAgent {
-        let directory = self.directory.path().to_owned();
-        DriverAgent::new(
             directory,
-            self.directory.path().join("agent.sock"),
-            &self.cluster,
-        )
-    }
-
-    pub(crate) fn set_agent(&mut self, agent: DriverAgent) {
-        self.agent = Some(agent);
+            _engines_lock: lock,
+        };
+        match proxy_timeout {
+            Some(timeout) => fixture.start_proxy(timeout).await,
+            None => fixture.agent.socket = fixture.plugin_socket(),
+        }
+        fixture.agent.start().await;
+        fixture
     }
 
     pub(crate) async fn start_proxy(&mut self, timeout: Duration) {
@@ -312,19 +287,7 @@ impl DriverFixture {
             running.await.unwrap();
         });
         is_ready.await.unwrap();
-        self.proxies.push(AbortOnDrop(proxy));
-    }
-
-    pub(crate) fn driver(&self) -> &NetworkDriver {
-        &self.agent.as_ref().unwrap().driver
-    }
-
-    pub(crate) fn stop_agent(&mut self) {
-        self.agent.as_mut().unwrap().server = None;
-    }
-
-    pub(crate) async fn start_agent(&mut self) {
-        self.agent.as_mut().unwrap().start().await;
+        self.proxies.push(AbortOnDropHandle::new(proxy));
     }
 
     /// Returns the path of the plugin socket, as seen by the test.
@@ -333,15 +296,9 @@ impl DriverFixture {
         socket.parent().unwrap().join("docker/plugins/arpanet.sock")
     }
 
-    /// Restarts the agent's part of the driver.
-    pub(crate) async fn restart_driver(&mut self) {
-        self.stop_agent();
-        self.start_agent().await;
-    }
-
     /// Starts removing endpoints that the engine has lost.
     pub(crate) fn start_orphan_gc(&self) -> OrphanedEndpointGc {
-        let driver = &self.agent.as_ref().unwrap().driver;
+        let driver = &self.agent.driver;
         OrphanedEndpointGc::start(Arc::clone(driver), self.engine.socket())
     }
 
@@ -352,49 +309,39 @@ impl DriverFixture {
         let network_sync =
             NetworkSync::start(node.local_node(), discovery, self.engine.socket(), file);
         let network_sync = network_sync.await.unwrap();
-        network_sync.set_driver(&self.agent.as_ref().unwrap().driver);
+        network_sync.set_driver(&self.agent.driver);
         self.cluster.network_sync.set(network_sync).unwrap();
     }
 
-    fn docker_output(&self, args: &[&str]) -> Output {
+    fn docker_output(&self, args: &str) -> Output {
         Command::new("/usr/bin/docker")
             .arg("--host")
             .arg(format!("unix://{}", self.engine.socket().display()))
-            .args(args)
+            .args(arguments(args))
             .output()
             .unwrap()
     }
 
-    pub(crate) fn docker(&self, args: &[&str]) -> String {
+    pub(crate) fn docker(&self, args: &str) -> String {
         let output = self.docker_output(args);
-        assert!(
-            output.status.success(),
-            "{args:?}: {}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert!(output.status.success(), "{args}: {output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
     /// Runs a `docker` command that fails, and returns its error message.
-    pub(crate) fn docker_error(&self, args: &[&str]) -> String {
+    pub(crate) fn docker_error(&self, args: &str) -> String {
         let output = self.docker_output(args);
         assert!(!output.status.success(), "{args:?}: {output:?}");
         String::from_utf8(output.stderr).unwrap().trim().to_owned()
     }
 
     pub(crate) fn create_network(&self, name: &str, subnet: &str) {
-        self.docker(&[
-            "network",
-            "create",
-            "-d",
-            "arpanet",
-            "--ipam-driver",
-            "arpanet",
-            "--subnet",
-            subnet,
-            name,
-        ]);
+        self.docker(&format!("{CREATE_NETWORK} --subnet {subnet} {name}"));
+    }
+
+    /// Starts a container in the network `shop`.
+    pub(crate) fn run_sleep(&self, options: &str) {
+        self.docker(&format!("run -d --network shop {options} $IMAGE sleep 600"));
     }
 }
 

@@ -9,32 +9,21 @@ mod fixture;
 mod network_sync;
 mod socket_proxy;
 
-use arpanet_lab::{IMAGE, StopMode};
+use arpanet_lab::StopMode;
 
-use fixture::{DriverFixture, has_engine};
-
-const SHOP: &str = "10.1.0.0/16";
+use fixture::{CREATE_NETWORK, DriverFixture, SHOP};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_have_an_address_of_their_network_at_the_start() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
+    };
     fixture.create_network("shop", SHOP);
     assert_eq!(fixture.cluster.networks(), [SHOP.parse().unwrap()]);
-    let output = fixture.docker(&[
-        "run",
-        "--rm",
-        "--network",
-        "shop",
-        "--ip",
-        "10.1.0.5",
-        IMAGE,
-        "sh",
-        "-c",
-        "ip -4 -o addr show; ip route; ping -c1 -W2 169.254.1.1",
-    ]);
+    let output = fixture.docker(
+        "run --rm --network shop --ip 10.1.0.5 $IMAGE \
+         sh -c 'ip -4 -o addr show; ip route; ping -c1 -W2 169.254.1.1'",
+    );
     for expected in [
         "10.1.0.5/16",
         "10.248.0.0/13 via 169.254.1.1",
@@ -45,24 +34,18 @@ async fn containers_have_an_address_of_their_network_at_the_start() {
     }
     assert_eq!(fixture.cluster.reserved(), []);
     assert_eq!(fixture.cluster.link_count().await, 0);
-    fixture.docker(&["network", "rm", "shop"]);
+    fixture.docker("network rm shop");
     assert_eq!(fixture.cluster.networks(), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_invalid_networks_with_a_hint() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
-    let create = |args: &[&str]| {
-        let args = [&["network", "create", "-d", "arpanet"], args, &["bad"]].concat();
-        fixture.docker_error(&args)
     };
-    let create_with_ipam = |args: &[&str]| create(&[&["--ipam-driver", "arpanet"], args].concat());
     fixture.create_network("shop", SHOP);
 
-    let message = create(&["--subnet", "10.2.0.0/16"]);
+    let message = fixture.docker_error("network create -d arpanet --subnet 10.2.0.0/16 bad");
     assert!(
         message.contains(
             "docker network create -d arpanet --ipam-driver arpanet --subnet 10.2.0.0/16 NAME"
@@ -70,57 +53,33 @@ async fn rejects_invalid_networks_with_a_hint() {
         "{message}"
     );
     for (args, expected) in [
-        (&["--subnet", "10.254.0.0/16"][..], "10.254.0.0/16"),
-        (&["--subnet", "192.168.1.0/24"], "192.168.1.0/24"),
-        (&["--subnet", "10.0.0.0/8"], "10.0.0.0/8"),
-        (&["--subnet", SHOP], "overlaps 10.1.0.0/16"),
-        (&["--subnet", "10.1.7.0/24"], "overlaps 10.1.0.0/16"),
-        (&["--subnet", "10.66.0.0/16"], "overlaps the network old"),
-        (
-            &["--subnet", "10.2.0.0/16", "--ip-range", "10.2.1.0/24"],
-            "--ip-range",
-        ),
+        ("10.254.0.0/16", "10.254.0.0/16"),
+        ("192.168.1.0/24", "192.168.1.0/24"),
+        ("10.0.0.0/8", "10.0.0.0/8"),
+        (SHOP, "overlaps 10.1.0.0/16"),
+        ("10.1.7.0/24", "overlaps 10.1.0.0/16"),
+        ("10.66.0.0/16", "overlaps the network old"),
+        ("10.2.0.0/16 --ip-range 10.2.1.0/24", "--ip-range"),
     ] {
-        let message = create_with_ipam(args);
+        let message = fixture.docker_error(&format!("{CREATE_NETWORK} --subnet {args} bad"));
         assert!(message.contains(expected), "{args:?}: {message}");
         assert!(!message.contains('\n'), "{args:?}: {message}");
     }
     assert_eq!(fixture.cluster.networks(), [SHOP.parse().unwrap()]);
     assert_eq!(fixture.cluster.reserved(), []);
 
-    fixture.docker(&[
-        "network",
-        "create",
-        "-d",
-        "arpanet",
-        "--ipam-driver",
-        "arpanet",
-        "any",
-    ]);
-    let subnet = fixture.docker(&[
-        "network",
-        "inspect",
-        "-f",
-        "{{(index .IPAM.Config 0).Subnet}}",
-        "any",
-    ]);
+    fixture.docker(&format!("{CREATE_NETWORK} any"));
+    let subnet = fixture.docker("network inspect -f '{{(index .IPAM.Config 0).Subnet}}' any");
     assert_eq!(subnet, "10.7.0.0/16");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn assigns_an_address_to_one_container_only() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
+    };
     fixture.create_network("shop", SHOP);
-    fn run<'a>(name: &'a str, ip: &'a str) -> [&'a str; 11] {
-        let options = ["run", "-d", "--network", "shop", "--name", name, "--ip", ip];
-        let mut args = [""; 11];
-        args[..8].copy_from_slice(&options);
-        args[8..].copy_from_slice(&[IMAGE, "sleep", "600"]);
-        args
-    }
+    let run = |name, ip| format!("run -d --network shop --name {name} --ip {ip} $IMAGE sleep 600");
     fixture.docker(&run("c1", "10.1.0.5"));
     let message = fixture.docker_error(&run("c2", "10.1.0.5"));
     assert!(message.contains("10.1.0.5"), "{message}");
@@ -128,39 +87,24 @@ async fn assigns_an_address_to_one_container_only() {
     // The failed start of `c2` did not release the address of `c1`.
     assert_eq!(fixture.cluster.reserved(), ["10.1.0.5/16".parse().unwrap()]);
     assert_eq!(fixture.cluster.link_count().await, 1);
-    fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
-    fixture.docker(&["rm", "-f", "c1"]);
-    fixture.docker(&["start", "c2"]);
-    fixture.docker(&["exec", "c2", "ping", "-c1", "-W2", "169.254.1.1"]);
+    fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
+    fixture.docker("rm -f c1");
+    fixture.docker("start c2");
+    fixture.docker("exec c2 ping -c1 -W2 169.254.1.1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_in_several_networks_has_one_route_into_the_overlay() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
+    };
     fixture.create_network("shop", SHOP);
     fixture.create_network("back", "10.2.0.0/16");
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c1",
-        "--network",
-        "shop",
-        "-p",
-        "8080:80",
-        IMAGE,
-        "httpd",
-        "-f",
-        "-h",
-        "/etc",
-    ]);
-    fixture.docker(&["network", "connect", "--ip", "10.2.0.9", "back", "c1"]);
-    let routes = fixture.docker(&["exec", "c1", "ip", "route"]);
+    fixture.docker("run -d --name c1 --network shop -p 8080:80 $IMAGE httpd -f -h /etc");
+    fixture.docker("network connect --ip 10.2.0.9 back c1");
+    let routes = fixture.docker("exec c1 ip route");
     assert_eq!(routes.matches("10.248.0.0/13").count(), 1, "{routes}");
-    let addresses = fixture.docker(&["exec", "c1", "ip", "-4", "-o", "addr"]);
+    let addresses = fixture.docker("exec c1 ip -4 -o addr");
     assert!(addresses.contains("10.2.0.9/16"), "{addresses}");
     assert_eq!(fixture.cluster.link_count().await, 2);
 
@@ -175,47 +119,27 @@ async fn a_container_in_several_networks_has_one_route_into_the_overlay() {
         String::from_utf8_lossy(&fetched.stdout).contains("nobody"),
         "{fetched:?}"
     );
-    fixture.docker(&["restart", "-t", "0", "c1"]);
-    let addresses = fixture.docker(&["exec", "c1", "ip", "-4", "-o", "addr"]);
+    fixture.docker("restart -t 0 c1");
+    let addresses = fixture.docker("exec c1 ip -4 -o addr");
     assert!(addresses.contains("10.2.0.9/16"), "{addresses}");
-    fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
-    fixture.docker(&["network", "disconnect", "back", "c1"]);
+    fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
+    fixture.docker("network disconnect back c1");
     assert_eq!(fixture.cluster.link_count().await, 1);
-    fixture.docker(&["rm", "-f", "c1"]);
+    fixture.docker("rm -f c1");
     assert_eq!(fixture.cluster.link_count().await, 0);
     assert_eq!(fixture.cluster.reserved(), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_internal_network_has_no_default_route() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
-    fixture.docker(&[
-        "network",
-        "create",
-        "-d",
-        "arpanet",
-        "--ipam-driver",
-        "arpanet",
-        "--subnet",
-        SHOP,
-        "--internal",
-        "shop",
-    ]);
-    let output = fixture.docker(&[
-        "run",
-        "--rm",
-        "--network",
-        "shop",
-        "--mac-address",
-        "02:01:02:03:04:05",
-        IMAGE,
-        "sh",
-        "-c",
-        "ip route; ip link show eth0; ping -c1 -W2 169.254.1.1",
-    ]);
+    };
+    fixture.docker(&format!("{CREATE_NETWORK} --subnet {SHOP} --internal shop"));
+    let output = fixture.docker(
+        "run --rm --network shop --mac-address 02:01:02:03:04:05 $IMAGE \
+         sh -c 'ip route; ip link show eth0; ping -c1 -W2 169.254.1.1'",
+    );
     assert!(!output.contains("default"), "{output}");
     assert!(output.contains("02:01:02:03:04:05"), "{output}");
     assert!(output.contains("1 packets received"), "{output}");
@@ -223,64 +147,31 @@ async fn an_internal_network_has_no_default_route() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_endpoints_over_restarts_of_engine_and_driver() {
-    if !has_engine() {
+    let Some(mut fixture) = DriverFixture::start().await else {
         return;
-    }
-    let mut fixture = DriverFixture::start().await;
+    };
     fixture.create_network("shop", SHOP);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c1",
-        "--restart",
-        "always",
-        "--network",
-        "shop",
-        "--ip",
-        "10.1.0.5",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c2",
-        "--network",
-        "shop",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.restart_driver().await;
-    fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
-    let message = fixture.docker_error(&[
-        "run",
-        "--rm",
-        "--network",
-        "shop",
-        "--ip",
-        "10.1.0.5",
-        IMAGE,
-        "true",
-    ]);
+    fixture.run_sleep("--name c1 --restart always --ip 10.1.0.5");
+    fixture.run_sleep("--name c2");
+    fixture.agent.stop();
+    fixture.agent.start().await;
+    fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
+    let message = fixture.docker_error("run --rm --network shop --ip 10.1.0.5 $IMAGE true");
     assert!(message.contains("10.1.0.5"), "{message}");
 
     for mode in [StopMode::Graceful, StopMode::Kill] {
         fixture.engine.stop(mode).await.unwrap();
         fixture.engine.start_again().await.unwrap();
         // `c1` was restarted with its address. `c2` has ended and has no endpoint.
-        fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
-        let addresses = fixture.docker(&["exec", "c1", "ip", "-4", "-o", "addr"]);
+        fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
+        let addresses = fixture.docker("exec c1 ip -4 -o addr");
         assert!(addresses.contains("10.1.0.5/16"), "{addresses}");
         assert_eq!(fixture.cluster.reserved(), ["10.1.0.5/16".parse().unwrap()]);
         assert_eq!(fixture.cluster.link_count().await, 1);
-        assert_eq!(fixture.driver().endpoints().len(), 1);
+        assert_eq!(fixture.agent.driver.endpoints().len(), 1);
     }
-    fixture.docker(&["rm", "-f", "c1", "c2"]);
-    fixture.docker(&["network", "rm", "shop"]);
+    fixture.docker("rm -f c1 c2");
+    fixture.docker("network rm shop");
     assert_eq!(fixture.cluster.networks(), []);
     assert_eq!(fixture.cluster.link_count().await, 0);
 }
@@ -310,10 +201,9 @@ networks:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compose_creates_networks_and_uses_existing_ones() {
-    if !has_engine() {
+    let Some(fixture) = DriverFixture::start().await else {
         return;
-    }
-    let fixture = DriverFixture::start().await;
+    };
     fixture.create_network("back", "10.2.0.0/16");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("docker-compose.yml");
@@ -335,23 +225,13 @@ async fn compose_creates_networks_and_uses_existing_ones() {
         compose(&["up", "-d"]);
         assert_eq!(fixture.cluster.link_count().await, 3);
     }
-    let name = fixture.docker(&["ps", "--filter", "name=client", "--format", "{{.Names}}"]);
-    fixture.docker(&[
-        "exec",
-        &name,
-        "wget",
-        "-qO",
-        "/tmp/passwd",
-        "http://web/passwd",
-    ]);
-    fixture.docker(&[
-        "exec",
-        &name,
-        "wget",
-        "-qO",
-        "/tmp/passwd",
-        "http://10.1.0.5/passwd",
-    ]);
+    let name = fixture.docker("ps --filter name=client --format {{.Names}}");
+    fixture.docker(&format!(
+        "exec {name} wget -qO /tmp/passwd http://web/passwd"
+    ));
+    fixture.docker(&format!(
+        "exec {name} wget -qO /tmp/passwd http://10.1.0.5/passwd"
+    ));
     compose(&["down", "-t", "0"]);
     assert_eq!(fixture.cluster.link_count().await, 0);
     assert_eq!(fixture.cluster.networks(), ["10.2.0.0/16".parse().unwrap()]);

@@ -7,10 +7,11 @@ use arpanet_core::admission::{Password, Seed};
 use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, NodeAddr};
 use arpanet_docker::driver;
-use arpanet_lab::{IMAGE, StopMode};
+use arpanet_lab::StopMode;
 use arpanet_testkit::simulation::World;
 
-use crate::fixture::{DriverFixture, has_engine, lock_engines};
+use crate::engines::has_docker;
+use crate::fixture::{CREATE_NETWORK, DriverFixture, EXCLUSIVE_ENGINES};
 
 /// For several engines on one machine. The lab tests measure the delay with one engine per host.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -27,15 +28,7 @@ fn node(world: &World, addr: &str) -> Cluster {
 }
 
 fn networks(fixture: &DriverFixture) -> Vec<String> {
-    let format = "{{.Name}}";
-    let listed = fixture.docker(&[
-        "network",
-        "ls",
-        "--filter",
-        "driver=arpanet",
-        "--format",
-        format,
-    ]);
+    let listed = fixture.docker("network ls --filter driver=arpanet --format {{.Name}}");
     let mut names: Vec<String> = listed.lines().map(str::to_owned).collect();
     names.sort();
     names
@@ -52,15 +45,15 @@ async fn wait_for_networks(fixture: &DriverFixture, expected: &[&str]) {
 
 fn network_settings(fixture: &DriverFixture, name: &str) -> String {
     let format = "{{json .IPAM}} {{json .Labels}} {{json .Options}} {{.Internal}} {{.Driver}}";
-    fixture.docker(&["network", "inspect", "-f", format, name])
+    fixture.docker(&format!("network inspect -f '{format}' {name}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn creates_and_removes_networks_on_all_engines() {
-    if !has_engine() {
+    if !has_docker() {
         return;
     }
-    let exclusive = lock_engines().await;
+    let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let (one, two) = (node(&world, "0.1"), node(&world, "0.2"));
     let password = Password::new("Apples").unwrap();
@@ -76,22 +69,10 @@ async fn creates_and_removes_networks_on_all_engines() {
     a.start_network_sync(&one).await;
     b.start_network_sync(&two).await;
 
-    a.docker(&[
-        "network",
-        "create",
-        "-d",
-        "arpanet",
-        "--ipam-driver",
-        "arpanet",
-        "--subnet",
-        "10.1.0.0/16",
-        "--label",
-        "com.docker.compose.network=default",
-        "-o",
-        "a=b",
-        "--internal",
-        "shop_default",
-    ]);
+    a.docker(&format!(
+        "{CREATE_NETWORK} --subnet 10.1.0.0/16 \
+         --label com.docker.compose.network=default -o a=b --internal shop_default"
+    ));
     wait_for_networks(&b, &["shop_default"]).await;
     assert_eq!(
         network_settings(&a, "shop_default"),
@@ -101,7 +82,7 @@ async fn creates_and_removes_networks_on_all_engines() {
     wait_for_networks(&a, &["back", "shop_default"]).await;
 
     // Another engine removes the network, and the first one creates it again with another name.
-    b.docker(&["network", "rm", "shop_default"]);
+    b.docker("network rm shop_default");
     wait_for_networks(&a, &["back"]).await;
     a.create_network("shop", "10.1.0.0/16");
     wait_for_networks(&b, &["back", "shop"]).await;
@@ -124,33 +105,37 @@ async fn creates_and_removes_networks_on_all_engines() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recreates_lost_networks_and_removes_their_orphaned_endpoints() {
-    if !has_engine() {
+    if !has_docker() {
         return;
     }
-    let exclusive = lock_engines().await;
+    let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let one = node(&world, "0.1");
     one.boot(&Password::new("Apples").unwrap()).await.unwrap();
     let mut a = DriverFixture::start_exclusive(&exclusive).await;
     a.start_network_sync(&one).await;
     a.create_network("shop", "10.1.0.0/16");
-    a.docker(&["run", "-d", "--network", "shop", IMAGE, "sleep", "600"]);
-    assert_eq!(a.driver().endpoints().len(), 1);
-    let before = a.docker(&["network", "inspect", "-f", "{{.Id}}", "shop"]);
+    a.run_sleep("");
+    assert_eq!(a.agent.driver.endpoints().len(), 1);
+    let before = a.docker("network inspect -f {{.Id}} shop");
 
     a.engine.stop(StopMode::Kill).await.unwrap();
-    a.stop_agent();
+    a.agent.stop();
     let data = a.engine.log_path().with_file_name("data");
     std::fs::remove_dir_all(data.join("network")).unwrap();
-    a.start_agent().await;
-    let _review = a.start_orphan_gc();
+    a.agent.start().await;
+    let _orphan_gc = a.start_orphan_gc();
     a.engine.start_again().await.unwrap();
     wait_for_networks(&a, &["shop"]).await;
-    let after = a.docker(&["network", "inspect", "-f", "{{.Id}}", "shop"]);
+    let after = a.docker("network inspect -f {{.Id}} shop");
     assert_ne!(before, after, "the network was not recreated");
     let started = Instant::now();
-    while !a.driver().endpoints().is_empty() || a.cluster.link_count().await > 0 {
-        assert!(started.elapsed() < LIMIT, "{:?}", a.driver().endpoints());
+    while !a.agent.driver.endpoints().is_empty() || a.cluster.link_count().await > 0 {
+        assert!(
+            started.elapsed() < LIMIT,
+            "{:?}",
+            a.agent.driver.endpoints()
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(a.cluster.reserved(), []);

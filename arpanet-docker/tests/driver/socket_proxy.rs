@@ -3,154 +3,92 @@
 use std::time::{Duration, Instant};
 
 use arpanet_docker::driver;
-use arpanet_lab::{IMAGE, StopMode};
+use arpanet_lab::StopMode;
 
-use crate::fixture::{DriverFixture, has_engine};
+use crate::fixture::{DriverFixture, SHOP};
 
-const SHOP: &str = "10.1.0.0/16";
 /// An engine waits 45 s for a missing plugin.
 const LIMIT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_but_does_not_start_containers_without_an_agent() {
-    if !has_engine() {
+    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
         return;
-    }
-    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
+    };
     fixture.create_network("shop", SHOP);
     fixture.create_network("back", "10.2.0.0/16");
-    for name in ["c1", "c2"] {
-        fixture.docker(&[
-            "run",
-            "-d",
-            "--network",
-            "shop",
-            "--name",
-            name,
-            IMAGE,
-            "sleep",
-            "600",
-        ]);
-    }
-    fixture.stop_agent();
+    fixture.run_sleep("--name c1");
+    fixture.run_sleep("--name c2");
+    fixture.agent.stop();
 
     let started = Instant::now();
-    fixture.docker(&["rm", "-f", "c1"]);
-    fixture.docker(&["network", "rm", "back"]);
-    let message = fixture.docker_error(&["run", "--rm", "--network", "shop", IMAGE, "true"]);
+    fixture.docker("rm -f c1");
+    fixture.docker("network rm back");
+    let message = fixture.docker_error("run --rm --network shop $IMAGE true");
     assert!(message.contains("arpanet2 start"), "{message}");
-    fixture.docker(&["exec", "c2", "ping", "-c1", "-W2", "169.254.1.1"]);
+    fixture.docker("exec c2 ping -c1 -W2 169.254.1.1");
     assert!(started.elapsed() < LIMIT, "{:?}", started.elapsed());
     // The requests are only deferred.
     assert_eq!(fixture.cluster.link_count().await, 2);
     assert_eq!(fixture.cluster.networks().len(), 2);
 
-    fixture.start_agent().await;
+    fixture.agent.start().await;
     assert_eq!(fixture.cluster.link_count().await, 1);
     assert_eq!(fixture.cluster.networks(), [SHOP.parse().unwrap()]);
     assert_eq!(fixture.cluster.reserved().len(), 1);
-    fixture.docker(&["run", "--rm", "--network", "shop", IMAGE, "true"]);
+    fixture.docker("run --rm --network shop $IMAGE true");
     assert_eq!(fixture.cluster.link_count().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_containers_when_the_engine_starts_before_the_agent() {
-    if !has_engine() {
+    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(60)).await else {
         return;
-    }
-    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(60)).await;
+    };
     fixture.create_network("shop", SHOP);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c1",
-        "--restart",
-        "always",
-        "--network",
-        "shop",
-        "--ip",
-        "10.1.0.5",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c2",
-        "--network",
-        "shop",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.stop_agent();
+    fixture.run_sleep("--name c1 --restart always --ip 10.1.0.5");
+    fixture.run_sleep("--name c2");
+    fixture.agent.stop();
     fixture.engine.stop(StopMode::Kill).await.unwrap();
 
     // As after a reboot, the engine does not respond until its containers have started, and these wait for the agent.
-    let mut agent = fixture.agent();
+    let mut agent = fixture.agent;
     let agent = tokio::spawn(async move {
         agent.wait_for_request().await;
         agent.start().await;
         agent
     });
     fixture.engine.start_again().await.unwrap();
-    fixture.set_agent(agent.await.unwrap());
-    fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
+    fixture.agent = agent.await.unwrap();
+    fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
     assert_eq!(fixture.cluster.reserved(), ["10.1.0.5/16".parse().unwrap()]);
     assert_eq!(fixture.cluster.link_count().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_starts_without_an_agent() {
-    if !has_engine() {
+    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
         return;
-    }
-    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
+    };
     fixture.create_network("shop", SHOP);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c1",
-        "--restart",
-        "always",
-        "--network",
-        "shop",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.docker(&[
-        "run",
-        "-d",
-        "--name",
-        "c2",
-        "--network",
-        "shop",
-        IMAGE,
-        "sleep",
-        "600",
-    ]);
-    fixture.stop_agent();
+    fixture.run_sleep("--name c1 --restart always");
+    fixture.run_sleep("--name c2");
+    fixture.agent.stop();
     fixture.engine.stop(StopMode::Kill).await.unwrap();
     let started = Instant::now();
     fixture.engine.start_again().await.unwrap();
     assert!(started.elapsed() < LIMIT, "{:?}", started.elapsed());
-    fixture.start_agent().await;
+    fixture.agent.start().await;
     assert_eq!(fixture.cluster.link_count().await, 0);
-    fixture.docker(&["start", "c1"]);
-    fixture.docker(&["exec", "c1", "ping", "-c1", "-W2", "169.254.1.1"]);
+    fixture.docker("start c1");
+    fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_proxy_replaces_the_old_one_and_can_be_stopped() {
-    if !has_engine() {
+    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
         return;
-    }
-    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
+    };
     let socket = fixture.plugin_socket();
     assert_eq!(
         driver::proxy_version(&socket).await.as_deref(),
@@ -158,8 +96,8 @@ async fn a_new_proxy_replaces_the_old_one_and_can_be_stopped() {
     );
     fixture.create_network("shop", SHOP);
     fixture.start_proxy(Duration::from_secs(1)).await;
-    fixture.docker(&["run", "--rm", "--network", "shop", IMAGE, "true"]);
-    fixture.docker(&["network", "rm", "shop"]);
+    fixture.docker("run --rm --network shop $IMAGE true");
+    fixture.docker("network rm shop");
     driver::stop_proxy(&socket).await.unwrap();
     assert_eq!(driver::proxy_version(&socket).await, None);
     assert!(!socket.exists());

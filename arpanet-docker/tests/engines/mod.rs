@@ -1,12 +1,21 @@
-//! What all tests with real engines need.
+//! Fixtures for tests with real engines.
+
+#![allow(dead_code, reason = "each test binary uses a part of this module")]
 
 use std::path::Path;
+use std::time::Duration;
 
-use arpanet_lab::Engine;
+use arpanet_core::runtime::ContainerSpec;
+use arpanet_docker::{DockerConfig, DockerRuntime};
+use arpanet_lab::{Engine, IMAGE};
 use arpanet_testkit::prerequisites;
 
+pub(crate) fn has_docker() -> bool {
+    is_available("docker", "/usr/sbin/dockerd")
+}
+
 /// Whether an engine can be started. If not, prints that the test is skipped, or fails if `ARPANET_LIVE` requires the engine.
-pub(crate) fn is_available(engine: &str, program: &str) -> bool {
+fn is_available(engine: &str, program: &str) -> bool {
     let mut programs = [program, "/usr/bin/docker"].into_iter();
     let is_installed =
         nix::unistd::geteuid().is_root() && programs.all(|path| Path::new(path).exists());
@@ -14,12 +23,65 @@ pub(crate) fn is_available(engine: &str, program: &str) -> bool {
     prerequisites::is_available(engine, is_installed, requirements)
 }
 
-/// Runs a `docker` command, as another client of the engine. Returns its output.
-#[allow(dead_code, reason = "not all tests use other clients")]
-pub(crate) fn docker(engine: &Engine, args: &[&str]) -> String {
-    let command = engine.command("/usr/bin/docker").args(args).output();
-    let output = command.unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "docker {args:?}: {error}");
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+/// Splits a command line as a shell does. `$IMAGE` stands for the image of the lab.
+pub(crate) fn arguments(line: &str) -> Vec<String> {
+    shlex::split(&line.replace("$IMAGE", IMAGE)).unwrap()
+}
+
+/// Returns the spec of a container that runs a shell script.
+pub(crate) fn shell(name: &str, script: &str) -> ContainerSpec {
+    let mut spec = ContainerSpec::image(IMAGE).named(name.parse().unwrap());
+    spec.command = ["sh", "-c", script].map(str::to_owned).to_vec();
+    spec
+}
+
+/// Waits for a future, and fails with this message after the time limit.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    failure: &str,
+    future: impl Future<Output = T>,
+) -> T {
+    tokio::time::timeout(limit, future).await.expect(failure)
+}
+
+/// An engine with a runtime.
+pub(crate) struct EngineFixture {
+    pub(crate) engine: Engine,
+    pub(crate) config: DockerConfig,
+    pub(crate) runtime: DockerRuntime,
+}
+
+impl EngineFixture {
+    /// Starts Docker. Returns `None` if the test is skipped.
+    pub(crate) async fn start() -> Option<Self> {
+        if !has_docker() {
+            return None;
+        }
+        Some(Self::connect(Engine::start().await.unwrap()).await)
+    }
+
+    /// Starts Podman. Returns `None` if the test is skipped.
+    pub(crate) async fn start_podman() -> Option<Self> {
+        if !is_available("podman", "/usr/bin/podman") {
+            return None;
+        }
+        Some(Self::connect(Engine::start_podman().await.unwrap()).await)
+    }
+
+    async fn connect(engine: Engine) -> Self {
+        let config = DockerConfig::default().socket(engine.socket());
+        Self {
+            runtime: DockerRuntime::connect(config.clone()).await.unwrap(),
+            engine,
+            config,
+        }
+    }
+
+    /// Runs a `docker` command, as another client of the engine. Returns its output.
+    pub(crate) fn docker(&self, line: &str) -> String {
+        let mut command = self.engine.command("/usr/bin/docker");
+        let output = command.args(arguments(line)).output().unwrap();
+        assert!(output.status.success(), "docker {line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
 }

@@ -10,16 +10,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arpanet_netlink::Namespace;
-use axum::Router;
 use axum::body::Body;
-use axum::http::{HeaderMap, Method, Response, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures_util::stream;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 /// Size of a random layer, in bytes.
 const LAYER_BYTES: usize = 3 << 20;
@@ -28,12 +30,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running registry. Dropping it closes the socket.
+/// A registry that runs until the end of the test.
 #[derive(Debug)]
 pub struct TestRegistry {
     address: SocketAddr,
     state: Arc<RegistryState>,
-    server: JoinHandle<()>,
 }
 
 #[derive(Debug)]
@@ -64,21 +65,13 @@ impl TestRegistry {
             open_transfers: watch::channel(0).0,
             busybox_layer: build_busybox_layer(),
         });
-        let answering = Arc::clone(&state);
-        let response = move |method: Method, uri: Uri, headers: HeaderMap| {
-            let state = Arc::clone(&answering);
+        let shared = Arc::clone(&state);
+        let handler = move |method: Method, uri: Uri, headers: HeaderMap| {
+            let state = Arc::clone(&shared);
             async move { state.handle_request(&method, uri.path(), &headers) }
         };
-        let server = tokio::spawn(async move {
-            axum::serve(listener, Router::new().fallback(response))
-                .await
-                .unwrap();
-        });
-        Self {
-            address,
-            state,
-            server,
-        }
+        tokio::spawn(axum::serve(listener, Router::new().fallback(handler)).into_future());
+        Self { address, state }
     }
 
     /// Returns the full name of an image.
@@ -107,14 +100,6 @@ impl TestRegistry {
     }
 }
 
-impl Drop for TestRegistry {
-    fn drop(&mut self) {
-        self.server.abort();
-    }
-}
-
-type RegistryResponse = Response<Body>;
-
 impl RegistryState {
     /// Handles the requests of a pull (OCI distribution specification, section "Pull").
     fn handle_request(
@@ -122,19 +107,12 @@ impl RegistryState {
         method: &Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> RegistryResponse {
+    ) -> Response {
         if !self.is_authorized(headers) {
-            let response = error_response(
-                StatusCode::UNAUTHORIZED,
-                "UNAUTHORIZED",
-                "authentication required",
-            );
-            let mut response = response;
-            let challenge = "Basic realm=\"test\"".parse().unwrap();
-            response
-                .headers_mut()
-                .insert(header::WWW_AUTHENTICATE, challenge);
-            return response;
+            let message = "authentication required";
+            let response = error_response(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
+            let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"test\"")];
+            return (challenge, response).into_response();
         }
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let ["v2", name @ .., kind, requested] = parts.as_slice() else {
@@ -147,13 +125,13 @@ impl RegistryState {
         }
         let image = TestImage::new(&name, &self.busybox_layer);
         if *kind == "manifests" {
-            return full_response(method, MANIFEST_TYPE, image.manifest());
+            return full_response(MANIFEST_TYPE, image.manifest());
         }
         match image.blob(requested) {
             Some(blob) if *method == Method::GET && blob.len() > CHUNK_BYTES => {
                 self.stream_blob(blob)
             }
-            Some(blob) => full_response(method, "application/octet-stream", blob),
+            Some(blob) => full_response("application/octet-stream", blob),
             None => error_response(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", "blob unknown"),
         }
     }
@@ -168,7 +146,7 @@ impl RegistryState {
     }
 
     /// Sends a blob in chunks. Stops in the middle while transfers are paused.
-    fn stream_blob(self: Arc<Self>, blob: Bytes) -> RegistryResponse {
+    fn stream_blob(self: Arc<Self>, blob: Bytes) -> Response {
         let length = blob.len();
         self.open_transfers.send_modify(|open| *open += 1);
         let open = OpenTransfer(self);
@@ -201,26 +179,17 @@ impl Drop for OpenTransfer {
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-fn full_response(method: &Method, kind: &str, content: Bytes) -> RegistryResponse {
+fn full_response(kind: &str, content: Bytes) -> Response {
     let response = Response::builder()
         .header(header::CONTENT_TYPE, kind)
         .header(header::CONTENT_LENGTH, content.len())
         .header("Docker-Content-Digest", digest(&content));
-    let body = if *method == Method::HEAD {
-        Body::empty()
-    } else {
-        Body::from(content)
-    };
-    response.body(body).unwrap()
+    response.body(Body::from(content)).unwrap()
 }
 
-fn error_response(status: StatusCode, code: &str, message: &str) -> RegistryResponse {
+fn error_response(status: StatusCode, code: &str, message: &str) -> Response {
     let body = serde_json::json!({ "errors": [{ "code": code, "message": message }] });
-    Response::builder()
-        .status(status)
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(Body::from(body.to_string()))
-        .unwrap()
+    (status, Json(body)).into_response()
 }
 
 /// An image whose content depends only on its name.
@@ -278,9 +247,7 @@ fn architecture() -> &'static str {
 }
 
 fn digest(content: &[u8]) -> String {
-    let digest = Sha256::digest(content);
-    let digits: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{digits}")
+    format!("sha256:{:x}", Sha256::digest(content))
 }
 
 fn tar_header(kind: tar::EntryType, size: usize) -> tar::Header {
@@ -309,16 +276,9 @@ fn build_busybox_layer() -> Bytes {
 
 /// Creates a unique layer that cannot be compressed.
 fn build_random_layer(name: &str, number: u8) -> Bytes {
-    let mut state = Sha256::digest(format!("{name}/{number}"))
-        .iter()
-        .fold(1_u64, |state, byte| state.rotate_left(8) ^ u64::from(*byte));
-    let step = |_| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    };
-    let noise: Vec<u8> = (0..LAYER_BYTES / 8).flat_map(step).collect();
+    let seed = Sha256::digest(format!("{name}/{number}"));
+    let mut noise = vec![0; LAYER_BYTES];
+    SmallRng::from_seed(seed.into()).fill_bytes(&mut noise);
     let mut layer = tar::Builder::new(Vec::new());
     let mut header = tar_header(tar::EntryType::Regular, noise.len());
     layer

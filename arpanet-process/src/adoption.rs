@@ -21,16 +21,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 impl ContainerManager {
     /// Determines the current status of a container that an earlier agent created, and watches it.
     pub(crate) async fn adopt(self: Arc<Self>, container: Arc<ManagedContainer>) {
+        let state_dir = &container.state_dir;
         let deadline = Instant::now() + STATUS_TIMEOUT;
         while container.status().exit_code().is_none() && Instant::now() < deadline {
-            match shim_client::request_stream(
-                &container.state_dir,
-                &ShimRequest::WatchStatus,
-                STATUS_TIMEOUT,
-            )
-            .await
-            {
-                Ok(Some((status, _))) => {
+            match shim_client::request(state_dir, &ShimRequest::WatchStatus, STATUS_TIMEOUT).await {
+                Ok(Some(status)) => {
                     container.apply_status(status);
                     break;
                 }
@@ -51,11 +46,8 @@ impl ContainerManager {
 
     /// Starts a task that receives the container's status from its shim.
     pub(crate) fn watch_status(self: &Arc<Self>, container: &Arc<ManagedContainer>) {
-        let task = tokio::spawn(watch_until_exit(
-            Arc::clone(container),
-            Arc::downgrade(self),
-        ));
-        container.set_status_watcher(task.abort_handle());
+        let watcher = watch_until_exit(Arc::clone(container), Arc::downgrade(self));
+        container.set_status_watcher(Some(tokio::spawn(watcher)));
     }
 
     /// Determines the last status of a container whose shim has exited. Returns `false` while a shim runs.
@@ -67,11 +59,8 @@ impl ContainerManager {
         container: &Arc<ManagedContainer>,
     ) -> bool {
         let mut status = container.status();
-        match container
-            .state_dir
-            .run_blocking(StateDir::read_status)
-            .await
-        {
+        let state_dir = &container.state_dir;
+        match state_dir.run_blocking(StateDir::read_status).await {
             Ok(stored) if stored.sequence > status.sequence => status = stored,
             Ok(_) => {}
             // Usually the container is being removed.
@@ -83,7 +72,7 @@ impl ContainerManager {
             container.apply_status(status);
             return true;
         }
-        if !shim_client::has_no_shim(&container.state_dir).await {
+        if !shim_client::has_no_shim(state_dir).await {
             tracing::debug!(container = %container.name, "the shim still runs");
             return false;
         }
@@ -97,9 +86,7 @@ impl ContainerManager {
             tracing::warn!(container = %container.name, "a container was killed together with its shim");
         }
         let saved = last_status.clone();
-        let written = container
-            .state_dir
-            .run_blocking(move |state_dir| state_dir.write_status(&saved));
+        let written = state_dir.run_blocking(move |state_dir| state_dir.write_status(&saved));
         if let Err(error) = written.await {
             tracing::warn!(container = %container.name, %error, "cannot save the exit code of a container");
         }

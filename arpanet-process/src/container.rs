@@ -7,7 +7,8 @@ use arpanet_core::runtime::Container;
 use arpanet_core::watch::WatchHub;
 use arpanet_core::{ContainerName, Result};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::state_dir::{SpecFile, StateDir};
 use crate::status::ContainerStatus;
@@ -26,7 +27,7 @@ pub(crate) struct ManagedContainer {
     status: watch::Sender<ContainerStatus>,
     is_removed: watch::Sender<bool>,
     /// The task that receives the status from the shim.
-    status_watcher: Mutex<Option<AbortHandle>>,
+    status_watcher: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl ManagedContainer {
@@ -71,10 +72,7 @@ impl ManagedContainer {
             let is_newer = status.sequence > current.sequence;
             if is_newer {
                 *current = status;
-                if !*self.is_removed.borrow() {
-                    self.hub
-                        .upsert(self.name.clone(), self.snapshot_with(current));
-                }
+                self.publish_status(current);
             }
             is_newer
         });
@@ -82,10 +80,13 @@ impl ManagedContainer {
 
     /// Publishes the current state to watches.
     pub(crate) fn publish(&self) {
-        let status = self.status.borrow();
+        self.publish_status(&self.status.borrow());
+    }
+
+    fn publish_status(&self, status: &ContainerStatus) {
         if !*self.is_removed.borrow() {
             self.hub
-                .upsert(self.name.clone(), self.snapshot_with(&status));
+                .upsert(self.name.clone(), self.snapshot_with(status));
         }
     }
 
@@ -119,7 +120,7 @@ impl ManagedContainer {
             self.hub.remove(&self.name);
             false
         });
-        self.stop_status_watcher();
+        self.set_status_watcher(None);
     }
 
     pub(crate) fn snapshot(&self) -> Container {
@@ -129,32 +130,15 @@ impl ManagedContainer {
     fn snapshot_with(&self, status: &ContainerStatus) -> Container {
         let mut spec = self.spec_file.spec.clone();
         spec.labels = self.labels().clone();
-        Container::new(
-            self.name.clone(),
-            self.spec_file.id.clone(),
-            spec,
-            self.spec_file.created,
-        )
-        .state(status.state)
-        .namespace(status.namespace())
+        let SpecFile { id, created, .. } = &self.spec_file;
+        Container::new(self.name.clone(), id.clone(), spec, *created)
+            .state(status.state)
+            .namespace(status.namespace())
     }
 
-    /// Replaces the task that receives the status from the shim.
-    pub(crate) fn set_status_watcher(&self, task: AbortHandle) {
-        if let Some(previous) = self.status_watcher().replace(task) {
-            previous.abort();
-        }
-    }
-
-    pub(crate) fn stop_status_watcher(&self) {
-        if let Some(task) = self.status_watcher().take() {
-            task.abort();
-        }
-    }
-
-    fn status_watcher(&self) -> MutexGuard<'_, Option<AbortHandle>> {
-        self.status_watcher
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    /// Replaces the task that receives the status from the shim, and aborts the previous one.
+    pub(crate) fn set_status_watcher(&self, task: Option<JoinHandle<()>>) {
+        let watcher = self.status_watcher.lock();
+        *watcher.unwrap_or_else(PoisonError::into_inner) = task.map(AbortOnDropHandle::new);
     }
 }

@@ -4,9 +4,7 @@
 //! the files of containers in [`StateDir`].
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -22,12 +20,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::ProcessConfig;
 use crate::container::{ContainerHub, ManagedContainer};
-use crate::error::{backend_error, file_error, io_error};
+use crate::error::{backend_error, file_error, ignore_missing, io_error};
 use crate::id_map;
 use crate::shim_client;
-use crate::state_dir::{SpecFile, StateDir};
+use crate::state_dir::{FORMAT_VERSION, SpecFile, StateDir, private_file};
 use crate::status::KILLED_EXIT_CODE;
-use crate::wire::{ShimError, ShimErrorKind, ShimRequest};
+use crate::wire::{ShimError, ShimRequest, ShimResponse};
 
 /// Grace period of `stop` if the spec has none.
 const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -61,7 +59,7 @@ pub(crate) struct ContainerManager {
 impl Drop for ContainerManager {
     fn drop(&mut self) {
         for container in self.containers().values() {
-            container.stop_status_watcher();
+            container.set_status_watcher(None);
         }
         self.hub.close();
     }
@@ -163,8 +161,14 @@ impl ContainerManager {
             .map(|container| container.spec_file.first_host_id);
         let first_host_id = id_map::choose_range(random_bits(&id), &used_ranges.collect());
         let state_dir = self.config.state_dir.clone();
-        let hidden_dirs = [&[state_dir], &self.config.hidden[..]].concat();
-        let spec_file = SpecFile::new(id, SystemTime::now(), spec, first_host_id, hidden_dirs);
+        let spec_file = SpecFile {
+            version: FORMAT_VERSION,
+            id,
+            created: SystemTime::now(),
+            spec,
+            first_host_id,
+            hidden_dirs: [&[state_dir], &self.config.hidden[..]].concat(),
+        };
         let hub = self.hub.clone();
         run_blocking(move || {
             let created = StateDir::create(&temporary)
@@ -185,54 +189,37 @@ impl ContainerManager {
     /// Starts a shim, which creates the namespaces, if the container has none.
     async fn ensure_shim(self: &Arc<Self>, container: &Arc<ManagedContainer>) -> Result<()> {
         let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
-        loop {
-            let response = shim_client::request_stream(
-                &container.state_dir,
-                &ShimRequest::WatchStatus,
-                RESPONSE_TIMEOUT,
-            )
-            .await?;
-            let status = match response {
-                Some((status, _)) => status,
-                None if shim_client::start_shim(
-                    &self.config,
-                    &container.state_dir,
-                    &container.spec_file.id,
-                )
-                .await? =>
-                {
-                    container
-                        .state_dir
-                        .run_blocking(StateDir::read_status)
-                        .await?
+        let (state_dir, id) = (&container.state_dir, &container.spec_file.id);
+        let status = loop {
+            let request = ShimRequest::WatchStatus;
+            match shim_client::request(state_dir, &request, RESPONSE_TIMEOUT).await? {
+                Some(status) => break status,
+                None if shim_client::start_shim(&self.config, state_dir, id).await? => {
+                    break state_dir.run_blocking(StateDir::read_status).await?;
                 }
-                None if Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await;
-                    continue;
-                }
+                None if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 None => return Err(shim_not_responding(&container.name)),
-            };
-            container.apply_status(status);
-            self.watch_status(container);
-            return Ok(());
-        }
+            }
+        };
+        container.apply_status(status);
+        self.watch_status(container);
+        Ok(())
     }
 
     /// Starts a container. The caller must have locked it.
     pub(crate) async fn start(self: Arc<Self>, name: ContainerName) -> Result<()> {
         let container = self.container(&name)?;
         let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
+        let state_dir = &container.state_dir;
         loop {
-            match shim_client::request(&container.state_dir, &ShimRequest::Start, RESPONSE_TIMEOUT)
-                .await?
-            {
-                Some(response) => {
-                    container.apply_status(response.status);
-                    match response.error {
+            match shim_client::request(state_dir, &ShimRequest::Start, RESPONSE_TIMEOUT).await? {
+                Some(ShimResponse { status, error }) => {
+                    container.apply_status(status);
+                    match error {
                         None => return Ok(()),
                         // The shim is about to exit. The next attempt starts a new one.
                         Some(ShimError {
-                            kind: ShimErrorKind::Unavailable,
+                            kind: ErrorKind::Unavailable,
                             ..
                         }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                         Some(error) => return Err(error.into()),
@@ -259,10 +246,9 @@ impl ContainerManager {
                 _ => {}
             }
             let timeout = grace.saturating_add(RESPONSE_TIMEOUT);
-            match shim_client::request(&container.state_dir, &ShimRequest::Stop { grace }, timeout)
-                .await?
-            {
-                Some(response) => container.apply_status(response.status),
+            let request = ShimRequest::Stop { grace };
+            match shim_client::request(&container.state_dir, &request, timeout).await? {
+                Some(ShimResponse { status, .. }) => container.apply_status(status),
                 None => {
                     let _lock = self.container_locks.lock(name.as_str()).await;
                     self.resolve_lost_shim(&container).await;
@@ -294,22 +280,16 @@ impl ContainerManager {
         let removed_dir = self.config.state_dir.join(removed_dir);
         let target = removed_dir.clone();
         let renamed = container.state_dir.run_blocking(move |state_dir| {
-            match fs::rename(state_dir.path(), target) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(file_error("cannot be removed", state_dir.path(), error))
-                }
-                // The directory may have been removed by hand.
-                _ => Ok(()),
-            }
+            // The directory may have been removed manually.
+            ignore_missing(fs::rename(state_dir.path(), target))
+                .map_err(|error| file_error("cannot be removed", state_dir.path(), error))
         });
         renamed.await?;
         self.containers().remove(name);
         container.mark_removed();
-        run_blocking(move || match fs::remove_dir_all(&removed_dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(file_error("cannot be removed", &removed_dir, error))
-            }
-            _ => Ok(()),
+        run_blocking(move || {
+            ignore_missing(fs::remove_dir_all(&removed_dir))
+                .map_err(|error| file_error("cannot be removed", &removed_dir, error))
         })
         .await
     }
@@ -323,11 +303,7 @@ fn shim_not_responding(name: &ContainerName) -> Error {
 /// Locks the state directory.
 async fn lock_state_dir(state_dir: &Path) -> Result<Flock<File>> {
     let path = state_dir.join(".lock");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
+    let mut file = private_file()
         .open(&path)
         .map_err(|error| file_error("cannot be opened", &path, error))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;

@@ -32,6 +32,14 @@ pub(crate) fn io_error(message: impl Into<String>, error: impl Into<io::Error>) 
     backend_error(kind, format!("{}: {error}", message.into())).with_source(error)
 }
 
+/// Treats the removal of a missing file as a success.
+pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
 /// Converts an I/O error at a file. A missing file is an internal error, because the state directory should contain it.
 pub(crate) fn file_error(problem: &str, path: &Path, error: impl Into<io::Error>) -> Error {
     let error = error.into();

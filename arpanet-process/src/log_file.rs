@@ -4,14 +4,16 @@
 //! nanoseconds since 1970 (8 bytes), and the length of the output (4 bytes).
 
 use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::runtime::{Output, OutputStream};
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::state_dir::private_file;
 
 const HEADER_BYTES: usize = 20;
 
@@ -47,7 +49,7 @@ impl LogFileWriter {
     /// Opens the file, and removes an incomplete chunk that a power failure left at its end. `limit` is the maximum size of both
     /// files together; each can exceed its half by one chunk.
     pub(crate) fn open(path: &Path, limit: u64) -> io::Result<Self> {
-        let file = open_or_create(path)?;
+        let file = private_file().open(path)?;
         let mut reader = LogFileReader::from_file(path, file.try_clone()?);
         while reader.next_in_file()?.is_some() {}
         let end = reader.position;
@@ -67,7 +69,7 @@ impl LogFileWriter {
     fn rotate(&mut self) -> io::Result<()> {
         let temporary = self.path.with_extension("new");
         let _ = fs::remove_file(&temporary);
-        let file = open_or_create(&temporary)?;
+        let file = private_file().open(&temporary)?;
         fs::rename(&self.path, old_path(&self.path))?;
         // Readers continue in the new file as soon as it has this path.
         fs::rename(&temporary, &self.path)?;
@@ -102,21 +104,10 @@ impl LogFileWriter {
             let _ = self.rotate();
         }
         let mut chunk = Vec::with_capacity(HEADER_BYTES + bytes.len());
-        chunk.extend_from_slice(&[
-            u8::from(stream == OutputStream::Stderr),
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-        ]);
+        chunk.put_u64_le(u64::from(stream == OutputStream::Stderr));
         let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let nanos = u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX);
-        chunk.extend_from_slice(&nanos.to_be_bytes());
-        let length = u32::try_from(bytes.len()).map_err(|_| ErrorKind::InvalidInput)?;
-        chunk.extend_from_slice(&length.to_be_bytes());
+        chunk.put_u64(u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX));
+        chunk.put_u32(u32::try_from(bytes.len()).map_err(|_| ErrorKind::InvalidInput)?);
         chunk.extend_from_slice(bytes);
         if let Err(error) = self.file.write_all(&chunk) {
             // An incomplete chunk would make the rest of the file unreadable.
@@ -127,16 +118,6 @@ impl LogFileWriter {
         self.length += chunk.len() as u64;
         Ok(())
     }
-}
-
-fn open_or_create(path: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(path)
 }
 
 /// Reads the previous and the current file. At the end, it can continue when more output was written.
@@ -224,12 +205,10 @@ impl LogFileReader {
     fn read_chunk(&mut self) -> io::Result<LogChunk> {
         let mut header = [0; HEADER_BYTES];
         self.file.read_exact(&mut header)?;
-        let mut nanos = [0; 8];
-        nanos.copy_from_slice(&header[8..16]);
-        let mut length = [0; 4];
-        length.copy_from_slice(&header[16..]);
-        let length = u32::from_be_bytes(length) as usize;
-        if length > MAX_CHUNK_BYTES || header[0] > 1 || header[1..8] != [0; 7] {
+        let mut header = &header[..];
+        let (stream, nanos) = (header.get_u64_le(), header.get_u64());
+        let length = header.get_u32() as usize;
+        if length > MAX_CHUNK_BYTES || stream > 1 {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,
                 format!("the log is corrupt at byte {}", self.position),
@@ -238,13 +217,13 @@ impl LogFileReader {
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes)?;
         self.position += (HEADER_BYTES + length) as u64;
-        let stream = if header[0] == 1 {
+        let stream = if stream == 1 {
             OutputStream::Stderr
         } else {
             OutputStream::Stdout
         };
         Ok(LogChunk {
-            time: UNIX_EPOCH + Duration::from_nanos(u64::from_be_bytes(nanos)),
+            time: UNIX_EPOCH + Duration::from_nanos(nanos),
             output: Output::new(stream, Bytes::from(bytes)),
         })
     }
@@ -304,12 +283,7 @@ mod tests {
         writer.append(OutputStream::Stdout, b"whole", now);
         writer.append(OutputStream::Stdout, b"torn", now);
         let length = std::fs::metadata(&path).unwrap().len();
-        File::options()
-            .write(true)
-            .open(&path)
-            .unwrap()
-            .set_len(length - 2)
-            .unwrap();
+        writer.file.set_len(length - 2).unwrap();
         assert_eq!(read_all(&path).len(), 1);
         let mut writer = LogFileWriter::open(&path, 1 << 20).unwrap();
         writer.append(OutputStream::Stdout, b"after", now);

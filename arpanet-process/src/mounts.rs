@@ -1,20 +1,19 @@
 //! The file system of a container: the host's files without the agent's directories, and separate files in /etc.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
-use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::sethostname;
 
 use crate::error::{backend_error, io_error};
 use crate::id_map::IdMap;
-use crate::state_dir::{SpecFile, StateDir};
+use crate::state_dir::{SpecFile, StateDir, open_directory};
 
 const NONE: Option<&str> = None;
 
@@ -197,15 +196,11 @@ fn bind_mount(source: &Path, target: &Path) -> Result<()> {
 ///
 /// In some user namespaces this is not permitted. The container then sees the host's /sys.
 fn mount_sys(flags: MsFlags) {
-    let cgroups = OpenOptions::new()
-        .read(true)
-        .custom_flags((OFlag::O_PATH | OFlag::O_DIRECTORY).bits())
-        .open("/sys/fs/cgroup");
+    let cgroups = open_directory(Path::new("/sys/fs/cgroup"));
     if mount(Some("sysfs"), "/sys", Some("sysfs"), flags, NONE).is_err() {
         return;
     }
-    if let Ok(cgroups) = cgroups {
-        let path = PathBuf::from(format!("/proc/self/fd/{}", cgroups.as_raw_fd()));
+    if let Ok((_directory, path)) = cgroups {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         let _ = mount(Some(&path), "/sys/fs/cgroup", NONE, flags, NONE);
     }

@@ -8,17 +8,15 @@ use arpanet_core::{ErrorKind, Result};
 use arpanet_util::process::ProcessIdentity;
 use nix::fcntl::Flock;
 use nix::sys::signal::Signal;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
-use tokio::net::unix::OwnedReadHalf;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::ProcessConfig;
 use crate::error::{backend_error, file_error, io_error};
 use crate::state_dir::StateDir;
-use crate::wire::{Frame, ShimError, ShimErrorKind, ShimRequest, ShimResponse, receive, send};
+use crate::wire::{Frame, ShimError, ShimRequest, ShimResponse, receive, send};
 
 /// Maximum duration of a shim's start. It takes milliseconds, but longer on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,18 +70,18 @@ pub(crate) async fn start_shim(
         })?;
     match result {
         Ok(()) => Ok(true),
-        Err(error) if error.kind == ShimErrorKind::AlreadyExists => Ok(false),
+        Err(error) if error.kind == ErrorKind::AlreadyExists => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Sends a request and returns the response. Returns `None` if no shim runs, or if it exits before it responds.
-pub(crate) async fn request(
+pub(crate) async fn request<T: DeserializeOwned>(
     state_dir: &StateDir,
     request: &ShimRequest,
     max_duration: Duration,
-) -> Result<Option<ShimResponse>> {
-    let opened = request_stream::<ShimResponse>(state_dir, request, max_duration).await?;
+) -> Result<Option<T>> {
+    let opened = request_stream(state_dir, request, max_duration).await?;
     Ok(opened.map(|(response, _)| response))
 }
 
@@ -93,61 +91,39 @@ pub(crate) async fn request_stream<T: DeserializeOwned>(
     request: &ShimRequest,
     max_duration: Duration,
 ) -> Result<Option<(T, UnixStream)>> {
-    timeout(max_duration, send_and_receive(state_dir, request))
-        .await
-        .map_err(|_| {
-            let path = state_dir.path().display();
-            let message = format!("the shim of {path} did not respond within {max_duration:?}");
-            backend_error(ErrorKind::Timeout, message)
-        })?
-}
-
-async fn send_and_receive<T: DeserializeOwned>(
-    state_dir: &StateDir,
-    request: &ShimRequest,
-) -> Result<Option<(T, UnixStream)>> {
-    let Some(mut stream) = state_dir.connect()? else {
-        return Ok(None);
+    let exchange = async {
+        let Some(mut stream) = subscribe(state_dir, request).await? else {
+            return Ok(None);
+        };
+        let Ok(Some(frame)) = receive(&mut stream).await else {
+            // The shim exited before it could respond.
+            return Ok(None);
+        };
+        let invalid = |error| io_error("the response of the shim is invalid", error);
+        Ok(Some((frame.parse().map_err(invalid)?, stream)))
     };
-    if send_message(&mut stream, request).await.is_err() {
-        return Ok(None);
-    }
-    match receive(&mut stream).await {
-        Ok(Some(frame)) => {
-            let message = frame
-                .parse()
-                .map_err(|error| io_error("the response of the shim is invalid", error))?;
-            Ok(Some((message, stream)))
-        }
-        // The shim exited before it could respond.
-        Ok(None) | Err(_) => Ok(None),
-    }
+    timeout(max_duration, exchange).await.map_err(|_| {
+        let path = state_dir.path().display();
+        let message = format!("the shim of {path} did not respond within {max_duration:?}");
+        backend_error(ErrorKind::Timeout, message)
+    })?
 }
 
-/// Sends a request and returns the stream of its responses.
+/// Sends a request and returns the stream of its responses. Returns `None` if no shim runs.
 pub(crate) async fn subscribe(
     state_dir: &StateDir,
     request: &ShimRequest,
-) -> Result<Option<OwnedReadHalf>> {
+) -> Result<Option<UnixStream>> {
     let Some(mut stream) = state_dir.connect()? else {
         return Ok(None);
     };
-    if send_message(&mut stream, request).await.is_err() {
-        return Ok(None);
-    }
-    let (reader, writer) = stream.into_split();
-    // If this direction was closed, the shim would end the stream.
-    writer.forget();
-    Ok(Some(reader))
-}
-
-async fn send_message(stream: &mut UnixStream, message: &impl Serialize) -> std::io::Result<()> {
-    send(stream, &Frame::message(message)?).await
+    let sent = async { send(&mut stream, &Frame::message(request)?).await };
+    Ok(sent.await.is_ok().then_some(stream))
 }
 
 /// Stops the container and its shim by force. The returned lock prevents new shims from starting.
 pub(crate) async fn kill_shim(state_dir: &StateDir) -> Result<Option<Flock<File>>> {
-    match request(state_dir, &ShimRequest::Kill, EXIT_TIMEOUT).await {
+    match request::<ShimResponse>(state_dir, &ShimRequest::Kill, EXIT_TIMEOUT).await {
         Ok(_) => wait_for_shim_exit(state_dir, EXIT_TIMEOUT).await,
         // The shim does not respond.
         Err(_) => wait_for_shim_exit(state_dir, Duration::ZERO).await,
@@ -186,10 +162,7 @@ async fn wait_for_shim_exit(
 pub(crate) async fn has_no_shim(state_dir: &StateDir) -> bool {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while Instant::now() < deadline {
-        if matches!(
-            state_dir.run_blocking(StateDir::running_shim).await,
-            Ok(None)
-        ) {
+        if let Ok(None) = state_dir.run_blocking(StateDir::running_shim).await {
             return true;
         }
         if matches!(state_dir.connect(), Ok(Some(_))) {

@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
+use std::os::unix::net::UnixStream as StdStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -20,12 +20,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::error::{backend_error, file_error, io_error};
+use crate::error::{backend_error, file_error, ignore_missing, io_error};
+use crate::etc_files;
 use crate::id_map::IdMap;
 use crate::status::ContainerStatus;
 
 /// Version of the file format. Files of other versions are rejected.
-const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
 /// Interval between attempts to lock a file.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -34,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SpecFile {
-    version: u32,
+    pub(crate) version: u32,
     pub(crate) id: String,
     pub(crate) created: SystemTime,
     pub(crate) spec: ContainerSpec,
@@ -45,23 +46,6 @@ pub(crate) struct SpecFile {
 }
 
 impl SpecFile {
-    pub(crate) const fn new(
-        id: String,
-        created: SystemTime,
-        spec: ContainerSpec,
-        first_host_id: u32,
-        hidden_dirs: Vec<PathBuf>,
-    ) -> Self {
-        Self {
-            version: FORMAT_VERSION,
-            id,
-            created,
-            spec,
-            first_host_id,
-            hidden_dirs,
-        }
-    }
-
     /// Maps the container's users to those of the calling process's user namespace.
     pub(crate) fn id_map(&self) -> IdMap {
         IdMap::for_range(self.first_host_id)
@@ -92,13 +76,9 @@ impl StateDir {
 
     /// Opens the directory. The returned path through the descriptor stays valid when something is mounted over the directory.
     pub(crate) fn open_by_descriptor(&self) -> Result<(File, Self)> {
-        let directory = OpenOptions::new()
-            .read(true)
-            .custom_flags((OFlag::O_DIRECTORY | OFlag::O_PATH).bits())
-            .open(&self.0)
+        let (directory, path) = open_directory(&self.0)
             .map_err(|error| file_error("cannot be opened", &self.0, error))?;
-        let path = format!("/proc/self/fd/{}", directory.as_raw_fd());
-        Ok((directory, Self(path.into())))
+        Ok((directory, Self(path)))
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {
@@ -134,16 +114,12 @@ impl StateDir {
         let spec = &spec_file.spec;
         let name = spec.name.as_ref().map_or("", |name| name.as_str());
         let mut files = vec![
-            (
-                self.hosts_path(),
-                0o644,
-                crate::etc_files::hosts(spec).into(),
-            ),
+            (self.hosts_path(), 0o644, etc_files::hosts(spec).into()),
             (self.hostname_path(), 0o644, format!("{name}\n").into()),
             (self.status_path(), 0o600, to_json(&ContainerStatus::new())?),
             (self.0.join("spec.json"), 0o600, to_json(spec_file)?),
         ];
-        if let Some(text) = crate::etc_files::resolv_conf(spec) {
+        if let Some(text) = etc_files::resolv_conf(spec) {
             files.push((self.resolv_conf_path(), 0o644, text.into()));
         }
         create_files(&files)
@@ -257,12 +233,8 @@ impl StateDir {
     }
 
     fn lock_file(&self, create: bool) -> Result<File> {
-        OpenOptions::new()
-            .read(true)
-            .write(true)
+        private_file()
             .create(create)
-            .truncate(false)
-            .mode(0o600)
             .open(self.lock_path())
             .map_err(|error| file_error("cannot be opened", &self.lock_path(), error))
     }
@@ -270,10 +242,8 @@ impl StateDir {
     /// Opens the file for errors of the shim.
     pub(crate) fn stderr_log(&self) -> Result<File> {
         let path = self.0.join("shim.log");
-        OpenOptions::new()
+        private_file()
             .append(true)
-            .create(true)
-            .mode(0o600)
             .open(&path)
             .map_err(|error| file_error("cannot be opened", &path, error))
     }
@@ -281,13 +251,8 @@ impl StateDir {
     pub(crate) fn listen(&self) -> Result<UnixListener> {
         let failed = |error| file_error("cannot be used", &self.0.join("socket"), error);
         self.with_socket_path(|path| {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            let listener = StdListener::bind(path)?;
-            listener.set_nonblocking(true)?;
-            UnixListener::from_std(listener)
+            ignore_missing(fs::remove_file(path))?;
+            UnixListener::bind(path)
         })
         .map_err(failed)
     }
@@ -301,14 +266,8 @@ impl StateDir {
         });
         match stream {
             Ok(stream) => Ok(Some(stream)),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
-                ) =>
-            {
-                Ok(None)
-            }
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error(
                 format!("cannot connect to the shim at {}", self.0.display()),
                 error,
@@ -318,24 +277,28 @@ impl StateDir {
 
     /// Runs an operation with a short path of the socket, because the kernel limits it to 108 bytes (unix(7)).
     fn with_socket_path<T>(&self, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-        let directory = OpenOptions::new()
-            .read(true)
-            .custom_flags((OFlag::O_DIRECTORY | OFlag::O_PATH).bits())
-            .open(&self.0)?;
-        operation(&PathBuf::from(format!(
-            "/proc/self/fd/{}/socket",
-            directory.as_raw_fd()
-        )))
+        let (_directory, path) = open_directory(&self.0)?;
+        operation(&path.join("socket"))
     }
 }
 
+/// Opens a directory. Also returns a path through the descriptor, which is valid until the descriptor is closed.
+pub(crate) fn open_directory(path: &Path) -> io::Result<(File, PathBuf)> {
+    let flags = (OFlag::O_DIRECTORY | OFlag::O_PATH).bits();
+    let directory = File::options().read(true).custom_flags(flags).open(path)?;
+    let path = format!("/proc/self/fd/{}", directory.as_raw_fd());
+    Ok((directory, path.into()))
+}
+
+/// Returns options that open a file for reading and writing. If the file is missing, it is created for its owner only.
+pub(crate) fn private_file() -> OpenOptions {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).mode(0o600);
+    options
+}
+
 fn to_json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(|error| {
-        backend_error(
-            ErrorKind::Internal,
-            format!("cannot serialize a file: {error}"),
-        )
-    })
+    serde_json::to_vec_pretty(value).map_err(|error| io_error("cannot serialize a file", error))
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
@@ -351,11 +314,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
 /// Creates files with these permissions, and syncs them to the disk.
 fn create_files(files: &[(PathBuf, u32, Vec<u8>)]) -> Result<()> {
     let write = |(path, mode, bytes): &(PathBuf, u32, Vec<u8>)| {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(*mode)
-            .open(path)?;
+        let mut file = private_file().create_new(true).mode(*mode).open(path)?;
         file.write_all(bytes).map(|()| file)
     };
     let failed = |path: &Path, error| file_error("cannot be written", path, error);
@@ -404,7 +363,14 @@ mod tests {
         let spec = ContainerSpec::command(["true"])
             .named("w1".parse().unwrap())
             .env("PASSWORD", "secret");
-        SpecFile::new("1".to_owned(), SystemTime::now(), spec, 0, Vec::new())
+        SpecFile {
+            version: FORMAT_VERSION,
+            id: "1".to_owned(),
+            created: SystemTime::now(),
+            spec,
+            first_host_id: 0,
+            hidden_dirs: Vec::new(),
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use arpanet_core::runtime::ExecSpec;
+use arpanet_core::{Error, ErrorKind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,18 +38,6 @@ pub(crate) enum ShimRequest {
     Exec(ExecSpec),
 }
 
-/// Kind of a [`ShimError`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ShimErrorKind {
-    InvalidInput,
-    Exhausted,
-    PermissionDenied,
-    Unavailable,
-    /// Another shim serves the container.
-    AlreadyExists,
-    Internal,
-}
-
 /// Response of a shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ShimResponse {
@@ -59,12 +48,12 @@ pub(crate) struct ShimResponse {
 /// Error that a shim returns to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShimError {
-    pub(crate) kind: ShimErrorKind,
+    pub(crate) kind: ErrorKind,
     pub(crate) message: String,
 }
 
 impl ShimError {
-    pub(crate) fn new(kind: ShimErrorKind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
             message: message.into(),
@@ -72,36 +61,23 @@ impl ShimError {
     }
 }
 
-impl From<ShimError> for arpanet_core::Error {
+impl From<ShimError> for Error {
     fn from(error: ShimError) -> Self {
-        use arpanet_core::ErrorKind;
-        let kind = match error.kind {
-            ShimErrorKind::InvalidInput => ErrorKind::InvalidInput,
-            ShimErrorKind::Exhausted => ErrorKind::Exhausted,
-            ShimErrorKind::PermissionDenied => ErrorKind::PermissionDenied,
-            ShimErrorKind::Unavailable => ErrorKind::Unavailable,
-            ShimErrorKind::AlreadyExists => ErrorKind::AlreadyExists,
-            ShimErrorKind::Internal => ErrorKind::Internal,
-        };
-        let result = crate::error::backend_error(kind, error.message);
+        let result = crate::error::backend_error(error.kind, error.message);
         match error.kind {
-            ShimErrorKind::PermissionDenied => result
+            ErrorKind::PermissionDenied => result
                 .with_hint("the process runtime needs root, or CAP_SYS_ADMIN in a user namespace"),
             _ => result,
         }
     }
 }
 
-impl From<&arpanet_core::Error> for ShimError {
-    fn from(error: &arpanet_core::Error) -> Self {
-        use arpanet_core::ErrorKind;
+impl From<&Error> for ShimError {
+    fn from(error: &Error) -> Self {
         let kind = match error.kind() {
-            ErrorKind::InvalidInput => ShimErrorKind::InvalidInput,
-            ErrorKind::Exhausted => ShimErrorKind::Exhausted,
-            ErrorKind::PermissionDenied => ShimErrorKind::PermissionDenied,
-            ErrorKind::Unavailable => ShimErrorKind::Unavailable,
-            ErrorKind::AlreadyExists => ShimErrorKind::AlreadyExists,
-            _ => ShimErrorKind::Internal,
+            // For callers of the runtime, `NotFound` means that the container does not exist.
+            ErrorKind::NotFound => ErrorKind::Internal,
+            kind => kind,
         };
         Self::new(kind, error.to_string())
     }

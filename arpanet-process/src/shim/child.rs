@@ -1,24 +1,26 @@
 //! Starts child processes of a shim, each from a separate thread that can enter other namespaces.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
+use arpanet_core::runtime::{ContainerSpec, ExecSpec, OutputStream};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigHandler, Signal, kill, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{Pid, setsid};
+use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
 use super::confinement::Confinement;
-use super::user::Credentials;
+use super::user::{self, Credentials};
+use crate::status::KILLED_EXIT_CODE;
 
 /// A child process. After it was reaped, its id is not used any more.
 #[derive(Debug, Clone)]
@@ -49,13 +51,25 @@ impl ChildProcess {
     }
 }
 
-/// A new child process with its standard streams.
+/// The reading ends of a child's output streams.
+pub(super) type Outputs = Vec<(OutputStream, pipe::Receiver)>;
+
+/// Connects the standard output and the standard error of a command to new pipes.
+pub(super) fn pipe_outputs(command: &mut Command) -> io::Result<Outputs> {
+    let (stdout_writer, stdout) = pipe::pipe()?;
+    let (stderr_writer, stderr) = pipe::pipe()?;
+    command.stdout(stdout_writer.into_blocking_fd()?);
+    command.stderr(stderr_writer.into_blocking_fd()?);
+    Ok(vec![
+        (OutputStream::Stdout, stdout),
+        (OutputStream::Stderr, stderr),
+    ])
+}
+
+/// A new child process.
 #[derive(Debug)]
 pub(super) struct SpawnedChild {
     pub(super) process: ChildProcess,
-    pub(super) stdin: Option<ChildStdin>,
-    pub(super) stdout: Option<ChildStdout>,
-    pub(super) stderr: Option<ChildStderr>,
     /// Receives the exit code when the process was reaped.
     pub(super) exit_code: oneshot::Receiver<i32>,
 }
@@ -79,36 +93,27 @@ pub(super) fn spawn(
         drop(command);
         let pid = Pid::from_raw(child.id().cast_signed());
         let process = ChildProcess(Arc::new(Mutex::new(Some(pid))));
-        let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let _ = start_sender.send(Ok((process.clone(), streams)));
+        let _ = start_sender.send(Ok(process.clone()));
         while waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR)
         {
         }
         let mut lock = process.lock_pid();
         *lock = None;
-        let code = child
-            .wait()
-            .map_or(crate::status::KILLED_EXIT_CODE, shell_exit_code);
+        let code = child.wait().map_or(KILLED_EXIT_CODE, shell_exit_code);
         drop(lock);
         let _ = exit_sender.send(code);
     })?;
-    let (process, (stdin, stdout, stderr)) = start_result
+    let process = start_result
         .recv()
         .map_err(|_| io::Error::other("the thread that starts the process has failed"))??;
-    Ok(SpawnedChild {
-        process,
-        stdin,
-        stdout,
-        stderr,
-        exit_code,
-    })
+    Ok(SpawnedChild { process, exit_code })
 }
 
 fn shell_exit_code(status: ExitStatus) -> i32 {
     status
         .code()
         .or_else(|| status.signal().map(|signal| 128 + signal))
-        .unwrap_or(crate::status::KILLED_EXIT_CODE)
+        .unwrap_or(KILLED_EXIT_CODE)
 }
 
 /// Starts a command in a new user namespace without users, and a network namespace that belongs to it.
@@ -142,21 +147,23 @@ pub(super) fn owning_user_namespace(namespace: &File) -> io::Result<File> {
     }
 }
 
-/// Prepares a command of a container. It runs in a new session, as the container's user. With `terminal`, its standard input is its
+/// Prepares a command of a container. It runs in a new session, as the container's user. With a terminal, its standard input is its
 /// controlling terminal.
 #[expect(
     unsafe_code,
     reason = "the standard library has no safe interface for code between fork and exec"
 )]
 pub(super) fn container_command(
-    argv: &[String],
-    environment: &BTreeMap<String, String>,
-    workdir: &Path,
+    container: &ContainerSpec,
+    spec: &ExecSpec,
     credentials: Credentials,
-    terminal: bool,
     confinement: Arc<Confinement>,
 ) -> io::Result<Command> {
-    let (program, arguments) = argv
+    let terminal = spec.terminal.is_some();
+    let environment = user::environment(container, &credentials, &spec.env, terminal);
+    let workdir = Path::new(container.workdir.as_deref().unwrap_or("/"));
+    let (program, arguments) = spec
+        .command
         .split_first()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"))?;
     if !workdir.is_dir() {

@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
+use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerSpec, ContainerState, ExecSpec};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::confinement::Confinement;
@@ -14,7 +14,7 @@ use super::exec;
 use super::launch::Namespaces;
 use super::supervisor::SupervisorCommand;
 use crate::status::ContainerStatus;
-use crate::wire::{Frame, ShimError, ShimErrorKind, ShimRequest, ShimResponse, receive, send};
+use crate::wire::{Frame, ShimError, ShimRequest, ShimResponse, receive, send};
 
 /// The state that all connections of a shim share.
 #[derive(Debug, Clone)]
@@ -30,27 +30,17 @@ pub(super) struct ShimState {
 
 /// Handles the request of a connection. Errors are ignored, because they only mean that the agent has disconnected.
 pub(super) async fn handle_connection(stream: UnixStream, state: ShimState) {
-    let _ = ShimConnection::new(stream, state).serve().await;
+    let _ = ShimConnection { stream, state }.serve().await;
 }
 
 struct ShimConnection {
-    reader: OwnedReadHalf,
-    writer: OwnedWriteHalf,
+    stream: UnixStream,
     state: ShimState,
 }
 
 impl ShimConnection {
-    fn new(stream: UnixStream, state: ShimState) -> Self {
-        let (reader, writer) = stream.into_split();
-        Self {
-            reader,
-            writer,
-            state,
-        }
-    }
-
     async fn serve(mut self) -> io::Result<()> {
-        let Some(frame) = receive(&mut self.reader).await? else {
+        let Some(frame) = receive(&mut self.stream).await? else {
             return Ok(());
         };
         match frame.parse()? {
@@ -80,21 +70,15 @@ impl ShimConnection {
 
     async fn respond(&mut self, error: Option<ShimError>) -> io::Result<()> {
         let status = self.state.status.borrow().clone();
-        send(
-            &mut self.writer,
-            &Frame::message(&ShimResponse { status, error })?,
-        )
-        .await
+        let response = Frame::message(&ShimResponse { status, error })?;
+        send(&mut self.stream, &response).await
     }
 
     async fn start(&self) -> Result<(), ShimError> {
         let (sender, result) = oneshot::channel();
-        let exited = || ShimError::new(ShimErrorKind::Unavailable, "the container has exited");
-        let sent = self
-            .state
-            .commands
-            .send(SupervisorCommand::Start(sender))
-            .await;
+        let exited = || ShimError::new(ErrorKind::Unavailable, "the container has exited");
+        let command = SupervisorCommand::Start(sender);
+        let sent = self.state.commands.send(command).await;
         sent.map_err(|_| exited())?;
         result.await.unwrap_or_else(|_| Err(exited()))
     }
@@ -111,13 +95,14 @@ impl ShimConnection {
             exec::start(spec, &self.state)
         } else {
             let message = "the container is not running";
-            Err(ShimError::new(ShimErrorKind::Unavailable, message))
+            Err(ShimError::new(ErrorKind::Unavailable, message))
         };
         match exec {
             Ok(exec) => {
                 // If the agent has disconnected, `run` notices it and kills the command.
                 let _ = self.respond(None).await;
-                exec.run(self.reader, self.writer).await;
+                let (reader, writer) = self.stream.into_split();
+                exec.run(reader, writer).await;
                 Ok(())
             }
             Err(error) => self.respond(Some(error)).await,
@@ -128,39 +113,26 @@ impl ShimConnection {
         loop {
             let status = self.state.status.borrow_and_update().clone();
             let has_exited = status.exit_code().is_some();
-            send(&mut self.writer, &Frame::message(&status)?).await?;
-            if has_exited || !self.wait_for_change(ChangeSource::Status).await {
+            send(&mut self.stream, &Frame::message(&status)?).await?;
+            if has_exited || !wait_for_change(&mut self.stream, &mut self.state.status).await {
                 return Ok(());
             }
         }
     }
 
     async fn send_log_appends(mut self) -> io::Result<()> {
-        while self.wait_for_change(ChangeSource::Log).await {
-            send(&mut self.writer, &Frame::LogAppended).await?;
+        while wait_for_change(&mut self.stream, &mut self.state.log_appends).await {
+            send(&mut self.stream, &Frame::LogAppended).await?;
         }
         // Announces the output that was written at the end.
-        send(&mut self.writer, &Frame::LogAppended).await
-    }
-
-    /// Waits for a change. Returns `false` if the agent has disconnected or the supervisor has stopped.
-    async fn wait_for_change(&mut self, source: ChangeSource) -> bool {
-        let change = async {
-            match source {
-                ChangeSource::Status => self.state.status.changed().await,
-                ChangeSource::Log => self.state.log_appends.changed().await,
-            }
-        };
-        let mut buffer = [0];
-        tokio::select! {
-            changed = change => changed.is_ok(),
-            _ = self.reader.read(&mut buffer) => false,
-        }
+        send(&mut self.stream, &Frame::LogAppended).await
     }
 }
 
-#[derive(Clone, Copy)]
-enum ChangeSource {
-    Status,
-    Log,
+/// Waits for a change. Returns `false` if the agent has disconnected or the supervisor has stopped.
+async fn wait_for_change<T>(agent: &mut UnixStream, value: &mut watch::Receiver<T>) -> bool {
+    tokio::select! {
+        changed = value.changed() => changed.is_ok(),
+        _ = agent.read_u8() => false,
+    }
 }

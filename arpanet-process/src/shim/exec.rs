@@ -1,117 +1,69 @@
 //! The shim's side of `exec`: runs a further command in the container.
 
 use std::io;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ExecSpec, OutputStream};
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::child::{self, ChildProcess, SpawnedChild};
+use super::child::{self, Outputs, SpawnedChild};
 use super::connection::ShimState;
 use super::terminal::Terminal;
 use super::user;
-use crate::wire::{Frame, ShimError, ShimErrorKind, receive, send};
+use crate::wire::{Frame, ShimError, receive, send};
 
 /// After the command's exit, its output is forwarded until none arrived for this time. Processes that it has started can keep the
 /// streams open.
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-type Input = Box<dyn AsyncWrite + Send + Unpin>;
-type Output = Box<dyn AsyncRead + Send + Unpin>;
-
 /// A running command with its streams.
 pub(super) struct RunningExec {
-    process: ChildProcess,
-    input: Input,
-    outputs: Vec<(OutputStream, Output)>,
-    exit_code: tokio::sync::oneshot::Receiver<i32>,
+    child: SpawnedChild,
+    input: pipe::Sender,
+    outputs: Outputs,
     terminal: Option<Terminal>,
 }
 
 /// Starts a command in the container.
 pub(super) fn start(spec: &ExecSpec, state: &ShimState) -> Result<RunningExec, ShimError> {
-    let container = &state.spec;
-    let credentials = user::resolve_user(container)?;
-    let has_terminal = spec.terminal.is_some();
-    let environment = user::environment(container, &credentials, &spec.env, has_terminal);
-    let workdir = Path::new(container.workdir.as_deref().unwrap_or("/"));
-    let failed = |error: io::Error| {
-        let (_, message) = user::start_failure(&spec.command, &error);
-        ShimError::new(ShimErrorKind::InvalidInput, message)
+    let credentials = user::resolve_user(&state.spec)?;
+    let confinement = Arc::clone(&state.confinement);
+    child::container_command(&state.spec, spec, credentials, confinement)
+        .and_then(|command| spawn(command, spec, state))
+        .map_err(|error| {
+            let (_, message) = user::start_failure(&spec.command, &error);
+            ShimError::new(ErrorKind::InvalidInput, message)
+        })
+}
+
+fn spawn(mut command: Command, spec: &ExecSpec, state: &ShimState) -> io::Result<RunningExec> {
+    let (input, outputs, terminal) = if let Some(size) = spec.terminal {
+        let (terminal, command_end) = Terminal::open(size)?;
+        command
+            .stdin(command_end.try_clone()?)
+            .stdout(command_end.try_clone()?)
+            .stderr(command_end);
+        let (input, output) = terminal.streams()?;
+        (input, vec![(OutputStream::Stdout, output)], Some(terminal))
+    } else {
+        let (input, command_end) = pipe::pipe()?;
+        command.stdin(command_end.into_blocking_fd()?);
+        (input, child::pipe_outputs(&mut command)?, None)
     };
-    child::container_command(
-        &spec.command,
-        &environment,
-        workdir,
-        credentials,
-        has_terminal,
-        Arc::clone(&state.confinement),
-    )
-    .and_then(|command| match spec.terminal {
-        Some(size) => start_with_terminal(command, size, state),
-        None => start_with_pipes(command, state),
-    })
-    .map_err(failed)
-}
-
-fn spawn_in_container(command: Command, state: &ShimState) -> io::Result<SpawnedChild> {
     let namespaces = state.namespaces.clone();
-    child::spawn(command, move || namespaces.enter())
-}
-
-fn start_with_pipes(mut command: Command, state: &ShimState) -> io::Result<RunningExec> {
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let spawned = spawn_in_container(command, state)?;
-    let missing = || io::Error::other("a stream is missing");
-    let stdin = spawned.stdin.ok_or_else(missing)?;
-    let stdout = spawned.stdout.ok_or_else(missing)?;
-    let stderr = spawned.stderr.ok_or_else(missing)?;
     Ok(RunningExec {
-        process: spawned.process,
-        input: Box::new(pipe::Sender::from_owned_fd(stdin.into())?),
-        outputs: vec![
-            (
-                OutputStream::Stdout,
-                Box::new(pipe::Receiver::from_owned_fd(stdout.into())?),
-            ),
-            (
-                OutputStream::Stderr,
-                Box::new(pipe::Receiver::from_owned_fd(stderr.into())?),
-            ),
-        ],
-        exit_code: spawned.exit_code,
-        terminal: None,
-    })
-}
-
-fn start_with_terminal(
-    mut command: Command,
-    size: (u16, u16),
-    state: &ShimState,
-) -> io::Result<RunningExec> {
-    let (terminal, command_end) = Terminal::open(size)?;
-    command
-        .stdin(command_end.try_clone()?)
-        .stdout(command_end.try_clone()?)
-        .stderr(command_end);
-    let spawned = spawn_in_container(command, state)?;
-    Ok(RunningExec {
-        process: spawned.process,
-        input: Box::new(terminal.clone()),
-        outputs: vec![(OutputStream::Stdout, Box::new(terminal.clone()))],
-        exit_code: spawned.exit_code,
-        terminal: Some(terminal),
+        child: child::spawn(command, move || namespaces.enter())?,
+        input,
+        outputs,
+        terminal,
     })
 }
 
@@ -122,29 +74,21 @@ impl RunningExec {
         let (exit_sender, has_exited) = watch::channel(false);
         let mut outputs = JoinSet::new();
         for (stream, output) in self.outputs {
-            outputs.spawn(forward_output(
-                output,
-                stream,
-                frames.clone(),
-                has_exited.clone(),
-            ));
+            let (frames, has_exited) = (frames.clone(), has_exited.clone());
+            outputs.spawn(forward_output(output, stream, frames, has_exited));
         }
         let sending = tokio::spawn(send_frames(writer, queued_frames));
         let (input, queued_input) = mpsc::unbounded_channel();
         let has_terminal = self.terminal.is_some();
-        let writing_input = tokio::spawn(write_input(
-            self.input,
-            queued_input,
-            frames.clone(),
-            has_terminal,
-        ));
+        let writing_input = write_input(self.input, queued_input, frames.clone(), has_terminal);
+        let writing_input = tokio::spawn(writing_input);
         let mut receiving = tokio::spawn(receive_input(reader, input, self.terminal));
         let code = tokio::select! {
-            code = &mut self.exit_code => code.unwrap_or(crate::status::KILLED_EXIT_CODE),
+            code = &mut self.child.exit_code => code.unwrap_or(crate::status::KILLED_EXIT_CODE),
             _ = &mut receiving => {
-                self.process.kill_session();
+                self.child.process.kill_session();
                 writing_input.abort();
-                let _ = self.exit_code.await;
+                let _ = self.child.exit_code.await;
                 return;
             }
         };
@@ -187,7 +131,7 @@ async fn receive_input(
 
 /// Writes input to the command, and reports how many bytes it has consumed.
 async fn write_input(
-    mut stdin: Input,
+    mut stdin: pipe::Sender,
     mut queued_input: mpsc::UnboundedReceiver<Bytes>,
     frames: mpsc::Sender<Frame>,
     has_terminal: bool,
@@ -209,7 +153,7 @@ async fn write_input(
 
 /// Sends a stream's output to the agent until its end. After the command's exit, stops when no more output arrives.
 async fn forward_output(
-    mut output: Output,
+    mut output: pipe::Receiver,
     stream: OutputStream,
     frames: mpsc::Sender<Frame>,
     mut has_exited: watch::Receiver<bool>,

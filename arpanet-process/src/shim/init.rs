@@ -7,11 +7,10 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::sync::Arc;
 
 use arpanet_core::Result;
-use arpanet_core::runtime::ContainerSpec;
+use arpanet_core::runtime::{ContainerSpec, ExecSpec};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -30,7 +29,7 @@ use crate::state_dir::StateDir;
 use crate::wire::ShimError;
 
 /// Interval of [`EtcMounts::restore`] in milliseconds, if the kernel cannot report changes.
-const RESTORE_INTERVAL_MS: u16 = 2_000_u16;
+const RESTORE_INTERVAL_MS: u16 = 2_000;
 
 /// As a process id, this means all processes of the container except for the calling one.
 const ALL_PROCESSES: Pid = Pid::from_raw(-1);
@@ -38,15 +37,11 @@ const ALL_PROCESSES: Pid = Pid::from_raw(-1);
 pub(super) fn run(state_dir: &StateDir) -> Result<()> {
     let control = take_control_connection()
         .map_err(|error| io_error("the control connection is missing", error))?;
-    let connection_error = |error| io_error("the control connection has failed", error);
-    match InitProcess::set_up(state_dir, control) {
-        Ok(init) => init.run().map_err(connection_error),
-        Err((mut control, error)) => write_event(
-            &mut control,
-            &InitEvent::SetupFailed(ShimError::from(&error)),
-        )
-        .map_err(connection_error),
-    }
+    let result = match InitProcess::set_up(state_dir, &control) {
+        Ok(init) => init.run(),
+        Err(error) => write_event(&control, &InitEvent::SetupFailed(ShimError::from(&error))),
+    };
+    result.map_err(|error| io_error("the control connection has failed", error))
 }
 
 /// Takes the control connection from the standard input, which the command must not inherit.
@@ -56,8 +51,8 @@ fn take_control_connection() -> io::Result<UnixStream> {
     Ok(control)
 }
 
-struct InitProcess {
-    control: UnixStream,
+struct InitProcess<'a> {
+    control: &'a UnixStream,
     signals: SignalFd,
     spec: ContainerSpec,
     confinement: Arc<Confinement>,
@@ -65,47 +60,36 @@ struct InitProcess {
     command: Option<Pid>,
 }
 
-impl InitProcess {
-    fn set_up(
-        state_dir: &StateDir,
-        control: UnixStream,
-    ) -> std::result::Result<Self, (UnixStream, arpanet_core::Error)> {
-        let parts = state_dir.read_spec_file().and_then(|spec_file| {
-            umask(Mode::from_bits_truncate(0o022));
-            let id_map = spec_file.id_map();
-            let etc_mounts = mounts::mount_container_files(state_dir, &spec_file, &id_map)?;
-            allow_ping(&id_map);
-            let confinement = File::open("/proc/self/ns/net")
-                .and_then(|network| Confinement::for_network(&network, id_map))
-                .map_err(|error| {
-                    io_error("cannot find the user namespace of the container", error)
-                })?;
-            let mut mask = SigSet::empty();
-            mask.add(Signal::SIGCHLD);
-            let signals = mask
-                .thread_block()
-                .and_then(|()| {
-                    SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-                })
-                .map_err(|error| io_error("cannot receive signals", error))?;
-            Ok((spec_file.spec, Arc::new(confinement), etc_mounts, signals))
-        });
-        match parts {
-            Ok((spec, confinement, etc_mounts, signals)) => Ok(Self {
-                control,
-                signals,
-                spec,
-                confinement,
-                etc_mounts,
-                command: None,
-            }),
-            Err(error) => Err((control, error)),
-        }
+impl<'a> InitProcess<'a> {
+    fn set_up(state_dir: &StateDir, control: &'a UnixStream) -> Result<Self> {
+        let spec_file = state_dir.read_spec_file()?;
+        umask(Mode::from_bits_truncate(0o022));
+        let id_map = spec_file.id_map();
+        let etc_mounts = mounts::mount_container_files(state_dir, &spec_file, &id_map)?;
+        allow_ping(&id_map);
+        let confinement = File::open("/proc/self/ns/net")
+            .and_then(|network| Confinement::for_network(&network, id_map))
+            .map_err(|error| io_error("cannot find the user namespace of the container", error))?;
+        let mask = SigSet::from(Signal::SIGCHLD);
+        let signals = mask
+            .thread_block()
+            .and_then(|()| {
+                SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+            })
+            .map_err(|error| io_error("cannot receive signals", error))?;
+        Ok(Self {
+            control,
+            signals,
+            spec: spec_file.spec,
+            confinement: Arc::new(confinement),
+            etc_mounts,
+            command: None,
+        })
     }
 
     fn run(mut self) -> io::Result<()> {
         self.send_event(&InitEvent::Ready)?;
-        let mut commands = BufReader::new(self.control.try_clone()?);
+        let mut commands = BufReader::new(self.control);
         loop {
             let mut fds = vec![
                 PollFd::new(self.control.as_fd(), PollFlags::POLLIN),
@@ -166,11 +150,8 @@ impl InitProcess {
 
     fn start(&self) -> std::result::Result<Pid, (i32, String)> {
         let credentials = user::resolve_user(&self.spec).map_err(|error| (126, error.message))?;
-        let environment = user::environment(&self.spec, &credentials, &Default::default(), false);
-        let workdir = self.spec.workdir.as_deref().unwrap_or("/");
-        let argv = &self.spec.command;
-        let (workdir, confinement) = (Path::new(workdir), Arc::clone(&self.confinement));
-        child::container_command(argv, &environment, workdir, credentials, false, confinement)
+        let (argv, confinement) = (&self.spec.command, Arc::clone(&self.confinement));
+        child::container_command(&self.spec, &ExecSpec::new(argv), credentials, confinement)
             .and_then(|mut command| command.spawn())
             .map(|child| Pid::from_raw(child.id().cast_signed()))
             .map_err(|error| user::start_failure(argv, &error))
@@ -198,7 +179,7 @@ impl InitProcess {
     }
 
     fn send_event(&mut self, event: &InitEvent) -> io::Result<()> {
-        write_event(&mut self.control, event)
+        write_event(self.control, event)
     }
 }
 
@@ -220,7 +201,7 @@ fn kill_all() {
     }
 }
 
-fn write_event(control: &mut UnixStream, event: &InitEvent) -> io::Result<()> {
+fn write_event(mut control: &UnixStream, event: &InitEvent) -> io::Result<()> {
     let mut line = serde_json::to_vec(event)?;
     line.push(b'\n');
     control.write_all(&line)

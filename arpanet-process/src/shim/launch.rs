@@ -5,20 +5,19 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use arpanet_util::process::ProcessIdentity;
 use nix::sched::{CloneFlags, setns, unshare};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
-use tokio::net::unix::OwnedWriteHalf;
-use tokio::net::unix::pipe;
-use tokio::sync::{mpsc, oneshot};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::oneshot;
 
-use super::child::{self, ChildProcess, SpawnedChild};
+use super::child::{self, ChildProcess, Outputs, SpawnedChild};
 use super::confinement::{self, Confinement};
 use super::init_protocol::{InitCommand, InitEvent};
 use crate::error::{backend_error, io_error};
@@ -73,9 +72,7 @@ pub(super) struct InitHandle {
     pub(super) confinement: Arc<Confinement>,
     /// Dropping it stops the init process, and with it all processes of the container.
     pub(super) control: Option<InitControl>,
-    pub(super) events: mpsc::Receiver<InitEvent>,
-    pub(super) stdout: Option<pipe::Receiver>,
-    pub(super) stderr: Option<pipe::Receiver>,
+    pub(super) events: InitEvents,
     pub(super) exit_code: oneshot::Receiver<i32>,
 }
 
@@ -91,12 +88,23 @@ impl InitControl {
     }
 }
 
-/// Creates the namespaces, and waits until the init process has created the mounts.
+/// The receiving side of the control connection.
+#[derive(Debug)]
+pub(super) struct InitEvents(Lines<BufReader<OwnedReadHalf>>);
+
+impl InitEvents {
+    /// Receives the next event, or `None` if the connection has ended. Cancelling the call loses no event.
+    pub(super) async fn recv(&mut self) -> Option<InitEvent> {
+        serde_json::from_str(&self.0.next_line().await.ok()??).ok()
+    }
+}
+
+/// Creates the namespaces, and waits until the init process has created the mounts. Also returns the container's output.
 pub(super) async fn launch_init(
     state_dir: &StateDir,
     id_map: IdMap,
     shim_args: &[OsString],
-) -> Result<InitHandle> {
+) -> Result<(InitHandle, Outputs)> {
     let failed =
         |error: io::Error| io_error("cannot create the namespaces of the container", error);
     let network = confinement::create_network_namespace(shim_args, &id_map).map_err(|error| {
@@ -112,16 +120,15 @@ pub(super) async fn launch_init(
         .arg("init")
         .arg(state_dir.path())
         .env_clear()
-        .stdin(OwnedFd::from(init_socket))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+        .stdin(OwnedFd::from(init_socket));
+    let outputs = child::pipe_outputs(&mut command).map_err(failed)?;
     let enter = move || {
         setns(network, CloneFlags::CLONE_NEWNET)?;
         let flags: CloneFlags = NAMESPACE_KINDS.into_iter().map(|(_, flag)| flag).collect();
         Ok(unshare(flags - CloneFlags::CLONE_NEWNET)?)
     };
     let spawned = child::spawn(command, enter).map_err(failed)?;
-    let (mut init, pid) = connect(shim_socket, spawned, confinement).map_err(failed)?;
+    let mut init = connect(shim_socket, spawned, confinement).map_err(failed)?;
     match init.events.recv().await {
         Some(InitEvent::Ready) => {}
         Some(InitEvent::SetupFailed(error)) => return Err(Error::from(error)),
@@ -130,46 +137,29 @@ pub(super) async fn launch_init(
             return Err(backend_error(ErrorKind::Internal, message));
         }
     }
-    Namespace::open(format!("/proc/{pid}/ns/net"))?
+    Namespace::open(format!("/proc/{}/ns/net", init.identity.pid))?
         .netlink()?
         .set_link_up("lo", true)
         .await?;
-    Ok(init)
+    Ok((init, outputs))
 }
 
 fn connect(
     socket: StdStream,
     spawned: SpawnedChild,
     confinement: Arc<Confinement>,
-) -> io::Result<(InitHandle, i32)> {
+) -> io::Result<InitHandle> {
     socket.set_nonblocking(true)?;
     let (reader, writer) = UnixStream::from_std(socket)?.into_split();
-    let (sender, events) = mpsc::channel(16);
-    tokio::spawn(async move {
-        let mut lines = BufReader::new(reader).lines();
-        while let Ok(Some(line)) = lines.next_line().await {
-            let Ok(event) = serde_json::from_str(&line) else {
-                return;
-            };
-            if sender.send(event).await.is_err() {
-                return;
-            }
-        }
-    });
     let exited = || io::Error::other("the init process has exited");
     let pid = spawned.process.pid().ok_or_else(exited)?;
-    let stdout = spawned.stdout.ok_or_else(exited)?;
-    let stderr = spawned.stderr.ok_or_else(exited)?;
-    let init = InitHandle {
+    Ok(InitHandle {
         identity: ProcessIdentity::from_pid(pid).ok_or_else(exited)?,
         namespaces: Namespaces::of_process(pid)?,
         confinement,
         process: spawned.process,
         control: Some(InitControl(writer)),
-        events,
-        stdout: Some(pipe::Receiver::from_owned_fd(stdout.into())?),
-        stderr: Some(pipe::Receiver::from_owned_fd(stderr.into())?),
+        events: InitEvents(BufReader::new(reader).lines()),
         exit_code: spawned.exit_code,
-    };
-    Ok((init, pid))
+    })
 }

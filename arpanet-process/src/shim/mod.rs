@@ -23,7 +23,6 @@ mod user;
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arpanet_core::ErrorKind;
@@ -40,25 +39,17 @@ use crate::state_dir::StateDir;
 /// The command line is not for manual use. With invalid arguments, the function prints an error and returns the exit code 2.
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
-    let mut arguments = arguments.into_iter();
-    let mode = arguments.next();
-    let state_dir = arguments
-        .next()
-        .map(|path| StateDir::new(PathBuf::from(path)));
-    let result = match (mode.as_ref().and_then(|mode| mode.to_str()), state_dir) {
-        (Some("serve"), Some(state_dir)) => {
-            let mut next = || {
-                arguments
-                    .next()
-                    .and_then(|argument| argument.into_string().ok())
-            };
-            match (next(), next().and_then(|limit| limit.parse().ok())) {
-                (Some(id), Some(limit)) => server::run(&state_dir, &id, limit, arguments.collect()),
+    let result = match &arguments[..] {
+        [mode, path, id, limit, shim_args @ ..] if mode == "serve" => {
+            match (id.to_str(), limit.to_string_lossy().parse()) {
+                (Some(id), Ok(limit)) => {
+                    server::run(&StateDir::new(path.into()), id, limit, shim_args)
+                }
                 _ => Err(usage_error()),
             }
         }
-        (Some("init"), Some(state_dir)) => init::run(&state_dir),
-        (Some("hold-namespaces"), None) => confinement::hold_namespaces()
+        [mode, path] if mode == "init" => init::run(&StateDir::new(path.into())),
+        [mode] if mode == "hold-namespaces" => confinement::hold_namespaces()
             .map_err(|error| io_error("cannot hold the namespaces", error)),
         _ => Err(usage_error()),
     };

@@ -4,12 +4,11 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::RawFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::runtime::ContainerState;
 use arpanet_core::{ErrorKind, Result};
-use nix::fcntl::Flock;
 use nix::unistd::{chdir, close, dup2_stdout, setsid};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
@@ -18,10 +17,10 @@ use tokio::time::timeout;
 
 use super::connection::{self, ShimState};
 use super::launch;
-use super::supervisor::Supervisor;
+use super::supervisor::{Supervisor, copy_to_log};
 use crate::error::{backend_error, file_error, io_error};
 use crate::log_file::LogFileWriter;
-use crate::state_dir::{SpecFile, StateDir};
+use crate::state_dir::StateDir;
 use crate::wire::ShimError;
 
 /// Maximum time for the last responses before the shim exits.
@@ -31,23 +30,32 @@ pub(super) fn run(
     state_dir: &StateDir,
     id: &str,
     log_limit: u64,
-    shim_args: Vec<OsString>,
+    shim_args: &[OsString],
 ) -> Result<()> {
     close_inherited_descriptors();
     // Fails only if this process already leads a process group, and then it has left the agent's group.
     let _ = setsid();
-    match prepare(state_dir, id, log_limit, shim_args) {
-        Ok((runtime, lock, shim)) => {
-            let result = runtime.block_on(shim.run());
-            // Allows the next shim of this container to start.
-            drop(lock);
-            result
+    let report_error = |error: &_| report_startup(&Err(ShimError::from(error)));
+    // Releasing the lock allows the next shim of this container to start.
+    let _lock = state_dir.lock_as_shim().inspect_err(report_error)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| io_error("cannot start the runtime of the shim", error))
+        .inspect_err(report_error)?;
+    runtime.block_on(async {
+        let started = start(state_dir, id, log_limit, shim_args).await;
+        let (supervisor, listener, state) = started.inspect_err(report_error)?;
+        report_startup(&Ok(()));
+        let accepting = tokio::spawn(accept_connections(listener, state));
+        supervisor.run().await;
+        // The supervisor's end stops new connections. Existing ones can still receive the last status.
+        if let Ok(mut connections) = accepting.await {
+            let finished = async { while connections.join_next().await.is_some() {} };
+            let _ = timeout(SHUTDOWN_TIMEOUT, finished).await;
         }
-        Err(error) => {
-            report_startup(&Err(ShimError::from(&error)));
-            Err(error)
-        }
-    }
+        Ok(())
+    })
 }
 
 /// Closes descriptors that the agent has inherited, such as a service manager's sockets. Otherwise, each container would keep them open
@@ -64,14 +72,14 @@ fn close_inherited_descriptors() {
     }
 }
 
-fn prepare(
+/// Creates the container's namespaces and the shim's socket.
+async fn start(
     state_dir: &StateDir,
     id: &str,
     log_limit: u64,
-    shim_args: Vec<OsString>,
-) -> Result<(tokio::runtime::Runtime, Flock<File>, Shim)> {
+    shim_args: &[OsString],
+) -> Result<(Supervisor, UnixListener, ShimState)> {
     chdir("/").map_err(|error| io_error("cannot change to the root directory", error))?;
-    let lock = state_dir.lock_as_shim()?;
     let spec_file = state_dir.read_spec_file()?;
     if spec_file.id != id {
         let message = "the container was removed and another one was created with its name";
@@ -79,17 +87,31 @@ fn prepare(
     }
     let log = LogFileWriter::open(&state_dir.log_path(), log_limit)
         .map_err(|error| file_error("cannot be opened", &state_dir.log_path(), error))?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| io_error("cannot start the runtime of the shim", error))?;
-    let shim = Shim {
-        state_dir: state_dir.clone(),
-        spec_file,
-        shim_args,
-        log,
+    let (init, outputs) = launch::launch_init(state_dir, spec_file.id_map(), shim_args).await?;
+    let previous = state_dir.read_status()?;
+    let status = previous.next(ContainerState::Created, Some(init.identity.clone()));
+    state_dir.write_status(&status)?;
+    let listener = state_dir.listen()?;
+    let (command_sender, commands) = mpsc::channel(16);
+    let (status_sender, status) = watch::channel(status);
+    let (log_append_sender, log_appends) = watch::channel(0);
+    let state = ShimState {
+        commands: command_sender,
+        status,
+        log_appends,
+        namespaces: init.namespaces.clone(),
+        confinement: Arc::clone(&init.confinement),
+        spec: Arc::new(spec_file.spec.clone()),
     };
-    Ok((runtime, lock, shim))
+    let supervisor = Supervisor::new(
+        state_dir.clone(),
+        spec_file.spec.restart,
+        init,
+        status_sender,
+        commands,
+        copy_to_log(outputs, log, log_append_sender),
+    );
+    Ok((supervisor, listener, state))
 }
 
 /// Reports to the agent whether the shim has started, and closes the standard output.
@@ -105,60 +127,6 @@ fn report_startup(result: &std::result::Result<(), ShimError>) {
     if let Err(error) = written {
         // The agent has exited. The next one finds the shim by its socket.
         let _ = writeln!(io::stderr(), "cannot report to the agent: {error}");
-    }
-}
-
-struct Shim {
-    state_dir: StateDir,
-    spec_file: SpecFile,
-    shim_args: Vec<OsString>,
-    log: LogFileWriter,
-}
-
-impl Shim {
-    async fn run(self) -> Result<()> {
-        let started = self.start().await;
-        report_startup(&started.as_ref().map(drop).map_err(ShimError::from));
-        let (supervisor, listener, state) = started?;
-        let accepting = tokio::spawn(accept_connections(listener, state));
-        supervisor.run().await;
-        // The supervisor's end stops new connections. Existing ones can still receive the last status.
-        if let Ok(mut connections) = accepting.await {
-            let finished = async { while connections.join_next().await.is_some() {} };
-            let _ = timeout(SHUTDOWN_TIMEOUT, finished).await;
-        }
-        Ok(())
-    }
-
-    async fn start(self) -> Result<(Supervisor, UnixListener, ShimState)> {
-        let init =
-            launch::launch_init(&self.state_dir, self.spec_file.id_map(), &self.shim_args).await?;
-        let previous = self.state_dir.read_status()?;
-        let status = previous.next(ContainerState::Created, Some(init.identity.clone()));
-        self.state_dir.write_status(&status)?;
-        let listener = self.state_dir.listen()?;
-        let (command_sender, commands) = mpsc::channel(16);
-        let (status_sender, status) = watch::channel(status);
-        let (log_append_sender, log_appends) = watch::channel(0);
-        let state = ShimState {
-            commands: command_sender,
-            status,
-            log_appends,
-            namespaces: init.namespaces.clone(),
-            confinement: Arc::clone(&init.confinement),
-            spec: Arc::new(self.spec_file.spec.clone()),
-        };
-        let log = Arc::new(Mutex::new(self.log));
-        let supervisor = Supervisor::new(
-            self.state_dir,
-            self.spec_file.spec,
-            init,
-            status_sender,
-            commands,
-            log,
-            log_append_sender,
-        );
-        Ok((supervisor, listener, state))
     }
 }
 

@@ -6,19 +6,20 @@ use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use arpanet_core::runtime::{ContainerSpec, ContainerState, OutputStream, RestartPolicy};
+use arpanet_core::ErrorKind;
+use arpanet_core::runtime::{ContainerState, RestartPolicy};
 use tokio::io::AsyncReadExt;
-use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::child::Outputs;
 use super::init_protocol::{InitCommand, InitEvent};
 use super::launch::InitHandle;
 use crate::log_file::LogFileWriter;
 use crate::state_dir::StateDir;
 use crate::status::{ContainerStatus, KILLED_EXIT_CODE};
-use crate::wire::{ShimError, ShimErrorKind};
+use crate::wire::ShimError;
 
 /// Delay before the first restart. It doubles with each further restart, up to the maximum.
 const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
@@ -58,7 +59,7 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Supervisor {
     state_dir: StateDir,
-    spec: ContainerSpec,
+    restart: RestartPolicy,
     init: InitHandle,
     status: watch::Sender<ContainerStatus>,
     commands: mpsc::Receiver<SupervisorCommand>,
@@ -79,28 +80,15 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) fn new(
         state_dir: StateDir,
-        spec: ContainerSpec,
-        mut init: InitHandle,
+        restart: RestartPolicy,
+        init: InitHandle,
         status: watch::Sender<ContainerStatus>,
         commands: mpsc::Receiver<SupervisorCommand>,
-        log: Arc<Mutex<LogFileWriter>>,
-        log_appends: watch::Sender<u64>,
+        log_tasks: Vec<JoinHandle<()>>,
     ) -> Self {
-        let log_appends = Arc::new(log_appends);
-        let streams = [
-            (init.stdout.take(), OutputStream::Stdout),
-            (init.stderr.take(), OutputStream::Stderr),
-        ];
-        let log_tasks = streams
-            .into_iter()
-            .filter_map(|(output, stream)| {
-                let task = copy_to_log(output?, stream, Arc::clone(&log), Arc::clone(&log_appends));
-                Some(tokio::spawn(task))
-            })
-            .collect();
         Self {
             state_dir,
-            spec,
+            restart,
             init,
             status,
             commands,
@@ -167,7 +155,7 @@ impl Supervisor {
                 let _ = responder.send(Ok(()));
             }
             (SupervisorCommand::Start(responder), Phase::Exiting) => {
-                let error = ShimError::new(ShimErrorKind::Unavailable, "the container is exiting");
+                let error = ShimError::new(ErrorKind::Unavailable, "the container is exiting");
                 let _ = responder.send(Err(error));
             }
             (SupervisorCommand::Stop(_), Phase::Ready) => {}
@@ -201,12 +189,12 @@ impl Supervisor {
             }
             InitEvent::StartFailed { code, message } if !self.start_responders.is_empty() => {
                 self.exit_code = Some(code);
-                self.start_error = Some(ShimError::new(ShimErrorKind::InvalidInput, message));
+                self.start_error = Some(ShimError::new(ErrorKind::InvalidInput, message));
                 self.end_init();
             }
             InitEvent::StartFailed { code, .. } | InitEvent::Exited { code } => {
                 self.exit_code = Some(code);
-                if self.stopping || !should_restart(self.spec.restart, code) {
+                if self.stopping || !should_restart(self.restart, code) {
                     self.end_init();
                     return;
                 }
@@ -294,7 +282,7 @@ impl Supervisor {
         self.publish(last_status.clone());
         let error = self.start_error.take().unwrap_or_else(|| {
             ShimError::new(
-                ShimErrorKind::Unavailable,
+                ErrorKind::Unavailable,
                 "the container was stopped before it started",
             )
         });
@@ -330,22 +318,25 @@ const fn should_restart(policy: RestartPolicy, code: i32) -> bool {
     }
 }
 
-/// Copies a stream to the log until its end.
-async fn copy_to_log(
-    mut output: pipe::Receiver,
-    stream: OutputStream,
-    log: Arc<Mutex<LogFileWriter>>,
-    log_appends: Arc<watch::Sender<u64>>,
-) {
-    let mut bytes = vec![0; 64 << 10];
-    while let Ok(length @ 1..) = output.read(&mut bytes).await {
-        log.lock().unwrap_or_else(PoisonError::into_inner).append(
-            stream,
-            &bytes[..length],
-            SystemTime::now(),
-        );
-        log_appends.send_modify(|count| *count += 1);
-    }
+/// Starts a task for each stream that copies it to the log until its end.
+pub(super) fn copy_to_log(
+    outputs: Outputs,
+    log: LogFileWriter,
+    appends: watch::Sender<u64>,
+) -> Vec<JoinHandle<()>> {
+    let log = Arc::new(Mutex::new(log));
+    let tasks = outputs.into_iter().map(|(stream, mut output)| {
+        let (log, appends) = (Arc::clone(&log), appends.clone());
+        tokio::spawn(async move {
+            let mut bytes = vec![0; 64 << 10];
+            while let Ok(length @ 1..) = output.read(&mut bytes).await {
+                let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+                log.append(stream, &bytes[..length], SystemTime::now());
+                appends.send_modify(|count| *count += 1);
+            }
+        })
+    });
+    tasks.collect()
 }
 
 #[cfg(test)]

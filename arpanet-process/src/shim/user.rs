@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::io;
 
+use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerSpec, Environment};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
-use crate::wire::{ShimError, ShimErrorKind};
+use crate::wire::ShimError;
 
 /// `PATH` of a command if the spec does not set it.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -21,17 +22,24 @@ pub(super) struct Credentials {
     home: String,
 }
 
+impl Credentials {
+    /// Creates a user whose only group has the same id.
+    fn from_id(id: u32, home: &str) -> Self {
+        Self {
+            user: Uid::from_raw(id),
+            group: Gid::from_raw(id),
+            groups: vec![Gid::from_raw(id)],
+            home: home.to_owned(),
+        }
+    }
+}
+
 /// Resolves the user of a spec: a name or an id, optionally with `:group`. Without one, the user is root.
 ///
 /// Names are looked up on the host. Ids are those of the container.
 pub(super) fn resolve_user(spec: &ContainerSpec) -> Result<Credentials, ShimError> {
     let Some(requested) = &spec.user else {
-        return Ok(Credentials {
-            user: Uid::from_raw(0),
-            group: Gid::from_raw(0),
-            groups: vec![Gid::from_raw(0)],
-            home: "/root".to_owned(),
-        });
+        return Ok(Credentials::from_id(0, "/root"));
     };
     let (user, group) = match requested.split_once(':') {
         Some((user, group)) => (user, Some(group)),
@@ -43,7 +51,7 @@ pub(super) fn resolve_user(spec: &ContainerSpec) -> Result<Credentials, ShimErro
     }
     .map_err(|error| {
         ShimError::new(
-            ShimErrorKind::Internal,
+            ErrorKind::Internal,
             format!("cannot look up users: {error}"),
         )
     })?;
@@ -57,15 +65,10 @@ pub(super) fn resolve_user(spec: &ContainerSpec) -> Result<Credentials, ShimErro
                 home: user.dir.to_string_lossy().into_owned(),
             }
         }
-        (None, Ok(id)) => Credentials {
-            user: Uid::from_raw(id),
-            group: Gid::from_raw(id),
-            groups: vec![Gid::from_raw(id)],
-            home: "/".to_owned(),
-        },
+        (None, Ok(id)) => Credentials::from_id(id, "/"),
         (None, Err(_)) => {
             let message = format!("there is no user {user} on this host");
-            return Err(ShimError::new(ShimErrorKind::InvalidInput, message));
+            return Err(ShimError::new(ErrorKind::InvalidInput, message));
         }
     };
     if let Some(group) = group {
@@ -78,7 +81,7 @@ pub(super) fn resolve_user(spec: &ContainerSpec) -> Result<Credentials, ShimErro
         };
         let Some(id) = id else {
             let message = format!("there is no group {group} on this host");
-            return Err(ShimError::new(ShimErrorKind::InvalidInput, message));
+            return Err(ShimError::new(ErrorKind::InvalidInput, message));
         };
         credentials.group = id;
         credentials.groups = vec![id];
@@ -143,14 +146,9 @@ mod tests {
         assert_eq!(unknown.user.as_raw(), 54321);
         assert_eq!(unknown.groups, [Gid::from_raw(54321)]);
         assert_eq!(resolve("0:7").unwrap().groups, [Gid::from_raw(7)]);
-        assert_eq!(
-            resolve("no-such-user").unwrap_err().kind,
-            ShimErrorKind::InvalidInput
-        );
-        assert_eq!(
-            resolve("0:no-such-group").unwrap_err().kind,
-            ShimErrorKind::InvalidInput
-        );
+        for unknown in ["no-such-user", "0:no-such-group"] {
+            assert_eq!(resolve(unknown).unwrap_err().kind, ErrorKind::InvalidInput);
+        }
     }
 
     #[test]

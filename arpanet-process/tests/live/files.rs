@@ -6,50 +6,50 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::runtime::{ExecSpec, Runtime};
 
-use crate::exec::collect_output;
+use crate::exec::run_command;
 use crate::fixture::{
-    ProcessFixture, TIMEOUT, init_pid, name, read_output_file, run, run_on_this_thread, run_test,
-    shell, unshare_mounts, wait_until,
+    ProcessFixture, TIMEOUT, init_pid, name, read_output_file, run, run_on_this_thread, shell,
+    unshare_mounts, wait_until,
 };
 
-pub(crate) const TESTS: &[(&str, fn())] = tests![
+pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![
     provides_resolver_hosts_and_hostname,
-    restores_resolv_conf_after_the_host_replaces_its_own,
-    supports_a_resolv_conf_that_links_into_run,
     applies_user_directory_and_environment,
-    hides_secrets_from_other_users,
+    hides_secrets_from_other_users
+];
+pub(crate) const STANDALONE_TESTS: &[(&str, fn())] = tests![
+    restores_resolv_conf_after_the_host_replaces_its_own,
+    supports_a_resolv_conf_that_links_into_run
 ];
 
-fn provides_resolver_hosts_and_hostname() {
-    run_test(async |fixture| {
-        let original = fs::read("/etc/resolv.conf").unwrap();
-        let runtime = fixture.open_runtime().await;
-        let out = fixture.file("out");
-        let script = format!(
-            "exec > {}; cat /etc/resolv.conf; hostname; cat /etc/hosts; echo $$; \
-             ls /sys/class/net; ls -d /proc/[0-9]* | wc -l; echo end; sleep 1000",
-            out.display()
-        );
-        let mut spec = shell("w1", &script).addr("10.1.0.5/16".parse().unwrap());
-        spec.dns = vec!["169.254.1.1".parse().unwrap()];
-        spec.dns_search = vec!["service.consul".to_owned()];
-        run(&runtime, &spec).await;
-        let text = read_output_file(&out).await;
-        let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(
-            lines[..3],
-            ["nameserver 169.254.1.1", "search service.consul", "w1"]
-        );
-        assert!(lines.contains(&"10.1.0.5\tw1"), "{text}");
-        assert!(text.contains("127.0.0.1\tlocalhost"), "{text}");
-        // The container sees only its own processes and interfaces, and the shell has the process id 2.
-        let tail: Vec<&str> = lines.iter().rev().take(3).copied().collect();
-        assert_eq!(tail[1..], ["lo", "2"], "{text}");
-        let processes: u32 = tail[0].parse().unwrap();
-        assert!(processes < 8, "{text}");
-        assert_eq!(fs::read("/etc/resolv.conf").unwrap(), original);
-        assert_ne!(nix::unistd::gethostname().unwrap(), "w1");
-    });
+async fn provides_resolver_hosts_and_hostname(fixture: ProcessFixture) {
+    let original = fs::read("/etc/resolv.conf").unwrap();
+    let runtime = fixture.open_runtime().await;
+    let out = fixture.file("out");
+    let script = format!(
+        "exec > {}; cat /etc/resolv.conf; hostname; cat /etc/hosts; echo $$; \
+         ls /sys/class/net; ls -d /proc/[0-9]* | wc -l; echo end; sleep 1000",
+        out.display()
+    );
+    let mut spec = shell("w1", &script).addr("10.1.0.5/16".parse().unwrap());
+    spec.dns = vec!["169.254.1.1".parse().unwrap()];
+    spec.dns_search = vec!["service.consul".to_owned()];
+    run(&runtime, &spec).await;
+    let text = read_output_file(&out).await;
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(
+        lines[..3],
+        ["nameserver 169.254.1.1", "search service.consul", "w1"]
+    );
+    assert!(lines.contains(&"10.1.0.5\tw1"), "{text}");
+    assert!(text.contains("127.0.0.1\tlocalhost"), "{text}");
+    // The container sees only its own processes and interfaces, and the shell has the process id 2.
+    let tail: Vec<&str> = lines.iter().rev().take(3).copied().collect();
+    assert_eq!(tail[1..], ["lo", "2"], "{text}");
+    let processes: u32 = tail[0].parse().unwrap();
+    assert!(processes < 8, "{text}");
+    assert_eq!(fs::read("/etc/resolv.conf").unwrap(), original);
+    assert_ne!(nix::unistd::gethostname().unwrap(), "w1");
 }
 
 /// Mounts a directory over another one, for this thread and its containers only.
@@ -86,8 +86,7 @@ fn supports_a_resolv_conf_that_links_into_run() {
         let with_dns = run(&runtime, &spec).await;
         for (container, server) in [(&without_dns, "192.0.2.1"), (&with_dns, "169.254.1.1")] {
             let spec = ExecSpec::new(["cat", "/etc/resolv.conf"]);
-            let exec = runtime.exec(&container.name, &spec).await.unwrap();
-            let (out, err, code) = collect_output(exec).await;
+            let (out, err, code) = run_command(&runtime, container.name.as_str(), &spec).await;
             assert_eq!((out, code), (format!("nameserver {server}\n"), 0), "{err}");
         }
         let host = fs::read_to_string("/etc/resolv.conf").unwrap();
@@ -132,42 +131,34 @@ fn restores_resolv_conf_after_the_host_replaces_its_own() {
     });
 }
 
-fn applies_user_directory_and_environment() {
-    run_test(async |fixture| {
-        let runtime = fixture.open_runtime().await;
-        let out = fixture.file("out");
-        let script = format!(
-            "exec > {}; id -u; id -g; id -G; pwd; echo $A; umask; env | grep -c CARGO; echo end",
-            out.display()
-        );
-        let mut spec = shell("w1", &script).env("A", "a value");
-        spec.user = Some("4711:4712".to_owned());
-        spec.workdir = Some("/usr".to_owned());
-        run(&runtime, &spec).await;
-        let text = read_output_file(&out).await;
-        let lines: Vec<&str> = text.lines().collect();
-        let expected = ["4711", "4712", "4712", "/usr", "a value", "0022", "0"];
-        assert_eq!(lines, expected);
-    });
+async fn applies_user_directory_and_environment(fixture: ProcessFixture) {
+    let runtime = fixture.open_runtime().await;
+    let out = fixture.file("out");
+    let script = format!(
+        "exec > {}; id -u; id -g; id -G; pwd; echo $A; umask; env | grep -c CARGO; echo end",
+        out.display()
+    );
+    let mut spec = shell("w1", &script).env("A", "a value");
+    spec.user = Some("4711:4712".to_owned());
+    spec.workdir = Some("/usr".to_owned());
+    run(&runtime, &spec).await;
+    let text = read_output_file(&out).await;
+    let lines: Vec<&str> = text.lines().collect();
+    let expected = ["4711", "4712", "4712", "/usr", "a value", "0022", "0"];
+    assert_eq!(lines, expected);
 }
 
-fn hides_secrets_from_other_users() {
-    run_test(async |fixture| {
-        let runtime = fixture.open_runtime().await;
-        run(
-            &runtime,
-            &shell("w1", "sleep 1000").env("PASSWORD", "secret"),
-        )
-        .await;
-        let mode =
-            |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        let state_dir = fixture.state_dir();
-        assert_eq!(mode(&state_dir), 0o700);
-        assert_eq!(mode(&state_dir.join("w1")), 0o700);
-        for file in ["spec.json", "status.json", "log", "shim.log", "shim.lock"] {
-            assert_eq!(mode(&state_dir.join("w1").join(file)), 0o600, "{file}");
-        }
-        let debug_output = format!("{:?}", runtime.inspect(&name("w1")).await.unwrap());
-        assert!(!debug_output.contains("secret"), "{debug_output}");
-    });
+async fn hides_secrets_from_other_users(fixture: ProcessFixture) {
+    let runtime = fixture.open_runtime().await;
+    let spec = shell("w1", "sleep 1000").env("PASSWORD", "secret");
+    run(&runtime, &spec).await;
+    let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let state_dir = fixture.state_dir();
+    assert_eq!(mode(&state_dir), 0o700);
+    assert_eq!(mode(&state_dir.join("w1")), 0o700);
+    for file in ["spec.json", "status.json", "log", "shim.log", "shim.lock"] {
+        assert_eq!(mode(&state_dir.join("w1").join(file)), 0o600, "{file}");
+    }
+    let debug_output = format!("{:?}", runtime.inspect(&name("w1")).await.unwrap());
+    assert!(!debug_output.contains("secret"), "{debug_output}");
 }

@@ -1,7 +1,7 @@
 //! A runtime with a temporary state directory, and helper functions for tests.
 
+use std::ffi::OsString;
 use std::fs;
-use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -59,6 +59,17 @@ impl ProcessFixture {
         self.root.path().join("containers")
     }
 
+    /// The process id of the only container's shim.
+    pub(crate) fn shim_pid(&self) -> i32 {
+        shim_pids(&self.state_dir())[0]
+    }
+
+    /// The names of the files in the state directory.
+    pub(crate) fn state_files(&self) -> Vec<OsString> {
+        let files = fs::read_dir(self.state_dir()).unwrap();
+        files.map(|file| file.unwrap().file_name()).collect()
+    }
+
     pub(crate) fn config(&self) -> ProcessConfig {
         config(&self.state_dir())
     }
@@ -71,12 +82,8 @@ impl ProcessFixture {
 /// Moves this thread to a new mount namespace, which its child processes inherit.
 pub(crate) fn unshare_mounts() {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
-    change_propagation("/", MsFlags::MS_REC | MsFlags::MS_PRIVATE);
-}
-
-fn change_propagation(path: &str, flags: MsFlags) {
     let none = None::<&str>;
-    mount(none, path, none, flags, none).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
 }
 
 /// Runs a test with a time limit on the current thread only.
@@ -101,7 +108,7 @@ impl Drop for ProcessFixture {
     fn drop(&mut self) {
         for shim in shim_pids(&self.state_dir()) {
             // The id may belong to another process by now.
-            if is_shim(shim) {
+            if has_argument(shim, SHIM_ARGUMENT) {
                 let _ = kill(Pid::from_raw(shim), Signal::SIGKILL);
             }
         }
@@ -120,24 +127,26 @@ pub(crate) fn shim_pids(state_dir: &Path) -> Vec<i32> {
         .collect()
 }
 
-fn is_shim(pid: i32) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| {
-        String::from_utf8_lossy(&line)
-            .split('\0')
-            .any(|argument| argument == SHIM_ARGUMENT)
-    })
+fn has_argument(pid: i32, text: &str) -> bool {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&line).contains(text)
+}
+
+pub(crate) fn send_signal(pid: i32, signal: Signal) {
+    kill(Pid::from_raw(pid), signal).unwrap();
+}
+
+/// Waits until a process has exited and was reaped.
+pub(crate) async fn wait_until_reaped(pid: i32) {
+    let is_reaped = async || !fs::exists(format!("/proc/{pid}")).unwrap();
+    wait_until(&format!("the process {pid} has exited"), is_reaped).await;
 }
 
 /// All processes with an argument that contains this text.
 pub(crate) fn processes_with_argument(text: &str) -> Vec<i32> {
     let all = fs::read_dir("/proc").unwrap().flatten();
     all.filter_map(|process| process.file_name().to_str()?.parse::<i32>().ok())
-        .filter(|pid| {
-            fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| {
-                let line = String::from_utf8_lossy(&line).into_owned();
-                line.split('\0').any(|argument| argument.contains(text))
-            })
-        })
+        .filter(|pid| has_argument(*pid, text))
         .collect()
 }
 
@@ -202,13 +211,8 @@ pub(crate) fn namespace_path(container: &Container) -> PathBuf {
 /// The host's process id of the container's init process.
 pub(crate) fn init_pid(container: &Container) -> i32 {
     let path = namespace_path(container);
-    path.iter()
-        .nth(2)
-        .unwrap()
-        .to_str()
-        .unwrap()
-        .parse()
-        .unwrap()
+    let pid = path.iter().nth(2).unwrap();
+    pid.to_str().unwrap().parse().unwrap()
 }
 
 /// Waits until a container has written `end` to a file, and returns the text before it.

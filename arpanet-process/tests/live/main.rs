@@ -10,6 +10,11 @@ macro_rules! tests {
     ($($name:ident),* $(,)?) => { &[$((stringify!($name), $name)),*] };
 }
 
+/// Lists async test functions that take a fixture.
+macro_rules! fixture_tests {
+    ($($name:ident),* $(,)?) => { &[$((stringify!($name), || crate::fixture::run_test($name))),*] };
+}
+
 mod agent;
 mod fixture;
 
@@ -22,113 +27,57 @@ mod lifecycle;
 mod logs;
 mod network;
 
-use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::thread;
-use std::time::Instant;
 
 use arpanet_testkit::prerequisites;
-
-/// Number of tests that run at the same time.
-const MAX_CONCURRENT_TESTS: usize = 4;
+use libtest_mimic::{Arguments, Trial};
 
 type Test = (&'static str, fn());
 
 fn tests() -> Vec<Test> {
     [
         lifecycle::TESTS,
+        lifecycle::STANDALONE_TESTS,
         confinement::TESTS,
         conformance::TESTS,
         files::TESTS,
+        files::STANDALONE_TESTS,
         network::TESTS,
         logs::TESTS,
         exec::TESTS,
         failures::TESTS,
+        failures::STANDALONE_TESTS,
     ]
     .concat()
 }
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args_os().skip(1);
-    match arguments.next() {
-        Some(role) if role == fixture::SHIM_ARGUMENT => {
-            arpanet_process::shim::main(arguments.collect())
-        }
-        Some(role) if role == agent::AGENT_ARGUMENT => agent::main(arguments.collect()),
-        Some(role) if role == network::HELLO_ARGUMENT => {
-            network::main(&arguments.collect::<Vec<OsString>>())
-        }
-        Some(role) if role == confinement::ATTACK_ARGUMENT => {
-            confinement::main(&arguments.collect::<Vec<OsString>>())
-        }
-        first => run(first.into_iter().chain(arguments).collect()),
+    let arguments: Vec<OsString> = std::env::args_os().skip(2).collect();
+    match std::env::args().nth(1).as_deref() {
+        Some(fixture::SHIM_ARGUMENT) => arpanet_process::shim::main(arguments),
+        Some(agent::AGENT_ARGUMENT) => agent::main(arguments),
+        Some(network::HELLO_ARGUMENT) => network::main(&arguments),
+        Some(confinement::ATTACK_ARGUMENT) => confinement::main(&arguments),
+        _ => run_tests(),
     }
 }
 
-/// Runs the tests. Supports some arguments of the standard test harness: filters, `--exact` and `--list`.
-fn run(arguments: Vec<OsString>) -> ExitCode {
-    let arguments: Vec<String> = arguments
-        .into_iter()
-        .map(|argument| argument.to_string_lossy().into_owned())
-        .collect();
-    let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
-    let filters: Vec<&String> = arguments
-        .iter()
-        .filter(|argument| !argument.starts_with('-'))
-        .collect();
-    let is_selected = |name: &str| {
-        filters.is_empty()
-            || filters.iter().any(|filter| {
-                if has("--exact") {
-                    name == filter.as_str()
-                } else {
-                    name.contains(filter.as_str())
-                }
-            })
-    };
-    let selected: VecDeque<Test> = tests()
-        .into_iter()
-        .filter(|(name, _)| is_selected(name))
-        .collect();
-    if has("--list") {
-        selected
-            .iter()
-            .for_each(|(name, _)| println!("{name}: test"));
+fn run_tests() -> ExitCode {
+    let arguments = Arguments::from_args();
+    let is_root = nix::unistd::geteuid().is_root();
+    if !arguments.list
+        && !prerequisites::is_available("root", is_root, "root, to create namespaces")
+    {
         return ExitCode::SUCCESS;
     }
-    if !prerequisites::is_available(
-        "root",
-        nix::unistd::geteuid().is_root(),
-        "root, to create namespaces",
-    ) {
-        return ExitCode::SUCCESS;
-    }
-    let count = selected.len();
-    let (queue, failed) = (Mutex::new(selected), Mutex::new(0));
-    thread::scope(|scope| {
-        for _ in 0..MAX_CONCURRENT_TESTS {
-            scope.spawn(|| {
-                loop {
-                    let next = queue.lock().unwrap().pop_front();
-                    let Some((name, test)) = next else {
-                        return;
-                    };
-                    let start = Instant::now();
-                    let result = thread::Builder::new()
-                        .name(name.to_owned())
-                        .spawn(test)
-                        .unwrap()
-                        .join();
-                    let outcome = if result.is_ok() { "ok" } else { "FAILED" };
-                    println!("test {name} ... {outcome} ({:.2?})", start.elapsed());
-                    *failed.lock().unwrap() += usize::from(result.is_err());
-                }
-            });
-        }
+    let trials = tests().into_iter().map(|(name, test)| {
+        // Each test has its own thread, because some tests move it to another mount namespace.
+        Trial::test(name, move || {
+            let thread = thread::Builder::new().name(name.to_owned()).spawn(test)?;
+            thread.join().map_err(|_| "the test panicked".into())
+        })
     });
-    let failed = failed.into_inner().unwrap();
-    println!("{} passed, {failed} failed", count - failed);
-    ExitCode::from(u8::from(failed > 0))
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }

@@ -5,16 +5,14 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::ExitCode;
 
-use arpanet_core::runtime::{
-    Container, ContainerSpec, ExecOutput, ExecSpec, RestartPolicy, Runtime,
-};
+use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, RestartPolicy, Runtime};
 use arpanet_netlink::{Namespace, VethEnd};
 use arpanet_process::ProcessRuntime;
-use tokio::time::timeout;
 
-use crate::fixture::{TIMEOUT, name, namespace_path, run_test, wait_until};
+use crate::exec::run_command;
+use crate::fixture::{ProcessFixture, name, namespace_path, wait_until};
 
-pub(crate) const TESTS: &[(&str, fn())] = tests![attached_containers_reach_each_other];
+pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![attached_containers_reach_each_other];
 
 /// Argument that makes this binary a server, or a client if a server's address follows.
 pub(crate) const HELLO_ARGUMENT: &str = "hello-of-the-live-tests";
@@ -54,54 +52,45 @@ async fn request_hello(runtime: &ProcessRuntime, container: &str, server: &str) 
     let mut received = String::new();
     wait_until("the server responds", async || {
         let spec = ExecSpec::new(hello_command(Some(server)));
-        let mut exec = runtime.exec(&name(container), &spec).await.unwrap();
-        loop {
-            match timeout(TIMEOUT, exec.output.recv()).await.unwrap().unwrap() {
-                ExecOutput::Output(output) => {
-                    received.push_str(std::str::from_utf8(&output.bytes).unwrap());
-                }
-                ExecOutput::Exited(code) => return code == 0,
-                other => panic!("{other:?}"),
-            }
-        }
+        let (out, err, code) = run_command(runtime, container, &spec).await;
+        received.extend([out, err]);
+        code == 0
     })
     .await;
     received
 }
 
-fn attached_containers_reach_each_other() {
-    run_test(async |fixture| {
-        let runtime = fixture.open_runtime().await;
-        let create = async |container: &str, command: Vec<String>| {
-            let mut spec = ContainerSpec::command(command).named(name(container));
-            spec.restart = RestartPolicy::Always;
-            runtime.create(&spec).await.unwrap()
-        };
-        let sleep = ["sleep", "1000"].map(str::to_owned).to_vec();
-        let client = create("one", sleep).await;
-        let server = create("two", hello_command(None)).await;
-        let namespace = |container: &Container| Namespace::open(namespace_path(container)).unwrap();
-        let (client_namespace, server_namespace) = (namespace(&client), namespace(&server));
-        let links = client_namespace.netlink().unwrap();
-        let ends = [
-            VethEnd::new("eth0", &client_namespace),
-            VethEnd::new("eth0", &server_namespace),
-        ];
-        links.add_veth(&ends[0], &ends[1]).await.unwrap();
-        for (namespace, address) in [
-            (&client_namespace, "10.1.0.1/16"),
-            (&server_namespace, "10.1.0.2/16"),
-        ] {
-            let links = namespace.netlink().unwrap();
-            let address = address.parse().unwrap();
-            links.add_address("eth0", address).await.unwrap();
-            links.set_link_up("eth0", true).await.unwrap();
-        }
-        // Interfaces that were attached before the start are available to the command, also after restarts.
-        runtime.start(&client.name).await.unwrap();
-        runtime.start(&server.name).await.unwrap();
-        for _ in 0..3 {
-            assert_eq!(request_hello(&runtime, "one", "10.1.0.2").await, "two\n");
-        }
-    });
+async fn attached_containers_reach_each_other(fixture: ProcessFixture) {
+    let runtime = fixture.open_runtime().await;
+    let create = async |container: &str, command: Vec<String>| {
+        let mut spec = ContainerSpec::command(command).named(name(container));
+        spec.restart = RestartPolicy::Always;
+        runtime.create(&spec).await.unwrap()
+    };
+    let sleep = ["sleep", "1000"].map(str::to_owned).to_vec();
+    let client = create("one", sleep).await;
+    let server = create("two", hello_command(None)).await;
+    let namespace = |container: &Container| Namespace::open(namespace_path(container)).unwrap();
+    let (client_namespace, server_namespace) = (namespace(&client), namespace(&server));
+    let links = client_namespace.netlink().unwrap();
+    let ends = [
+        VethEnd::new("eth0", &client_namespace),
+        VethEnd::new("eth0", &server_namespace),
+    ];
+    links.add_veth(&ends[0], &ends[1]).await.unwrap();
+    for (namespace, address) in [
+        (&client_namespace, "10.1.0.1/16"),
+        (&server_namespace, "10.1.0.2/16"),
+    ] {
+        let links = namespace.netlink().unwrap();
+        let address = address.parse().unwrap();
+        links.add_address("eth0", address).await.unwrap();
+        links.set_link_up("eth0", true).await.unwrap();
+    }
+    // Interfaces that were attached before the start are available to the command, also after restarts.
+    runtime.start(&client.name).await.unwrap();
+    runtime.start(&server.name).await.unwrap();
+    for _ in 0..3 {
+        assert_eq!(request_hello(&runtime, "one", "10.1.0.2").await, "two\n");
+    }
 }

@@ -5,14 +5,13 @@
 mod consul_cluster;
 
 use std::fs;
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_consul::agent::{AgentState, ConnectFn, ConsulAgentConfig, SpawnFn};
+use arpanet_consul::agent::{AgentState, ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
 use arpanet_core::admission::{ClusterKey, Membership, Secret};
 use arpanet_core::kv::KeyValue;
@@ -58,14 +57,8 @@ impl ConsulHost {
             let spawned = namespace.run(|| command.spawn());
             spawned.map_err(std::io::Error::other)?
         });
-        let namespace = Arc::clone(&self.namespace);
-        let connect: ConnectFn = Arc::new(move |at| {
-            let connected = namespace.run(|| TcpStream::connect(at));
-            connected.map_err(std::io::Error::other)?
-        });
         let config = ConsulAgentConfig::new(program, &self.directory, self.socket());
-        let agent = ConsulAgent::new(config, spawn).unwrap();
-        Arc::new(agent.with_connect(connect))
+        Arc::new(ConsulAgent::new(config, spawn).unwrap())
     }
 
     fn agent(&self) -> Arc<ConsulAgent> {
@@ -143,13 +136,6 @@ async fn bootstraps_once_and_finds_its_process_again() {
     let first = running_pid(&agent).unwrap();
     agent.start(membership).await.unwrap();
     assert_eq!(running_pid(&agent), Some(first));
-    // The election was triggered, and did not wait for a timeout.
-    let log = fs::read_dir(host.directory.join("log")).unwrap().flatten();
-    let log: String = log
-        .map(|log| fs::read_to_string(log.path()).unwrap())
-        .collect();
-    assert!(log.contains("entering candidate state"), "{log}");
-    assert!(!log.contains("heartbeat timeout reached"), "{log}");
     let key = "paas/web".parse().unwrap();
     wait_for_async("the store accepts writes", async || {
         host.store().put(&key, "one".into()).await.ok()

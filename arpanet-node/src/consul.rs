@@ -9,10 +9,8 @@ mod installation;
 mod key_rotation;
 mod rejoin;
 
-use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use arpanet_consul::agent::{ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
@@ -35,7 +33,6 @@ use crate::consul_settings::ConsulSettings;
 use crate::host;
 use crate::port_forward::{AllowedUsers, LoopbackPorts};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Consul's port for requests to servers.
 const RPC_PORT: u16 = 8300;
 /// Consul's port for gossip.
@@ -96,7 +93,7 @@ impl ConsulBackend {
             false => AllowedUsers::Root,
         };
         let agent = ConsulAgent::new(agent, installation.spawner(&paths.router_namespace()))?;
-        let agent = Arc::new(agent.with_connect(Arc::new(connect)));
+        let agent = Arc::new(agent);
         let consul = ManagedConsul::new(Arc::clone(&agent), ConsulDiscovery::new(client.clone())?);
         Ok(Self {
             discovery: LayeredDiscovery::new(members, Arc::new(consul)),
@@ -123,11 +120,6 @@ fn spawn_in_router(router: PathBuf) -> SpawnFn {
             .run(|| command.spawn())
             .map_err(std::io::Error::other)?
     })
-}
-
-/// Connects from the host, which has a link into the router namespace.
-fn connect(addr: SocketAddr) -> std::io::Result<TcpStream> {
-    TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT)
 }
 
 /// Forwards Consul's ports on the loopback interface to its agent, and keeps the agent connected to the other ones.

@@ -16,9 +16,6 @@ use crate::error::consul_error;
 /// Maximum size of a log file; three files are kept.
 const MAX_LOG_FILE_BYTES: u64 = 10 << 20;
 
-/// Port of Consul's server RPC, for servers and clients.
-pub(super) const SERVER_PORT: u16 = 8300;
-
 /// Settings of the node's Consul process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

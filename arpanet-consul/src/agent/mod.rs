@@ -2,7 +2,6 @@
 
 mod access_control;
 mod config;
-mod election;
 mod files;
 mod gossip_key;
 mod process;
@@ -10,7 +9,7 @@ mod program;
 mod supervisor;
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -47,9 +46,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Spawns a command in the network namespace that has the node's discovery address.
 pub type SpawnFn = Arc<dyn Fn(&mut Command) -> io::Result<Child> + Send + Sync>;
 
-/// Connects from the network namespace that has the node's discovery address. It must time out soon.
-pub type ConnectFn = Arc<dyn Fn(SocketAddr) -> io::Result<TcpStream> + Send + Sync>;
-
 /// The Consul process of a node, at 10.253.A.B.
 ///
 /// It starts the process, monitors it and restarts it when it exits. The process outlives ours; a later
@@ -61,7 +57,6 @@ pub type ConnectFn = Arc<dyn Fn(SocketAddr) -> io::Result<TcpStream> + Send + Sy
 pub struct ConsulAgent {
     config: ConsulAgentConfig,
     spawn: SpawnFn,
-    connect: Option<ConnectFn>,
     client: ConsulClient,
     /// Uses the cluster's token, if any. The token of `client` is valid at the local agent only.
     cluster_client: ConsulClient,
@@ -122,18 +117,9 @@ impl ConsulAgent {
             cluster_client,
             config,
             spawn,
-            connect: None,
             running: Mutex::default(),
             state: watch::Sender::default(),
         })
-    }
-
-    /// Sets the function that connects to the process. It lets the first server become leader at once, which otherwise
-    /// takes a second or two.
-    #[must_use]
-    pub fn with_connect(mut self, connect: ConnectFn) -> Self {
-        self.connect = Some(connect);
-        self
     }
 
     /// Returns the node that the process runs for, if it is started.
@@ -162,10 +148,6 @@ impl ConsulAgent {
         let servers = config::other_servers(membership);
         let mut has_joined = servers.is_empty();
         let mut last_error = None;
-        // With certificates, Raft connections also need TLS.
-        let triggers_election =
-            self.config.bootstrap_marker().exists() && self.config.tls.is_none();
-        let mut connect = self.connect.clone().filter(|_| triggers_election);
         loop {
             if let AgentState::Restarting = *self.state.borrow() {
                 let error = consul_error(ErrorKind::Unavailable, "Consul exited unexpectedly");
@@ -181,12 +163,7 @@ impl ConsulAgent {
             }
             match self.client.has_leader().await {
                 Ok(true) if has_joined => break,
-                Ok(_) if has_joined => {
-                    last_error = None;
-                    if let Some(connect) = connect.take() {
-                        trigger_election(connect, membership.local_node.node).await;
-                    }
-                }
+                Ok(_) if has_joined => last_error = None,
                 Ok(_) => {}
                 Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => last_error = Some(error),
@@ -326,15 +303,6 @@ impl ConsulAgent {
             }
             None => error,
         }
-    }
-}
-
-/// Makes the first server start an election at once. If that fails, the election starts later.
-async fn trigger_election(connect: ConnectFn, node: NodeAddr) {
-    let address = SocketAddr::from((node.discovery(), config::SERVER_PORT));
-    let task = tokio::task::spawn_blocking(move || election::trigger_election(&connect, address));
-    if let Ok(Err(error)) = task.await {
-        tracing::debug!(%error, "the election was not triggered, and starts after a timeout");
     }
 }
 

@@ -9,20 +9,20 @@ mod installation;
 mod key_rotation;
 mod rejoin;
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arpanet_consul::agent::{ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
 use arpanet_core::addr::CONSUL_HTTP_PORT;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::discovery::LayeredDiscovery;
-use arpanet_core::roster::Role;
 use arpanet_core::{Discovery, Error, ErrorKind, KeyValue, Result};
 use arpanet_netlink::{Namespace, TransportProtocol, process_using_port};
 use async_trait::async_trait;
-use tokio::sync::Notify;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::sync::{Mutex, Notify};
+use tokio::task::JoinSet;
 
 pub(crate) use self::anonymous_access::AnonymousAccess;
 pub(crate) use self::installation::ConsulInstallation;
@@ -31,7 +31,7 @@ use self::rejoin::rejoin_servers;
 use crate::config::HostConfig;
 use crate::consul_settings::ConsulSettings;
 use crate::host;
-use crate::port_forward::{AllowedUsers, LoopbackPorts};
+use crate::port_forward::{AllowedUsers, forward_port};
 
 /// Consul's port for requests to servers.
 const RPC_PORT: u16 = 8300;
@@ -79,14 +79,10 @@ impl ConsulBackend {
         if let Some(datacenter) = settings.datacenter {
             agent = agent.datacenter(datacenter);
         }
-        if let Some(token) = settings.token {
-            client = client.token(token.clone());
-            agent = agent.token(token);
-        }
         let has_tls = settings.tls.is_some();
-        if let Some(tls) = settings.tls {
-            agent = agent.tls(tls);
-        }
+        client.token.clone_from(&settings.token);
+        agent.token = settings.token;
+        agent.tls = settings.tls;
         // Consul's API is as powerful as a Docker API.
         let users = match config.unprivileged_api_access {
             true => AllowedUsers::All,
@@ -98,7 +94,12 @@ impl ConsulBackend {
         Ok(Self {
             discovery: LayeredDiscovery::new(members, Arc::new(consul)),
             key_value: Arc::new(ConsulKeyValue::new(client)?),
-            subsystem: ConsulSubsystem::new(agent, has_tls, users),
+            subsystem: ConsulSubsystem {
+                agent,
+                users,
+                has_tls,
+                tasks: Mutex::default(),
+            },
         })
     }
 }
@@ -126,43 +127,9 @@ fn spawn_in_router(router: PathBuf) -> SpawnFn {
 #[derive(Debug)]
 pub(crate) struct ConsulSubsystem {
     agent: Arc<ConsulAgent>,
-    loopback_ports: LoopbackPorts,
+    users: AllowedUsers,
     has_tls: bool,
-    tasks: Mutex<Vec<AbortHandle>>,
-}
-
-impl ConsulSubsystem {
-    fn new(agent: Arc<ConsulAgent>, has_tls: bool, users: AllowedUsers) -> Self {
-        Self {
-            agent,
-            has_tls,
-            loopback_ports: LoopbackPorts::new(users),
-            tasks: Mutex::default(),
-        }
-    }
-
-    /// Aborts the current tasks.
-    fn replace_tasks(&self, new: Vec<AbortHandle>) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        for task in std::mem::replace(&mut *tasks, new) {
-            task.abort();
-        }
-    }
-}
-
-/// Consul's ports, except for DNS, which the node serves itself.
-fn consul_ports(role: Role, has_tls: bool) -> Vec<(TransportProtocol, u16)> {
-    use TransportProtocol::{Tcp, Udp};
-    let rpc = role.admits().then_some((Tcp, RPC_PORT));
-    let https = has_tls.then_some((Tcp, HTTPS_PORT));
-    let ports = [
-        Some((Tcp, SERF_PORT)),
-        Some((Udp, SERF_PORT)),
-        Some((Tcp, CONSUL_HTTP_PORT)),
-        rpc,
-        https,
-    ];
-    ports.into_iter().flatten().collect()
+    tasks: Mutex<JoinSet<()>>,
 }
 
 #[async_trait]
@@ -174,32 +141,38 @@ impl Subsystem for ConsulSubsystem {
     async fn start(&self, context: &SubsystemContext) -> Result<()> {
         let info = &context.membership.local_node;
         let node = info.node;
-        let ports = consul_ports(info.role, self.has_tls);
-        self.loopback_ports
-            .start(node.discovery(), &ports, context)
-            .await;
+        let mut tasks = self.tasks.lock().await;
+        tasks.shutdown().await;
+        // The node serves DNS itself.
+        let mut ports = vec![SERF_PORT, CONSUL_HTTP_PORT];
+        ports.extend(info.role.admits().then_some(RPC_PORT));
+        ports.extend(self.has_tls.then_some(HTTPS_PORT));
+        for port in ports {
+            let from = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            let to = SocketAddr::from((node.discovery(), port));
+            let warn = |error: &Error| context.warn(error.to_string());
+            tasks.spawn(forward_port(from, to, self.users, &warn));
+        }
         let members = context.discovery.watch_members().await?;
         let rotated = Arc::new(Notify::new());
         let rejoin = rejoin_servers(Arc::clone(&self.agent), node, members, Arc::clone(&rotated));
-        let mut tasks = vec![tokio::spawn(rejoin)];
+        tasks.spawn(rejoin);
         match context.discovery.watch_keys().await {
             Ok(keys) => {
                 let key = context.membership.key.clone();
                 let agent = Arc::clone(&self.agent);
                 let rotation = ConsulKeyRotation::new(agent, info.role, key, rotated);
-                tasks.push(tokio::spawn(rotation.follow(keys)));
+                tasks.spawn(rotation.follow(keys));
             }
             // The key never changes.
             Err(error) if error.kind() == ErrorKind::Unsupported => {}
             Err(error) => return Err(error),
         }
-        self.replace_tasks(tasks.iter().map(JoinHandle::abort_handle).collect());
         Ok(())
     }
 
     async fn stop(&self) -> Result<()> {
-        self.loopback_ports.stop();
-        self.replace_tasks(Vec::new());
+        self.tasks.lock().await.shutdown().await;
         Ok(())
     }
 }

@@ -131,11 +131,10 @@ fn forwards_consul_ports_on_the_loopback_interface() {
     ] {
         assert_eq!(connect(&lab, host, port), expected, "{host}: {port}");
     }
-    // Consul receives datagrams, and rejects those without its key.
-    for host in ["node1", "node3"] {
-        let script =
-            "echo unencrypted >/dev/udp/127.0.0.1/8301; cat /var/lib/arpanet2/consul/log/*";
-        let log = || lab.try_run_args(host, &["bash", "-c", script]).out;
+    // Consul rejects datagrams without its key.
+    for (host, ip) in [("node1", "10.253.0.1"), ("node3", "10.253.0.14")] {
+        let script = format!("echo plain >/dev/udp/{ip}/8301; cat /var/lib/arpanet2/consul/log/*");
+        let log = || lab.try_run_args(host, &["bash", "-c", &script]).out;
         wait_for("the rejection", log, |log| {
             log.contains("Decrypt packet failed")
         });

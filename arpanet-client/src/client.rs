@@ -11,6 +11,7 @@ use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, NetRequest, Pull
 use arpanet_core::{
     AppAddr, ContainerName, Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName,
 };
+use arpanet_util::http::client_builder;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, header};
@@ -46,7 +47,7 @@ impl NodeClient {
     /// [`ErrorKind::Internal`] if the HTTP client cannot be created.
     pub fn new(socket: impl Into<PathBuf>) -> Result<Self> {
         let socket = socket.into();
-        let http = Client::builder().unix_socket(socket.clone()).build();
+        let http = client_builder().unix_socket(socket.clone()).build();
         let http = http.map_err(|source| {
             Error::new(ErrorKind::Internal, "could not create an HTTP client").with_source(source)
         })?;

@@ -1,103 +1,118 @@
 //! Watches on top of Consul's blocking queries (<https://developer.hashicorp.com/consul/api-docs/features/blocking>).
 //!
-//! [`run_watch`] repeats a query and passes each result to a [`WatchHandler`]. [`next_index`] and [`QueryRateLimit`]
-//! are Consul's rules for clients, as pure code.
+//! [`BlockingQuery`] applies Consul's rules for clients to a repeated query. [`WatchQuery`] also handles errors and the
+//! loss of the leader.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arpanet_core::Result;
-use futures_util::future::BoxFuture;
+use arpanet_core::watch::{Watch, WatchHub};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::backoff::backoff;
-use crate::query::QueryResult;
+use crate::config::Consistency;
+use crate::leadership::{LeaderMonitor, wait_for_change};
+use crate::query::{QueryOptions, QueryResult};
 
 /// Queries that can be sent without a delay. After that, one can be sent per [`REFILL_INTERVAL`].
 const BURST: u32 = 20;
 const REFILL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A query that blocks until the index of its data exceeds the given one.
-pub(crate) type QueryFn<T> =
-    Box<dyn Fn(u64) -> BoxFuture<'static, Result<QueryResult<T>>> + Send + Sync>;
-
-/// Determines whether a result replaces an earlier one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ResponseIndex {
-    /// A higher index is newer.
-    pub(crate) value: u64,
-    /// Whether the result replaces those with a higher index, because Consul's index was reset.
-    pub(crate) replaces_higher: bool,
+/// The state of a query that is repeated to receive each change.
+#[derive(Debug)]
+pub(crate) struct BlockingQuery {
+    options: QueryOptions,
+    started: Instant,
+    rate_limit: QueryRateLimit,
 }
 
-impl ResponseIndex {
-    pub(crate) const fn new(value: u64) -> Self {
+impl BlockingQuery {
+    /// Starts after this index. Each query waits up to `wait` for changes.
+    pub(crate) fn new(consistency: Consistency, index: u64, wait: Duration) -> Self {
         Self {
-            value,
-            replaces_higher: false,
+            options: QueryOptions {
+                consistency,
+                index,
+                wait,
+                is_watch: true,
+            },
+            started: Instant::now(),
+            rate_limit: QueryRateLimit::new(Duration::ZERO),
         }
     }
-}
 
-/// Receives the results of a watch.
-pub(crate) trait WatchHandler<T>: Send {
-    /// Handles a complete result, not only its changes.
-    fn handle_result(&mut self, value: T, index: ResponseIndex);
-
-    /// Reports whether the data can be outdated.
-    fn set_stale(&mut self, stale: bool);
-}
-
-/// Repeats a blocking query forever, starting after the index `first`. Each query waits up to `wait` for changes.
-pub(crate) async fn run_watch<T>(
-    query: QueryFn<T>,
-    (first, wait): (u64, Duration),
-    mut has_leader: watch::Receiver<bool>,
-    mut handler: impl WatchHandler<T>,
-) {
-    let started = Instant::now();
-    let mut rate_limit = QueryRateLimit::new(started.elapsed());
-    let (mut index, mut last_index, mut failures) = (first, first, 0_u32);
-    loop {
-        tokio::time::sleep(rate_limit.next_delay(started.elapsed())).await;
-        has_leader.mark_unchanged();
+    /// Waits for the rate limit, and for the next result of `read`.
+    pub(crate) async fn next<T, F: Future<Output = Result<QueryResult<T>>>>(
+        &mut self,
+        read: impl FnOnce(QueryOptions) -> F,
+    ) -> Result<QueryResult<T>> {
+        sleep(self.rate_limit.next_delay(self.started.elapsed())).await;
         let sent = Instant::now();
-        let result = tokio::select! {
-            result = query(index) => Some(result),
-            () = wait_for_leader_loss(&mut has_leader) => None,
-        };
-        match result {
-            Some(Ok(result)) => {
-                failures = 0;
-                let response_index = ResponseIndex {
-                    value: result.index,
-                    replaces_higher: result.index < last_index,
-                };
-                last_index = result.index;
-                index = next_watch_index(index, result.index, sent.elapsed() < wait);
-                handler.set_stale(!result.has_leader);
-                handler.handle_result(result.value, response_index);
-            }
-            Some(Err(_)) | None => {
-                // After an error, the state is unknown, so the next query returns everything.
-                index = 0;
-                failures = failures.saturating_add(1);
-                handler.set_stale(true);
-                tokio::time::sleep(backoff(failures, rand::random())).await;
-            }
-        }
+        let result = read(self.options).await?;
+        let is_early = sent.elapsed() < self.options.wait;
+        self.options.index = next_watch_index(self.options.index, result.index, is_early);
+        Ok(result)
     }
 }
 
-async fn wait_for_leader_loss(has_leader: &mut watch::Receiver<bool>) {
-    loop {
-        if has_leader.changed().await.is_err() {
-            // The monitor has stopped, so there are no more changes.
-            return std::future::pending().await;
-        }
-        if !*has_leader.borrow_and_update() {
-            return;
+/// A [`BlockingQuery`] that continues after errors.
+#[derive(Debug)]
+pub(crate) struct WatchQuery {
+    query: BlockingQuery,
+    has_leader: watch::Receiver<bool>,
+    failures: u32,
+}
+
+impl WatchQuery {
+    pub(crate) fn new(query: BlockingQuery, leadership: &LeaderMonitor) -> Self {
+        Self {
+            query,
+            has_leader: leadership.subscribe(),
+            failures: 0,
         }
     }
+
+    /// Waits for the next result of `read`. Returns `None` after an error or the loss of the leader; the next call then
+    /// backs off.
+    pub(crate) async fn next<T, F: Future<Output = Result<QueryResult<T>>>>(
+        &mut self,
+        read: impl FnOnce(QueryOptions) -> F,
+    ) -> Option<QueryResult<T>> {
+        if self.failures > 0 {
+            // The state is unknown, so the query must return everything.
+            self.query.options.index = 0;
+            sleep(backoff(self.failures, rand::random())).await;
+        }
+        self.has_leader.mark_unchanged();
+        let result = tokio::select! {
+            result = self.query.next(read) => result.ok(),
+            () = wait_for_change(&mut self.has_leader, false) => None,
+        };
+        self.failures = match result {
+            Some(_) => 0,
+            None => self.failures.saturating_add(1),
+        };
+        result
+    }
+}
+
+/// Whether the data of a watch can be outdated after this result of [`WatchQuery::next`].
+pub(crate) fn is_stale<T>(result: &Option<QueryResult<T>>) -> bool {
+    result.as_ref().is_none_or(|result| !result.has_leader)
+}
+
+/// Watches a hub. Dropping the watch cancels the token.
+pub(crate) fn watch_with_guard<K: Ord + Clone, V: Clone + PartialEq>(
+    hub: &WatchHub<K, V>,
+    cancel: &CancellationToken,
+) -> Watch<K, V> {
+    let guard = cancel.clone().drop_guard();
+    hub.watch_where(move |_, _| {
+        let _ = &guard;
+        true
+    })
 }
 
 /// Returns the index for the next query, after a response with the index `received` to a query for the index `sent`.
@@ -128,14 +143,14 @@ const fn next_watch_index(sent: u64, received: u64, is_early: bool) -> u64 {
 
 /// A token bucket that limits the rate of queries which return at once instead of blocking.
 #[derive(Debug, Clone)]
-pub(crate) struct QueryRateLimit {
+struct QueryRateLimit {
     tokens: u32,
     /// Time of the last refill, since the caller's start.
     refilled_at: Duration,
 }
 
 impl QueryRateLimit {
-    pub(crate) const fn new(now: Duration) -> Self {
+    const fn new(now: Duration) -> Self {
         Self {
             tokens: BURST,
             refilled_at: now,
@@ -143,7 +158,7 @@ impl QueryRateLimit {
     }
 
     /// Returns the delay before the next query.
-    pub(crate) fn next_delay(&mut self, now: Duration) -> Duration {
+    fn next_delay(&mut self, now: Duration) -> Duration {
         let elapsed = now.saturating_sub(self.refilled_at);
         let new_tokens = elapsed.as_millis() / REFILL_INTERVAL.as_millis();
         if new_tokens > 0 {

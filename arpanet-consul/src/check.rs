@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use crate::wire::{ConsulCheckStatus, NewCheck};
+use serde_json::{Value, json};
 
-/// TTL of checks that are not refreshed one by one, because the node's heartbeat replaces that (see
-/// [`crate::heartbeat`]). Consul stores a reported status for the TTL, so ten years let it survive restarts of Consul.
+use crate::wire::ConsulCheckStatus;
+
+/// TTL of checks that are not refreshed one by one, because the node's heartbeat replaces that.
+/// Consul stores a reported status for the TTL, so ten years let it survive restarts of Consul.
 const UNREFRESHED_TTL: &str = "87600h";
 
 /// A check that the Consul agent runs for an instance. An instance is critical while one of its checks is.
@@ -61,64 +63,53 @@ pub(crate) fn health_check_id(service_id: &str) -> String {
 }
 
 /// Returns the check that reports an instance's health.
-pub(crate) fn health_check(service_id: &str, status: ConsulCheckStatus) -> NewCheck {
-    NewCheck {
-        check_id: Some(health_check_id(service_id)),
-        name: "arpanet2".to_owned(),
-        status: Some(status),
-        ttl: Some(UNREFRESHED_TTL.to_owned()),
-        ..NewCheck::default()
-    }
+pub(crate) fn health_check(service_id: &str, status: ConsulCheckStatus) -> Value {
+    let id = health_check_id(service_id);
+    json!({ "CheckID": id, "Name": "arpanet2", "Status": status, "TTL": UNREFRESHED_TTL })
 }
 
 impl ServiceCheck {
     /// Converts the check with this number, among those of a service, to Consul's format.
-    pub(crate) fn to_wire(&self, service_id: &str, number: usize) -> NewCheck {
-        let check_id = Some(format!("service:{service_id}:{number}"));
+    pub(crate) fn to_wire(&self, service_id: &str, number: usize) -> Value {
+        let check_id = format!("service:{service_id}:{number}");
         match self {
             Self::Http {
                 url,
                 interval,
                 timeout,
-            } => NewCheck {
-                check_id,
-                name: format!("http {url}"),
-                http: Some(url.clone()),
-                interval: Some(go_duration(*interval)),
-                timeout: Some(go_duration(*timeout)),
-                ..NewCheck::default()
-            },
+            } => json!({
+                "CheckID": check_id,
+                "Name": format!("http {url}"),
+                "HTTP": url,
+                "Interval": go_duration(*interval),
+                "Timeout": go_duration(*timeout),
+            }),
             Self::Tcp {
                 address,
                 interval,
                 timeout,
-            } => NewCheck {
-                check_id,
-                name: format!("tcp {address}"),
-                tcp: Some(address.clone()),
-                interval: Some(go_duration(*interval)),
-                timeout: Some(go_duration(*timeout)),
-                ..NewCheck::default()
-            },
-            Self::Ttl { id, ttl } => NewCheck {
-                check_id: Some(id.clone()),
-                name: format!("ttl {id}"),
-                ttl: Some(go_duration(*ttl)),
-                ..NewCheck::default()
-            },
+            } => json!({
+                "CheckID": check_id,
+                "Name": format!("tcp {address}"),
+                "TCP": address,
+                "Interval": go_duration(*interval),
+                "Timeout": go_duration(*timeout),
+            }),
+            Self::Ttl { id, ttl } => {
+                json!({ "CheckID": id, "Name": format!("ttl {id}"), "TTL": go_duration(*ttl) })
+            }
             Self::Docker {
                 container,
                 command,
                 interval,
-            } => NewCheck {
-                check_id,
-                name: format!("docker {container}"),
-                docker_container_id: Some(container.clone()),
-                shell: Some("/bin/sh".to_owned()),
-                args: command.clone(),
-                interval: Some(go_duration(*interval)),
-                ..NewCheck::default()
-            },
+            } => json!({
+                "CheckID": check_id,
+                "Name": format!("docker {container}"),
+                "DockerContainerID": container,
+                "Shell": "/bin/sh",
+                "Args": command,
+                "Interval": go_duration(*interval),
+            }),
         }
     }
 }
@@ -135,8 +126,8 @@ mod tests {
             timeout: Duration::from_millis(500),
         };
         assert_eq!(
-            serde_json::to_value(check.to_wire("w1", 0)).unwrap(),
-            serde_json::json!({
+            check.to_wire("w1", 0),
+            json!({
                 "CheckID": "service:w1:0",
                 "Name": "http http://10.1.0.5:80/health",
                 "HTTP": "http://10.1.0.5:80/health",
@@ -150,7 +141,7 @@ mod tests {
             interval: Duration::from_secs(1),
         };
         let check = check.to_wire("w1", 1);
-        assert_eq!(check.docker_container_id.as_deref(), Some("w1"));
-        assert_eq!(check.args, ["test", "-f", "/ready"]);
+        assert_eq!(check["DockerContainerID"], "w1");
+        assert_eq!(check["Args"], json!(["test", "-f", "/ready"]));
     }
 }

@@ -5,209 +5,137 @@ use std::net::Ipv4Addr;
 
 use arpanet_core::{ErrorKind, Result};
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use reqwest::{Method, StatusCode};
+use serde_json::{Value, json};
 
 use crate::config::ConsulConfig;
-use crate::error::consul_error;
+use crate::error::invalid_response;
 use crate::query::{QueryOptions, QueryResult};
-use crate::translate::is_serf_check;
-use crate::transport::{ApiRequest, ApiResponse, HttpTransport};
+use crate::translate::{is_reserved, is_serf_check};
+use crate::transport::{ApiRequest, HttpTransport};
 use crate::wire::{
-    AgentSelf, CatalogService, CheckUpdate, ConsulCheck, ConsulCheckStatus, NewCheck, NewService,
-    SerfMember, ServiceEntry,
+    AgentSelf, CatalogService, ConsulCheckStatus, ConsulSession, KvPair, NewService, SerfMember,
+    ServiceEntry,
 };
 
-/// Client of a Consul agent. Further endpoints are in [`key_value_api`](crate::key_value_api) and
-/// [`transaction`](crate::transaction).
+/// Characters that are percent-encoded in a path segment (RFC 3986, 2.3).
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+fn encode_segment(text: &str) -> PercentEncode<'_> {
+    utf8_percent_encode(text, RESERVED)
+}
+
+fn key_path(key: &str) -> String {
+    const RESERVED_IN_KEYS: &AsciiSet = &RESERVED.remove(b'/');
+    format!("/v1/kv/{}", utf8_percent_encode(key, RESERVED_IN_KEYS))
+}
+
+/// Client of a Consul agent. Transactions are in [`transaction`](crate::transaction).
 #[derive(Debug, Clone)]
 pub(crate) struct ConsulClient {
-    pub(crate) transport: HttpTransport,
+    pub(crate) http: HttpTransport,
     /// Whether Serf's health check of a node affects its instances.
     pub(crate) node_health: bool,
-}
-
-/// Percent-encodes a path segment.
-pub(crate) fn encode_segment(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    encoded
-}
-
-/// Percent-encodes each segment of a path.
-pub(crate) fn encode_path(text: &str) -> String {
-    text.split('/')
-        .map(encode_segment)
-        .collect::<Vec<_>>()
-        .join("/")
-}
-
-pub(crate) fn to_json(body: &impl Serialize) -> Result<Bytes> {
-    serde_json::to_vec(body).map(Bytes::from).map_err(|cause| {
-        consul_error(ErrorKind::Internal, "the request can't be serialized").with_source(cause)
-    })
 }
 
 impl ConsulClient {
     pub(crate) fn new(config: &ConsulConfig) -> Result<Self> {
         Ok(Self {
-            transport: HttpTransport::new(config)?,
+            http: HttpTransport::new(config)?,
             node_health: config.node_health,
         })
-    }
-
-    /// Retries requests, except blocking queries: their callers repeat those.
-    pub(crate) async fn send(&self, request: ApiRequest) -> Result<ApiResponse> {
-        if request.blocking_wait.is_zero() {
-            self.transport.send_with_retries(request).await
-        } else {
-            self.transport.send(request).await
-        }
-    }
-
-    pub(crate) async fn query<T: DeserializeOwned>(
-        &self,
-        request: ApiRequest,
-    ) -> Result<QueryResult<T>> {
-        let response = self.transport.require_found(self.send(request).await?)?;
-        Ok(QueryResult::new(
-            &response,
-            self.transport.parse(&response)?,
-        ))
-    }
-
-    /// Returns `None` for a 404 response without a message.
-    pub(crate) async fn query_optional<T: DeserializeOwned>(
-        &self,
-        request: ApiRequest,
-    ) -> Result<QueryResult<Option<T>>> {
-        let response = self.send(request).await?;
-        let value = if response.is_not_found() {
-            None
-        } else {
-            Some(self.transport.parse(&response)?)
-        };
-        Ok(QueryResult::new(&response, value))
-    }
-
-    pub(crate) async fn put(&self, path: String, body: Bytes) -> Result<()> {
-        let request = ApiRequest::put(path).body(body);
-        self.transport.send_required(request).await.map(drop)
     }
 
     // === local agent ===
 
     pub(crate) async fn agent_self(&self) -> Result<AgentSelf> {
-        self.transport
-            .request_json(ApiRequest::get("/v1/agent/self"))
-            .await
+        Ok(self.http.get("/v1/agent/self").fetch().await?.value)
     }
 
     /// Whether the agent knows a leader. A server responds from its own state, without delay.
     pub(crate) async fn has_leader(&self) -> Result<bool> {
-        let leader: String = self
-            .transport
-            .request_json(ApiRequest::get("/v1/status/leader").bypass_limit())
-            .await?;
-        Ok(!leader.is_empty())
+        let request = self.http.get("/v1/status/leader").bypass_limit();
+        Ok(!request.fetch::<String>().await?.value.is_empty())
     }
 
     pub(crate) async fn serf_members(&self) -> Result<Vec<SerfMember>> {
-        self.transport
-            .request_json(ApiRequest::get("/v1/agent/members"))
-            .await
+        Ok(self.http.get("/v1/agent/members").fetch().await?.value)
     }
 
     pub(crate) async fn local_services(&self) -> Result<BTreeMap<String, CatalogService>> {
-        self.transport
-            .request_json(ApiRequest::get("/v1/agent/services"))
-            .await
+        Ok(self.http.get("/v1/agent/services").fetch().await?.value)
     }
 
-    /// Returns `NotFound` for an unknown service.
-    pub(crate) async fn local_service(&self, id: &str) -> Result<CatalogService> {
+    pub(crate) async fn local_service(&self, id: &str) -> Result<Option<CatalogService>> {
         let path = format!("/v1/agent/service/{}", encode_segment(id));
-        self.transport.request_json(ApiRequest::get(path)).await
+        match self.http.get(&path).fetch().await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            result => Ok(Some(result?.value)),
+        }
     }
 
     pub(crate) async fn register_service(&self, service: &NewService) -> Result<()> {
+        let request = self.http.put("/v1/agent/service/register");
         // Removes checks that the service no longer has.
-        let request = ApiRequest::put("/v1/agent/service/register")
-            .with_param("replace-existing-checks", "true")
-            .body(to_json(service)?);
-        self.transport.send_required(request).await.map(drop)
+        let request = request.param("replace-existing-checks", true);
+        request.json(json!(service)).send().await
     }
 
     /// Does nothing for an unknown service.
     pub(crate) async fn deregister_service(&self, id: &str) -> Result<()> {
         let path = format!("/v1/agent/service/deregister/{}", encode_segment(id));
-        ignore_not_found(self.put(path, Bytes::new()).await)
+        ignore_not_found(self.http.put(&path).send().await)
     }
 
-    pub(crate) async fn register_check(&self, check: &NewCheck) -> Result<()> {
-        self.put("/v1/agent/check/register".to_owned(), to_json(check)?)
-            .await
+    pub(crate) async fn register_check(&self, check: Value) -> Result<()> {
+        let request = self.http.put("/v1/agent/check/register");
+        request.json(check).send().await
     }
 
     /// Does nothing for an unknown check.
     pub(crate) async fn deregister_check(&self, id: &str) -> Result<()> {
         let path = format!("/v1/agent/check/deregister/{}", encode_segment(id));
-        ignore_not_found(self.put(path, Bytes::new()).await)
+        ignore_not_found(self.http.put(&path).send().await)
     }
 
     /// Returns `NotFound` for an unknown check, or for one without a TTL.
     pub(crate) async fn update_check(&self, id: &str, status: ConsulCheckStatus) -> Result<()> {
-        let request = ApiRequest::put(format!("/v1/agent/check/update/{}", encode_segment(id)));
+        let path = format!("/v1/agent/check/update/{}", encode_segment(id));
         // Heartbeats must not wait for other requests.
-        let request = request
-            .bypass_limit()
-            .body(to_json(&CheckUpdate { status })?);
-        self.transport.send_required(request).await.map(drop)
+        let request = self.http.put(&path).bypass_limit();
+        request.json(json!({ "Status": status })).send().await
     }
 
     /// Makes the agent join the cluster of another one.
     pub(crate) async fn join(&self, other: Ipv4Addr) -> Result<()> {
-        let request = ApiRequest::put(format!("/v1/agent/join/{other}"));
-        self.transport.send_required(request).await.map(drop)
+        let path = format!("/v1/agent/join/{other}");
+        self.http.put(&path).send().await
     }
 
     /// Makes the agent leave its cluster and exit.
     pub(crate) async fn leave(&self) -> Result<()> {
-        let request = ApiRequest::put("/v1/agent/leave");
-        self.transport.send_required(request).await.map(drop)
+        self.http.put("/v1/agent/leave").send().await
     }
 
-    /// Installs a gossip key on all reachable agents. Does nothing on those that have it.
-    pub(crate) async fn install_key(&self, key: &str) -> Result<()> {
-        let body = to_json(&serde_json::json!({ "Key": key }))?;
-        let request = ApiRequest::post("/v1/operator/keyring").body(body);
-        self.transport.send_required(request).await.map(drop)
-    }
-
-    /// Makes all agents encrypt with an installed key.
+    /// Installs a gossip key on all reachable agents, and then makes them encrypt with it.
     pub(crate) async fn use_key(&self, key: &str) -> Result<()> {
-        let body = to_json(&serde_json::json!({ "Key": key }))?;
-        self.put("/v1/operator/keyring".to_owned(), body).await
+        self.change_keyring(Method::POST, key).await?;
+        self.change_keyring(Method::PUT, key).await
     }
 
     /// Removes a key from all agents. Fails if an agent encrypts with it, and does nothing for an unknown key.
     pub(crate) async fn remove_key(&self, key: &str) -> Result<()> {
-        let body = to_json(&serde_json::json!({ "Key": key }))?;
-        let request = ApiRequest::delete("/v1/operator/keyring").body(body);
-        self.transport.send_required(request).await.map(drop)
+        self.change_keyring(Method::DELETE, key).await
     }
 
-    /// Removes a failed node from Serf, permanently.
-    pub(crate) async fn force_leave(&self, node: &str) -> Result<()> {
-        let path = format!("/v1/agent/force-leave/{}", encode_segment(node));
-        let request = ApiRequest::put(path).with_param("prune", "");
-        ignore_not_found(self.transport.send_required(request).await.map(drop))
+    async fn change_keyring(&self, method: Method, key: &str) -> Result<()> {
+        let request = self.http.request(method, "/v1/operator/keyring");
+        request.json(json!({ "Key": key })).send().await
     }
 
     // === catalog ===
@@ -217,46 +145,131 @@ impl ConsulClient {
         name: &str,
         options: QueryOptions,
     ) -> Result<QueryResult<Vec<ServiceEntry>>> {
-        let request = options.to_request(format!("/v1/health/service/{}", encode_segment(name)));
-        let mut result: QueryResult<Vec<ServiceEntry>> = self.query(request).await?;
+        let path = format!("/v1/health/service/{}", encode_segment(name));
+        let mut result = self.http.query(&path, options).fetch().await?;
+        let entries: &mut Vec<ServiceEntry> = &mut result.value;
         // Consul ignores the case of the name.
-        result
-            .value
-            .retain(|entry| entry.service.service.eq_ignore_ascii_case(name));
+        entries.retain(|entry| entry.service.service.eq_ignore_ascii_case(name));
         if !self.node_health {
-            for entry in &mut result.value {
+            for entry in entries {
                 entry.checks.retain(|check| !is_serf_check(check));
             }
         }
         Ok(result)
     }
 
-    /// Returns the names of all services, with their tags.
+    /// Returns the names of all services that are not reserved.
     pub(crate) async fn service_names(
         &self,
         options: QueryOptions,
-    ) -> Result<QueryResult<BTreeMap<String, Vec<String>>>> {
-        self.query(options.to_request("/v1/catalog/services")).await
+    ) -> Result<QueryResult<Vec<String>>> {
+        let request = self.http.query("/v1/catalog/services", options);
+        let tags: QueryResult<BTreeMap<String, Vec<String>>> = request.fetch().await?;
+        Ok(tags.map(|tags| tags.into_keys().filter(|name| !is_reserved(name)).collect()))
     }
 
-    /// Returns all failing checks.
-    pub(crate) async fn critical_checks(
+    /// Removes a failed node from Serf, and from the catalog with its services and checks.
+    pub(crate) async fn remove_node(&self, node: &str) -> Result<()> {
+        let path = format!("/v1/agent/force-leave/{}", encode_segment(node));
+        ignore_not_found(self.http.put(&path).param("prune", "").send().await)?;
+        let request = self.http.put("/v1/catalog/deregister");
+        request.json(json!({ "Node": node })).send().await
+    }
+
+    // === key-value store ===
+
+    fn query_key(&self, key: &str, options: QueryOptions) -> ApiRequest<'_> {
+        let request = self.http.query(&key_path(key), options);
+        request.accept(StatusCode::NOT_FOUND)
+    }
+
+    pub(crate) async fn key_value(
         &self,
+        key: &str,
         options: QueryOptions,
-    ) -> Result<QueryResult<Vec<ConsulCheck>>> {
-        self.query(options.to_request("/v1/health/state/critical"))
-            .await
+    ) -> Result<QueryResult<Option<KvPair>>> {
+        let pairs: QueryResult<Option<Vec<KvPair>>> = self.query_key(key, options).fetch().await?;
+        Ok(pairs.map(|pairs| pairs?.into_iter().find(|pair| pair.key == key)))
     }
 
-    /// Removes a node with its services and checks from the catalog.
-    pub(crate) async fn deregister_node(&self, node: &str) -> Result<()> {
-        let body = to_json(&serde_json::json!({ "Node": node }))?;
-        self.put("/v1/catalog/deregister".to_owned(), body).await
+    pub(crate) async fn key_values(
+        &self,
+        prefix: &str,
+        options: QueryOptions,
+    ) -> Result<QueryResult<Vec<KvPair>>> {
+        let request = self.query_key(prefix, options).param("recurse", "");
+        let mut pairs: QueryResult<Vec<KvPair>> =
+            request.fetch().await?.map(Option::unwrap_or_default);
+        pairs.value.retain(|pair| pair.key.starts_with(prefix));
+        Ok(pairs)
+    }
+
+    pub(crate) async fn keys(&self, prefix: &str, options: QueryOptions) -> Result<Vec<String>> {
+        let request = self.query_key(prefix, options).param("keys", "");
+        let keys: Option<Vec<String>> = request.fetch().await?.value;
+        let keys = keys.into_iter().flatten();
+        Ok(keys.filter(|key| key.starts_with(prefix)).collect())
+    }
+
+    /// Writes a value without a transaction, which allows larger values. Returns false if `cas` does not match.
+    pub(crate) async fn put_key_value(
+        &self,
+        key: &str,
+        flags: u64,
+        cas: Option<u64>,
+        value: Bytes,
+    ) -> Result<bool> {
+        let mut request = self.http.put(&key_path(key)).param("flags", flags);
+        if let Some(index) = cas {
+            request = request.param("cas", index);
+        }
+        Ok(request.body(value).fetch().await?.value)
+    }
+
+    pub(crate) async fn delete_key(&self, key: &str) -> Result<()> {
+        let path = key_path(key);
+        self.http.request(Method::DELETE, &path).send().await
+    }
+
+    // === sessions ===
+
+    pub(crate) async fn create_session(&self, settings: Value) -> Result<String> {
+        // A duplicate session from a retry expires.
+        let request = self.http.put("/v1/session/create").json(settings).retry();
+        let session: ConsulSession = request.fetch().await?.value;
+        if session.id.is_empty() {
+            let cause = "the session has no id";
+            return Err(invalid_response(&self.http.address, cause));
+        }
+        Ok(session.id)
+    }
+
+    /// Returns `NotFound` for an ended session.
+    pub(crate) async fn renew_session(&self, id: &str) -> Result<()> {
+        let path = format!("/v1/session/renew/{}", encode_segment(id));
+        self.http.put(&path).retry().send().await
+    }
+
+    pub(crate) async fn destroy_session(&self, id: &str) -> Result<()> {
+        let path = format!("/v1/session/destroy/{}", encode_segment(id));
+        ignore_not_found(self.http.put(&path).retry().send().await)
+    }
+
+    /// Whether a session exists.
+    pub(crate) async fn has_session(
+        &self,
+        id: &str,
+        options: QueryOptions,
+    ) -> Result<QueryResult<bool>> {
+        let path = format!("/v1/session/info/{}", encode_segment(id));
+        let request = self.http.query(&path, options);
+        let sessions: QueryResult<Option<Vec<ConsulSession>>> = request.fetch().await?;
+        Ok(sessions.map(|sessions| !sessions.unwrap_or_default().is_empty()))
     }
 }
 
 /// Makes the removal of a missing item succeed.
-pub(crate) fn ignore_not_found(result: Result<()>) -> Result<()> {
+fn ignore_not_found(result: Result<()>) -> Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
@@ -269,7 +282,8 @@ mod tests {
 
     #[test]
     fn encodes_each_path_segment() {
-        assert_eq!(encode_segment("0.2:w1?#%/"), "0.2%3Aw1%3F%23%25%2F");
-        assert_eq!(encode_path("a/b c/"), "a/b%20c/");
+        let segment = encode_segment("0.2:w1?#%/");
+        assert_eq!(segment.to_string(), "0.2%3Aw1%3F%23%25%2F");
+        assert_eq!(key_path("a/b c/"), "/v1/kv/a/b%20c/");
     }
 }

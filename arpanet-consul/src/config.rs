@@ -49,7 +49,7 @@ impl AclToken {
 
 impl fmt::Debug for AclToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(secret)")
+        f.write_str("AclToken(secret)")
     }
 }
 
@@ -79,7 +79,7 @@ pub struct TlsConfig {
     pub certificate: Option<PathBuf>,
     /// Private key of the certificate.
     pub key: Option<PathBuf>,
-    /// Name in Consul's certificate if it differs from the address, for example `server.dc1.consul`.
+    /// DNS name in Consul's certificate if it differs from the address, for example `server.dc1.consul`.
     pub server_name: Option<String>,
 }
 
@@ -133,7 +133,7 @@ pub struct ConsulConfig {
     pub request_timeout_ms: u32,
     /// Maximum wait of a blocking query, up to 10 minutes.
     pub wait_ms: u32,
-    /// Services that are watched by a blocking query each. Further services are polled, up to once per second. Consul
+    /// Services that are watched by a blocking query each. Further services are polled once per second. Consul
     /// accepts 200 connections per address (`limits.http_max_conns_per_client`).
     pub watch_connections: u32,
     /// Time limit until the catalog shows a change: a start, a registration or its removal.

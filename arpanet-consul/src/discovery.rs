@@ -1,6 +1,6 @@
 //! [`Discovery`] through the node's Consul agent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
@@ -9,24 +9,24 @@ use arpanet_core::discovery::{
     ServiceSummary, WriteResult, summarize,
 };
 use arpanet_core::watch::Watch;
-use arpanet_core::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
+use arpanet_core::{ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 use async_trait::async_trait;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog_reader::{CatalogReader, RunningDiscovery};
+use crate::catalog_reader::{CatalogReader, ServiceEntries};
 use crate::check::ServiceCheck;
 use crate::client::ConsulClient;
 use crate::config::{ConsulConfig, ms};
-use crate::error::{BACKEND, consul_error};
+use crate::error::{BACKEND, ResultExt, consul_error};
+use crate::instance_watch::InstanceWatch;
 use crate::leadership::LeaderMonitor;
-use crate::query::QueryResult;
-use crate::registry::{ServiceRegistration, ServiceRegistry};
-use crate::startup::{spawn_tasks, start_registry};
+use crate::members;
+use crate::registry::{ServiceRegistration, ServiceRegistry, deregister_member};
+use crate::startup::start_registry;
 use crate::translate::{by_id, is_reserved, to_instance};
-use crate::wire::{SerfMember, ServiceEntry};
-use crate::{instance_watch, members};
+use crate::wire::SerfMember;
 
 /// Time limit for the local agent to detect a node's failure, after the leader or another backend has. A busy host
 /// needs longer.
@@ -66,7 +66,12 @@ impl ConsulDiscovery {
         }
     }
 
-    fn new_running(&self, membership: &Membership, registry: ServiceRegistry) -> RunningDiscovery {
+    /// Makes the backend accept calls.
+    pub(crate) fn set_running(
+        &self,
+        membership: &Membership,
+        registry: ServiceRegistry,
+    ) -> Arc<RunningDiscovery> {
         let catalog = CatalogReader {
             client: self.client.clone(),
             leadership: self.leadership.clone(),
@@ -76,27 +81,23 @@ impl ConsulDiscovery {
             watch_connections: Arc::new(Semaphore::new(self.config.watch_connections as usize)),
             cancel: CancellationToken::new(),
         };
-        RunningDiscovery::new(membership.clone(), catalog, Arc::new(registry))
+        let running = RunningDiscovery {
+            membership: membership.clone(),
+            catalog,
+            registry: Arc::new(registry),
+            watches: Mutex::default(),
+        };
+        Arc::clone(self.running_slot().insert(Arc::new(running)))
     }
 
-    /// Replaces `start` in tests.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn set_running(&self, membership: &Membership, registry: ServiceRegistry) {
-        self.running_slot()
-            .replace(Arc::new(self.new_running(membership, registry)));
-    }
-
-    fn running_slot(&self) -> std::sync::MutexGuard<'_, Option<Arc<RunningDiscovery>>> {
+    fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningDiscovery>>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn running(&self, operation: &'static str) -> Result<Arc<RunningDiscovery>> {
         self.running_slot().clone().ok_or_else(|| {
-            consul_error(
-                ErrorKind::Unavailable,
-                "discovery is not running on this node",
-            )
-            .operation(operation)
+            let message = "discovery is not running on this node";
+            consul_error(ErrorKind::Unavailable, message).operation(operation)
         })
     }
 
@@ -133,57 +134,137 @@ impl ConsulDiscovery {
             Health::Passing => instance,
             _ => instance.health(Health::Critical),
         };
-        running
-            .registry
-            .register(ServiceRegistration { instance, checks })
-            .await
-            .map_err(|error| error.operation(OPERATION))?;
+        let registration = ServiceRegistration { instance, checks };
+        let result = running.registry.register(registration).await;
+        result.operation(OPERATION)?;
         Ok(WriteResult::default())
-    }
-
-    /// Waits until the local agent considers all of these nodes failed. Returns false after a time limit.
-    async fn wait_until_unreachable(&self, names: &[&str]) -> Result<bool> {
-        let deadline = Instant::now() + SERF_FAILURE_TIMEOUT;
-        loop {
-            let serf_members = self.client.serf_members().await?;
-            let is_alive =
-                |member: &SerfMember| member.is_alive() && names.contains(&member.name.as_str());
-            if !serf_members.iter().any(is_alive) {
-                return Ok(true);
-            }
-            if Instant::now() >= deadline {
-                return Ok(false);
-            }
-            tokio::time::sleep(SERF_FAILURE_TIMEOUT / 80).await;
-        }
     }
 }
 
-/// Converts entries to instances. Without a leader, instances of nodes that the local agent can't reach are suspended.
-async fn to_visible_instances(
-    catalog: &CatalogReader,
-    result: QueryResult<Vec<ServiceEntry>>,
-) -> Result<Vec<Instance>> {
-    let serf_members = if result.has_leader || !catalog.client.node_health {
-        None
-    } else {
-        Some(catalog.client.serf_members().await?)
-    };
-    let is_reachable = |serf_members: &[SerfMember], name: &str| {
-        serf_members
-            .iter()
-            .any(|member| member.name == name && member.is_alive())
-    };
-    let instances = result.value.iter().filter_map(|entry| {
-        let instance = to_instance(entry)?;
-        Some(match &serf_members {
-            Some(serf_members) if !is_reachable(serf_members, &entry.node.node) => {
-                instance.health(Health::Suspended)
+/// The state of a started backend.
+#[derive(Debug)]
+pub(crate) struct RunningDiscovery {
+    membership: Membership,
+    catalog: CatalogReader,
+    registry: Arc<ServiceRegistry>,
+    /// Subscribers of the same services share their queries.
+    watches: Mutex<Vec<Weak<InstanceWatch>>>,
+}
+
+impl Drop for RunningDiscovery {
+    fn drop(&mut self) {
+        self.catalog.cancel.cancel();
+    }
+}
+
+impl RunningDiscovery {
+    fn watches(&self) -> MutexGuard<'_, Vec<Weak<InstanceWatch>>> {
+        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        watches.retain(|watch| watch.strong_count() > 0);
+        watches
+    }
+
+    async fn watch(&self, selector: Selector) -> Result<Watch<InstanceId, Instance>> {
+        for watch in self.watches().iter().filter_map(Weak::upgrade) {
+            if watch.covers(&selector) {
+                return Ok(watch.subscribe(selector));
             }
-            _ => instance,
-        })
-    });
-    Ok(by_id(instances).into_values().collect())
+        }
+        let watch = Arc::new(InstanceWatch::start(&self.catalog, selector.clone()).await?);
+        self.watches().push(Arc::downgrade(&watch));
+        Ok(watch.subscribe(selector))
+    }
+
+    /// Returns the passing instances of a service, and updates watches.
+    async fn lookup(&self, name: &str) -> Result<Vec<Instance>> {
+        let result = self.catalog.service_entries(name).await?;
+        if result.has_leader {
+            for watch in self.watches().iter().filter_map(Weak::upgrade) {
+                watch.cache.apply_lookup(name, &result.value, result.index);
+            }
+        }
+        let mut instances = self.to_instances(result).await?;
+        instances.retain(|instance| instance.health == Health::Passing);
+        Ok(instances)
+    }
+
+    async fn services(&self) -> Result<Vec<ServiceSummary>> {
+        let names = self.catalog.service_names().await?.value;
+        let mut instances = Vec::new();
+        for (_, entries) in self.catalog.read_all(names).await? {
+            instances.extend(self.to_instances(entries).await?);
+        }
+        Ok(summarize(&instances))
+    }
+
+    /// Converts entries. Without a leader, instances of nodes that the local agent can't reach are suspended.
+    async fn to_instances(&self, entries: ServiceEntries) -> Result<Vec<Instance>> {
+        let client = &self.catalog.client;
+        let serf = match entries.has_leader || !client.node_health {
+            true => None,
+            false => Some(client.serf_members().await?),
+        };
+        let instances = entries.value.iter().filter_map(|entry| match &serf {
+            Some(serf) if !SerfMember::is_alive(serf, &entry.node.node) => {
+                Some(to_instance(entry)?.health(Health::Suspended))
+            }
+            _ => to_instance(entry),
+        });
+        Ok(by_id(instances).into_values().collect())
+    }
+
+    async fn members(&self) -> Result<Vec<Member>> {
+        let members = members::catalog_members(&self.catalog).await?;
+        let serf = self.catalog.client.serf_members().await?;
+        let merged = members::merge_serf_state(&members.value, &serf, members.has_leader);
+        Ok(merged.into_values().collect())
+    }
+
+    async fn remove_member(&self, node: NodeAddr) -> Result<()> {
+        if node == self.membership.local_node.node {
+            // Another backend removes the node's address, and `leave` removes its services.
+            return Ok(());
+        }
+        let client = &self.catalog.client;
+        let mut members = members::catalog_members(&self.catalog).await?;
+        members.value.retain(|(_, member)| member.node == node);
+        let serf = client.serf_members().await?;
+        let merged = members::merge_serf_state(&members.value, &serf, members.has_leader);
+        let Some(member) = merged.get(&node) else {
+            if self.membership.roster.entry(node).is_some() {
+                return Ok(());
+            }
+            let message = format!("node {node} is unknown");
+            return Err(consul_error(ErrorKind::NotFound, message));
+        };
+        // Without `node_health`, another backend has detected the failure, possibly before the heartbeat's TTL has
+        // passed.
+        let is_alive = client.node_health && member.state != MemberState::Down;
+        let names: Vec<String> = members.value.into_iter().map(|(name, _)| name).collect();
+        // The catalog can report the failure before the local agent does.
+        if is_alive || !self.wait_until_unreachable(&names).await? {
+            let message = format!("{node} is alive");
+            return Err(consul_error(ErrorKind::Conflict, message)
+                .with_hint("stop the node and its Consul agent, or wait until it is down"));
+        }
+        for name in &names {
+            client.remove_node(name).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the local agent considers all of these nodes failed. Returns false after a time limit.
+    async fn wait_until_unreachable(&self, names: &[String]) -> Result<bool> {
+        let deadline = Instant::now() + SERF_FAILURE_TIMEOUT;
+        while Instant::now() < deadline {
+            let serf = self.catalog.client.serf_members().await?;
+            if !names.iter().any(|name| SerfMember::is_alive(&serf, name)) {
+                return Ok(true);
+            }
+            tokio::time::sleep(SERF_FAILURE_TIMEOUT / 80).await;
+        }
+        Ok(false)
+    }
 }
 
 #[async_trait]
@@ -199,7 +280,7 @@ impl Discovery for ConsulDiscovery {
     }
 
     async fn start(&self, membership: &Membership) -> Result<()> {
-        let with_operation = |error: Error| error.operation("start discovery");
+        const OPERATION: &str = "start discovery";
         let _lock = self.start_lock.lock().await;
         let previous = self.running_slot().clone();
         if let Some(running) = previous {
@@ -216,29 +297,22 @@ impl Discovery for ConsulDiscovery {
             Err(error) => {
                 // If the agent does not respond, it has not registered anything, or removes it after the missing
                 // heartbeats.
-                let _ = self
-                    .client
-                    .deregister_service(crate::translate::MEMBER_SERVICE)
-                    .await;
-                let _ = self
-                    .client
-                    .deregister_check(crate::translate::HEARTBEAT_CHECK)
-                    .await;
-                return Err(with_operation(error));
+                let _ = deregister_member(&self.client).await;
+                return Err(error.operation(OPERATION));
             }
         };
-        let old_instances = registry.agent_instances().await.map_err(with_operation)?;
-        let running = self.new_running(membership, registry);
-        let old_instances = old_instances.into_iter().map(|(id, _)| id).collect();
-        let (heartbeat_ttl, cleanup_delay) =
-            (self.config.heartbeat_ttl_ms, self.config.cleanup_delay_ms);
-        spawn_tasks(
-            &running,
-            ms(heartbeat_ttl),
-            ms(cleanup_delay),
-            old_instances,
-        );
-        self.running_slot().replace(Arc::new(running));
+        let old_instances = registry.agent_instances().await.operation(OPERATION)?;
+        let running = self.set_running(membership, registry);
+        let (registry, catalog) = (Arc::clone(&running.registry), running.catalog.clone());
+        let cleanup_delay = ms(self.config.cleanup_delay_ms);
+        tokio::spawn(catalog.cancel.run_until_cancelled_owned(async move {
+            let heartbeat = registry.run_heartbeat(catalog.has_leader);
+            let cleanup = async {
+                tokio::time::sleep(cleanup_delay).await;
+                registry.remove_old_instances(old_instances).await;
+            };
+            tokio::join!(heartbeat, registry.run_sync(), cleanup)
+        }));
         Ok(())
     }
 
@@ -252,123 +326,39 @@ impl Discovery for ConsulDiscovery {
             .registry
             .deregister(id)
             .await
-            .map_err(|error| error.operation("deregister"))
+            .operation("deregister")
     }
 
     async fn lookup(&self, service: &ServiceName) -> Result<Vec<Instance>> {
-        let with_operation = |error: Error| error.operation("lookup");
         let running = self.running("lookup")?;
-        let result = running
-            .lookup(service.as_str())
-            .await
-            .map_err(with_operation)?;
-        let mut instances = to_visible_instances(&running.catalog, result)
-            .await
-            .map_err(with_operation)?;
-        instances.retain(|instance| instance.health == Health::Passing);
-        Ok(instances)
+        running.lookup(service.as_str()).await.operation("lookup")
     }
 
     async fn services(&self) -> Result<Vec<ServiceSummary>> {
-        let with_operation = |error: Error| error.operation("list services");
         let running = self.running("list services")?;
-        let names = running
-            .catalog
-            .service_names()
-            .await
-            .map_err(with_operation)?;
-        let services = instance_watch::read_all(&running.catalog, names.value)
-            .await
-            .map_err(with_operation)?;
-        let mut instances = Vec::new();
-        for (_, result) in services {
-            instances.extend(
-                to_visible_instances(&running.catalog, result)
-                    .await
-                    .map_err(with_operation)?,
-            );
-        }
-        Ok(summarize(&instances))
+        running.services().await.operation("list services")
     }
 
     async fn members(&self) -> Result<Vec<Member>> {
-        let with_operation = |error: Error| error.operation("list members");
         let running = self.running("list members")?;
-        let members = members::catalog_members(&running.catalog)
-            .await
-            .map_err(with_operation)?;
-        let serf_members = self.client.serf_members().await.map_err(with_operation)?;
-        let merged = members::merge_serf_state(&members.value, &serf_members, members.has_leader);
-        Ok(merged.into_values().collect())
+        running.members().await.operation("list members")
     }
 
     async fn watch(&self, selector: Selector) -> Result<Watch<InstanceId, Instance>> {
         let running = self.running("watch")?;
-        let watch = running.watch(selector).await;
-        watch.map_err(|error| error.operation("watch"))
+        running.watch(selector).await.operation("watch")
     }
 
     async fn watch_members(&self) -> Result<Watch<NodeAddr, Member>> {
         let running = self.running("watch members")?;
-        let watch = members::watch(&running.catalog).await;
-        watch.map_err(|error| error.operation("watch members"))
+        members::watch(&running.catalog)
+            .await
+            .operation("watch members")
     }
 
     async fn remove_member(&self, node: NodeAddr) -> Result<()> {
-        let with_operation = |error: Error| error.operation("forget");
         let running = self.running("forget")?;
-        if node == running.membership.local_node.node {
-            // Another backend removes the node's address, and `leave` removes its services.
-            return Ok(());
-        }
-        let members = members::catalog_members(&running.catalog)
-            .await
-            .map_err(with_operation)?;
-        let serf_members = self.client.serf_members().await.map_err(with_operation)?;
-        let names: Vec<&str> = members
-            .value
-            .iter()
-            .filter(|(_, member)| member.node == node)
-            .map(|(name, _)| name.as_str())
-            .collect();
-        if names.is_empty() {
-            if running.membership.roster.entry(node).is_some() {
-                return Ok(());
-            }
-            let message = format!("node {node} is unknown");
-            return Err(with_operation(consul_error(ErrorKind::NotFound, message)));
-        }
-        let merged = members::merge_serf_state(&members.value, &serf_members, members.has_leader);
-        // Without `node_health`, another backend has detected the failure, possibly before the heartbeat's TTL has
-        // passed.
-        let is_alive = self.client.node_health
-            && merged
-                .get(&node)
-                .is_some_and(|member| member.state != MemberState::Down);
-        // The catalog can report the failure before the local agent does.
-        if is_alive
-            || !self
-                .wait_until_unreachable(&names)
-                .await
-                .map_err(with_operation)?
-        {
-            return Err(with_operation(consul_error(
-                ErrorKind::Conflict,
-                format!("{node} is alive"),
-            ))
-            .with_hint("stop the node and its Consul agent, or wait until it is down"));
-        }
-        for name in names {
-            self.client
-                .force_leave(name)
-                .await
-                .map_err(with_operation)?;
-            self.client
-                .deregister_node(name)
-                .await
-                .map_err(with_operation)?;
-        }
-        Ok(())
+        running.remove_member(node).await.operation("forget")
     }
 
     async fn leave(&self, limit: Duration) -> Result<()> {
@@ -377,11 +367,7 @@ impl Discovery for ConsulDiscovery {
             return Ok(());
         };
         running.catalog.cancel.cancel();
-        running
-            .registry
-            .leave(limit)
-            .await
-            .map_err(|error| error.operation("leave"))
+        running.registry.leave(limit).await.operation("leave")
     }
 
     async fn stop(&self) -> Result<()> {

@@ -5,8 +5,8 @@
 use std::error::Error as StdError;
 use std::io;
 
-use arpanet_core::{Error, ErrorKind};
-use hyper::StatusCode;
+use arpanet_core::{Error, ErrorKind, Result};
+use reqwest::StatusCode;
 use tokio_rustls::rustls;
 
 pub(crate) const BACKEND: &str = "consul";
@@ -14,6 +14,17 @@ pub(crate) const BACKEND: &str = "consul";
 /// Creates an error of this backend.
 pub(crate) fn consul_error(kind: ErrorKind, message: impl Into<String>) -> Error {
     Error::new(kind, message).backend(BACKEND)
+}
+
+pub(crate) trait ResultExt {
+    /// Adds the name of the failed operation to an error.
+    fn operation(self, operation: &'static str) -> Self;
+}
+
+impl<T> ResultExt for Result<T> {
+    fn operation(self, operation: &'static str) -> Self {
+        self.map_err(|error| error.operation(operation))
+    }
 }
 
 /// Messages while there is no leader, or while the leader is not ready.
@@ -121,68 +132,35 @@ fn response_message(address: &str, status: StatusCode, body: &str) -> String {
     format!("Consul at {address}: {message}")
 }
 
-/// Reason for a missing response.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TransportError {
-    #[error("the connection failed")]
-    Connect(#[source] io::Error),
-    #[error("the connection was closed before the response")]
-    Http(#[from] hyper::Error),
-    #[error("the request is invalid")]
-    Request(#[from] hyper::http::Error),
-    #[error("timed out")]
-    Timeout,
-    #[error("the response is too large")]
-    ResponseTooLarge,
-}
-
 /// Converts the failure of a request without a complete response.
-pub(crate) fn transport_error(address: &str, error: TransportError) -> Error {
-    if let Some(reason) = certificate_error(&error) {
-        return consul_error(
-            ErrorKind::Unauthenticated,
-            format!("Consul at {address} and this node do not accept each other's certificates: {reason}"),
-        )
-        .with_source(error)
-        .with_hint("check that tls.ca signed Consul's certificate and tls.server_name is its name; Consul may also require tls.certificate");
-    }
-    if matches!(error, TransportError::Timeout) {
-        return consul_error(
-            ErrorKind::Timeout,
-            format!("Consul at {address} did not respond in time"),
+pub(crate) fn transport_error(address: &str, error: reqwest::Error) -> Error {
+    // The URL can contain names from earlier responses, of any length.
+    let error = error.without_url();
+    let io_kind = find_cause::<io::Error>(&error).map(io::Error::kind);
+    let converted = if let Some(reason) = certificate_error(&error) {
+        let message = format!(
+            "Consul at {address} and this node do not accept each other's certificates: {reason}"
         );
-    }
-    if matches!(error, TransportError::ResponseTooLarge) {
-        return invalid_response(address, error);
-    }
-    if find_cause::<rustls::Error>(&error).is_some() {
-        return consul_error(
-            ErrorKind::Incompatible,
-            format!("the service at {address} does not support this node's TLS"),
-        )
-        .with_source(error)
-        .with_hint("check the port: Consul uses different ones for HTTPS and HTTP");
-    }
-    if find_cause::<io::Error>(&error)
-        .is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
-    {
-        return consul_error(
-            ErrorKind::PermissionDenied,
-            format!("no permission for Consul's socket {address}"),
-        )
-        .with_source(error)
-        .with_hint("run as root or as the owner of the socket");
-    }
-    consul_error(
-        ErrorKind::Unavailable,
-        format!("Consul at {address} does not respond"),
-    )
-    .with_source(error)
-    .with_hint("check that the agent is running, and its address")
+        let hint = "check that tls.ca signed Consul's certificate and tls.server_name is its name; Consul may also require tls.certificate";
+        consul_error(ErrorKind::Unauthenticated, message).with_hint(hint)
+    } else if find_cause::<rustls::Error>(&error).is_some() {
+        let message = format!("the service at {address} does not support this node's TLS");
+        consul_error(ErrorKind::Incompatible, message)
+            .with_hint("check the port: Consul uses different ones for HTTPS and HTTP")
+    } else if io_kind == Some(io::ErrorKind::PermissionDenied) {
+        let message = format!("no permission for Consul's socket {address}");
+        consul_error(ErrorKind::PermissionDenied, message)
+            .with_hint("run as root or as the owner of the socket")
+    } else {
+        let message = format!("Consul at {address} does not respond");
+        consul_error(ErrorKind::Unavailable, message)
+            .with_hint("check that the agent is running, and its address")
+    };
+    converted.with_source(error)
 }
 
 /// Describes a rejected certificate, either Consul's or this node's.
-fn certificate_error(error: &TransportError) -> Option<String> {
+fn certificate_error(error: &reqwest::Error) -> Option<String> {
     use rustls::{AlertDescription as Alert, Error as Tls};
     match find_cause::<Tls>(error)? {
         Tls::InvalidCertificate(reason) => Some(format!("{reason:?}")),
@@ -200,7 +178,7 @@ fn certificate_error(error: &TransportError) -> Option<String> {
 }
 
 /// Returns the first cause of this type. An I/O error can wrap its cause without returning it as its source.
-fn find_cause<E: StdError + 'static>(error: &TransportError) -> Option<&E> {
+fn find_cause<E: StdError + 'static>(error: &reqwest::Error) -> Option<&E> {
     let mut next: Option<&(dyn StdError + 'static)> = Some(error);
     while let Some(error) = next {
         if let Some(cause) = error.downcast_ref::<E>() {
@@ -218,98 +196,78 @@ fn find_cause<E: StdError + 'static>(error: &TransportError) -> Option<&E> {
 }
 
 /// Creates the error for a response that can't be parsed.
-pub(crate) fn invalid_response(
-    address: &str,
-    cause: impl Into<Box<dyn StdError + Send + Sync>>,
-) -> Error {
-    consul_error(
-        ErrorKind::Incompatible,
-        format!("Consul at {address} returned an invalid response"),
-    )
-    // The cause can quote the response.
-    .with_source(Error::sanitize(&cause.into().to_string()))
-    .with_hint("check that this is the HTTP port of a Consul agent")
+pub(crate) fn invalid_response(address: &str, cause: impl ToString) -> Error {
+    let message = format!("Consul at {address} returned an invalid response");
+    consul_error(ErrorKind::Incompatible, message)
+        // The cause can quote the response.
+        .with_source(Error::sanitize(&cause.to_string()))
+        .with_hint("check that this is the HTTP port of a Consul agent")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kind(status: u16, body: &str) -> ErrorKind {
-        response_error(
-            "127.0.0.1:8500",
-            StatusCode::from_u16(status).unwrap(),
-            body,
-        )
-        .kind()
-    }
-
     #[test]
     fn maps_consul_messages_to_error_kinds() {
-        for (status, body, wanted) in [
-            (500, "No cluster leader", ErrorKind::Unavailable),
-            (500, "rpc error making call: EOF", ErrorKind::Unavailable),
-            (
-                500,
-                "rpc error making call: ACL not found",
-                ErrorKind::Unauthenticated,
-            ),
+        use ErrorKind::*;
+        for (status, body, kind) in [
+            (500, "No cluster leader", Unavailable),
+            (500, "rpc error making call: EOF", Unavailable),
+            (500, "rpc error making call: ACL not found", Unauthenticated),
             (
                 500,
                 "rpc error making call: Invalid Session TTL '1', must be between [10s=24h0m0s]",
-                ErrorKind::InvalidInput,
+                InvalidInput,
             ),
-            (
-                500,
-                "leadership lost while committing log",
-                ErrorKind::Unavailable,
-            ),
-            (429, "", ErrorKind::Unavailable),
+            (500, "leadership lost while committing log", Unavailable),
+            (429, "", Unavailable),
             (
                 500,
                 "1 error occurred: * Failed to join 10.253.0.1: Member 'node1' part of wrong datacenter 'east'",
-                ErrorKind::Incompatible,
+                Incompatible,
             ),
             (
                 500,
                 "rpc error getting client: failed to get conn: x509: certificate signed by unknown authority",
-                ErrorKind::Unauthenticated,
+                Unauthenticated,
             ),
-            (403, "ACL not found", ErrorKind::Unauthenticated),
-            (403, "Permission denied", ErrorKind::PermissionDenied),
+            (403, "ACL not found", Unauthenticated),
+            (403, "Permission denied", PermissionDenied),
             (
                 403,
                 "Permission denied: token with AccessorID '00000000-0000-0000-0000-000000000002' lacks permission 'key:write' on \"a\"",
-                ErrorKind::PermissionDenied,
+                PermissionDenied,
             ),
             (
                 500,
                 "Invalid Session TTL '1000000', must be between [10s=24h0m0s]",
-                ErrorKind::InvalidInput,
+                InvalidInput,
             ),
             (
                 413,
                 "Request body(1) too large, max size: 0 bytes.",
-                ErrorKind::InvalidInput,
+                InvalidInput,
             ),
             (
                 500,
                 "CheckID \"nix\" does not have associated TTL",
-                ErrorKind::NotFound,
+                NotFound,
             ),
             (
                 404,
                 "Unknown check ID \"nix\". Ensure that the check ID is passed, not the check name.",
-                ErrorKind::NotFound,
+                NotFound,
             ),
             (
                 400,
                 "Client sent an HTTP request to an HTTPS server.",
-                ErrorKind::Incompatible,
+                Incompatible,
             ),
-            (500, "something else", ErrorKind::Internal),
+            (500, "something else", Internal),
         ] {
-            assert_eq!(kind(status, body), wanted, "{status} {body}");
+            let error = response_error("there", StatusCode::from_u16(status).unwrap(), body);
+            assert_eq!(error.kind(), kind, "{status} {body}");
         }
     }
 

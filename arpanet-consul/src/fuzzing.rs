@@ -21,6 +21,7 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Error, NodeAddr, ServiceName};
 use bytes::Bytes;
 
+pub(crate) use self::responses::ResponseScript;
 use crate::client::ConsulClient;
 use crate::registry::ServiceRegistry;
 use crate::{ConsulConfig, ConsulDiscovery, ConsulKeyValue};
@@ -41,23 +42,20 @@ const MAX_ERROR_CHARS: usize = 600;
 pub fn consul_responses(bytes: &[u8]) {
     let mut input = Unstructured::new(bytes);
     let operation = input.byte();
-    let mut responses = Vec::new();
-    while !input.is_empty() {
-        responses.push(responses::response(&mut input));
-    }
+    let script = ResponseScript::generate(&mut input);
     // With a paused clock, timeouts take no time.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(run_call(operation, responses));
+    runtime.block_on(run_call(operation, script));
 }
 
-async fn run_call(operation: u8, responses: Vec<Vec<u8>>) {
+async fn run_call(operation: u8, script: ResponseScript) {
     let config = ConsulConfig::default();
     let mut client = ConsulClient::new(&config).unwrap();
-    client.transport = client.transport.with_responses(responses);
+    client.http.script = Some(script.into());
     let call = async {
         match operation % 20 {
             operation @ 0..=11 => {
@@ -202,13 +200,7 @@ fn discovery(client: ConsulClient, config: ConsulConfig) -> ConsulDiscovery {
         ClusterKey::new(1, Secret::from_bytes([2; 32])),
         std::iter::empty().collect(),
     );
-    let registry = ServiceRegistry::new(
-        client.clone(),
-        local_node,
-        "node1".to_owned(),
-        WATCH_TIMEOUT_AND_CHANGES.0,
-        WATCH_TIMEOUT_AND_CHANGES.0,
-    );
+    let registry = ServiceRegistry::new(client.clone(), local_node, "node1".to_owned(), &config);
     let discovery = ConsulDiscovery::with_client(client, config);
     discovery.set_running(&membership, registry);
     discovery

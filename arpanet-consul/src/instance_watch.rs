@@ -1,261 +1,152 @@
-//! Watches of instances. Each service has a blocking query, which is the cheapest way for Consul's servers.
+//! Watches of instances. Each service has a task that repeats its query ([`follow_service`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use arpanet_core::Result;
-use futures_util::{StreamExt, stream};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use arpanet_core::discovery::{Instance, Selector};
+use arpanet_core::watch::Watch;
+use arpanet_core::{InstanceId, Result};
+use tokio_util::sync::DropGuard;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::blocking_query::{QueryFn, ResponseIndex, WatchHandler, run_watch};
+use crate::blocking_query::is_stale;
 use crate::catalog_reader::CatalogReader;
-use crate::polled_services::PolledServices;
-use crate::query::QueryResult;
+use crate::query::QueryOptions;
 use crate::service_cache::{CachedQuery, ServiceCache, to_instances};
-use crate::translate::is_reserved;
-use crate::wire::ServiceEntry;
 
-/// Limit of concurrent queries.
-const MAX_CONCURRENT_QUERIES: usize = 16;
+/// Time between the queries of a service that has no connection to block on.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Instances of one or all services. They are kept up to date until all clones of the guard are dropped.
+/// Instances of one or all services. They are kept up to date until the value is dropped or the backend stops.
 #[derive(Debug)]
 pub(crate) struct InstanceWatch {
-    pub(crate) cache: ServiceCache,
-    pub(crate) guard: Arc<DropGuard>,
+    selector: Selector,
+    pub(crate) cache: Arc<ServiceCache>,
+    _guard: DropGuard,
 }
 
-fn service_query(catalog: &CatalogReader, service: &str) -> QueryFn<Vec<ServiceEntry>> {
-    let (catalog, service) = (catalog.clone(), service.to_owned());
-    Box::new(move |index| {
-        let (catalog, service) = (catalog.clone(), service.clone());
-        Box::pin(async move {
-            let options = catalog.watch_options(index);
-            catalog.client.health_service(&service, options).await
-        })
-    })
-}
-
-/// Updates the cache from the results for one service.
-struct ServiceHandler {
-    cache: ServiceCache,
-    service: String,
-}
-
-impl WatchHandler<Vec<ServiceEntry>> for ServiceHandler {
-    fn handle_result(&mut self, entries: Vec<ServiceEntry>, response_index: ResponseIndex) {
-        self.cache
-            .update(&self.service, to_instances(&entries), response_index);
-    }
-
-    fn set_stale(&mut self, stale: bool) {
-        let query = CachedQuery::Service(self.service.clone());
-        self.cache.set_stale(query, stale);
-    }
-}
-
-/// Starts and stops the watches of single services when the list of services changes.
-struct AllServicesHandler {
-    cache: ServiceCache,
-    catalog: CatalogReader,
-    cancel: CancellationToken,
-    watched: BTreeMap<String, CancellationToken>,
-    polled: PolledServices,
-}
-
-impl AllServicesHandler {
-    /// Watches a service by a blocking query if a connection is available. Otherwise, the service is polled.
-    fn watch_service(&mut self, service: &str, first: u64) {
-        let Ok(connection) = Arc::clone(&self.catalog.watch_connections).try_acquire_owned() else {
-            self.polled.add(service);
-            return;
+impl InstanceWatch {
+    /// Returns when the cache contains the current instances.
+    pub(crate) async fn start(catalog: &CatalogReader, selector: Selector) -> Result<Self> {
+        let cache = Arc::new(ServiceCache::default());
+        let (names, names_index) = match &selector {
+            Selector::Service(name) => (vec![name.to_string()], None),
+            _ => {
+                let names = catalog.service_names().await?;
+                cache.set_stale(CachedQuery::ServiceNames, !names.has_leader);
+                (names.value, Some(names.index))
+            }
         };
-        self.polled.remove(service);
-        let cancel = self.cancel.child_token();
-        self.watched.insert(service.to_owned(), cancel.clone());
-        let handler = ServiceHandler {
-            cache: self.cache.clone(),
-            service: service.to_owned(),
+        let mut tasks = ServiceTasks {
+            catalog: catalog.clone(),
+            cache: Arc::clone(&cache),
+            by_name: BTreeMap::new(),
         };
-        let query = service_query(&self.catalog, service);
-        let (has_leader, wait) = (self.catalog.leadership.subscribe(), self.catalog.wait);
+        for (name, entries) in catalog.read_all(names).await? {
+            cache.update(&name, to_instances(&entries.value), entries.index);
+            cache.set_stale(CachedQuery::Service(name.clone()), !entries.has_leader);
+            tasks.add(name, entries.index);
+        }
+        let cancel = catalog.cancel.child_token();
+        let _guard = cancel.clone().drop_guard();
         tokio::spawn(async move {
-            let _connection = connection;
-            cancel
-                .run_until_cancelled(run_watch(query, (first, wait), has_leader, handler))
-                .await;
+            if let Some(index) = names_index {
+                cancel.run_until_cancelled(tasks.follow_names(index)).await;
+            }
+            cancel.cancelled().await;
+            tasks.cache.hub.close();
+        });
+        Ok(Self {
+            selector,
+            cache,
+            _guard,
+        })
+    }
+
+    /// Whether the cache has all instances that a selector matches.
+    pub(crate) fn covers(&self, selector: &Selector) -> bool {
+        self.selector == Selector::All || self.selector == *selector
+    }
+
+    /// Returns a watch that keeps the queries running.
+    pub(crate) fn subscribe(self: Arc<Self>, selector: Selector) -> Watch<InstanceId, Instance> {
+        self.cache.hub.clone().watch_where(move |_, instance| {
+            let _ = &self;
+            selector.matches(instance)
+        })
+    }
+}
+
+/// The tasks that update a cache, one per service.
+struct ServiceTasks {
+    catalog: CatalogReader,
+    cache: Arc<ServiceCache>,
+    by_name: BTreeMap<String, AbortOnDropHandle<()>>,
+}
+
+impl ServiceTasks {
+    /// Follows a service after this index. A second call does nothing.
+    fn add(&mut self, name: String, index: u64) {
+        self.by_name.entry(name.clone()).or_insert_with(|| {
+            let task = follow_service(self.catalog.clone(), Arc::clone(&self.cache), name, index);
+            AbortOnDropHandle::new(tokio::spawn(task))
         });
     }
-}
 
-impl WatchHandler<Vec<String>> for AllServicesHandler {
-    fn handle_result(&mut self, names: Vec<String>, _age: ResponseIndex) {
-        let names: BTreeSet<String> = names.into_iter().collect();
-        let removed: Vec<String> = self
-            .watched
-            .keys()
-            .cloned()
-            .chain(self.polled.names())
-            .filter(|name| !names.contains(name))
-            .collect();
-        for name in removed {
-            if let Some(cancel) = self.watched.remove(&name) {
-                cancel.cancel();
+    /// Starts and stops tasks when the list of services changes. Never returns.
+    async fn follow_names(&mut self, index: u64) {
+        let mut query = self.catalog.watch_query(index);
+        loop {
+            let (client, cache) = (&self.catalog.client, &self.cache);
+            let names = query.next(|options| client.service_names(options)).await;
+            cache.set_stale(CachedQuery::ServiceNames, is_stale(&names));
+            let Some(names) = names else { continue };
+            let names = BTreeSet::from_iter(names.value);
+            let removed = self.by_name.extract_if(.., |name, _| !names.contains(name));
+            for (name, task) in Vec::from_iter(removed) {
+                // A task that still runs could add the service to the cache again.
+                task.abort();
+                let _ = task.await;
+                cache.remove(&name);
             }
-            self.polled.remove(&name);
-            self.cache.remove(&name);
-        }
-        for name in names {
-            if !self.watched.contains_key(&name) {
-                self.watch_service(&name, 0);
+            for name in names {
+                self.add(name, 0);
             }
         }
-        // This result also arrives when a service changes.
-        self.polled.request_poll();
-    }
-
-    fn set_stale(&mut self, stale: bool) {
-        self.cache.set_stale(CachedQuery::ServiceNames, stale);
     }
 }
 
-/// Runs a watch until the guard is dropped or the backend stops, and then closes its subscribers.
-fn spawn_watch<T: Send + 'static>(
-    catalog: &CatalogReader,
-    ((cancel, guard), connection): ((CancellationToken, DropGuard), Option<OwnedSemaphorePermit>),
-    cache: ServiceCache,
-    query: QueryFn<T>,
-    first: u64,
-    handler: impl WatchHandler<T> + 'static,
-) -> InstanceWatch {
-    let (has_leader, wait) = (catalog.leadership.subscribe(), catalog.wait);
-    let hub = cache.hub();
-    tokio::spawn(async move {
-        let _connection = connection;
-        cancel
-            .run_until_cancelled(run_watch(query, (first, wait), has_leader, handler))
-            .await;
-        hub.close();
-    });
-    InstanceWatch {
-        cache,
-        guard: Arc::new(guard),
-    }
-}
-
-fn child_cancellation(catalog: &CatalogReader) -> (CancellationToken, DropGuard) {
-    let cancel = catalog.cancel.child_token();
-    (cancel.clone(), cancel.drop_guard())
-}
-
-/// Watches one service. The cache already contains its instances.
-pub(crate) async fn watch_one(
-    catalog: &CatalogReader,
-    service: &str,
-    connection: OwnedSemaphorePermit,
-) -> Result<InstanceWatch> {
-    let first = catalog.service_entries(service).await?;
-    let cache = ServiceCache::new();
-    cache.update(service, to_instances(&first.value), first.response_index());
-    cache.set_stale(CachedQuery::Service(service.to_owned()), !first.has_leader);
-    let handler = ServiceHandler {
-        cache: cache.clone(),
-        service: service.to_owned(),
-    };
-    let query = service_query(catalog, service);
-    let cancellation = child_cancellation(catalog);
-    let cancellation = (cancellation, Some(connection));
-    Ok(spawn_watch(
-        catalog,
-        cancellation,
-        cache,
-        query,
-        first.index,
-        handler,
-    ))
-}
-
-/// Watches all services. The cache already contains their instances.
-pub(crate) async fn watch_all(catalog: &CatalogReader) -> Result<InstanceWatch> {
-    let names = catalog.service_names().await?;
-    let first: Vec<(String, QueryResult<Vec<ServiceEntry>>)> =
-        read_all(catalog, names.value).await?;
-    let cache = ServiceCache::new();
-    let cancellation = child_cancellation(catalog);
-    let mut handler = AllServicesHandler {
-        cache: cache.clone(),
-        catalog: catalog.clone(),
-        cancel: cancellation.0.clone(),
-        watched: BTreeMap::new(),
-        polled: PolledServices::spawn(catalog, &cache, &cancellation.0),
-    };
-    for (service, result) in first {
-        cache.update(
-            &service,
-            to_instances(&result.value),
-            result.response_index(),
-        );
-        cache.set_stale(CachedQuery::Service(service.clone()), !result.has_leader);
-        handler.watch_service(&service, result.index);
-    }
-    cache.set_stale(CachedQuery::ServiceNames, !names.has_leader);
-    let names_catalog = catalog.clone();
-    let query: QueryFn<Vec<String>> = Box::new(move |index| {
-        let catalog = names_catalog.clone();
-        Box::pin(async move {
-            let options = catalog.watch_options(index);
-            let result = catalog.client.service_names(options).await?;
-            Ok(QueryResult {
-                value: cluster_services(result.value),
-                index: result.index,
-                has_leader: result.has_leader,
-            })
-        })
-    });
-    let cancellation = (cancellation, None);
-    Ok(spawn_watch(
-        catalog,
-        cancellation,
-        cache,
-        query,
-        names.index,
-        handler,
-    ))
-}
-
-/// Filters the names of the cluster's services.
-pub(crate) fn cluster_services(names: BTreeMap<String, Vec<String>>) -> Vec<String> {
-    names
-        .into_keys()
-        .filter(|name| !is_reserved(name))
-        .collect()
-}
-
-/// Reads the instances of these services. Fails if one of the queries fails.
-pub(crate) async fn read_all(
-    catalog: &CatalogReader,
-    names: Vec<String>,
-) -> Result<Vec<(String, QueryResult<Vec<ServiceEntry>>)>> {
-    let results = read_each(catalog, names).await.into_iter();
-    results.map(|(name, result)| Ok((name, result?))).collect()
-}
-
-/// Reads the instances of each of these services.
-pub(crate) async fn read_each(
-    catalog: &CatalogReader,
-    names: impl IntoIterator<Item = String>,
-) -> Vec<(String, Result<QueryResult<Vec<ServiceEntry>>>)> {
-    let names: Vec<String> = names.into_iter().collect();
-    let reads = names.into_iter().map(|name| {
-        let catalog = catalog.clone();
-        async move {
-            let result = catalog.service_entries(&name).await;
-            (name, result)
+/// Updates the cache with each change of a service after this index. Never returns.
+///
+/// A query blocks only if one of the watch connections is free, because Consul limits their number.
+async fn follow_service(
+    catalog: CatalogReader,
+    cache: Arc<ServiceCache>,
+    name: String,
+    mut index: u64,
+) {
+    let mut query = catalog.watch_query(index);
+    let mut connection = None;
+    loop {
+        connection = connection.or_else(|| catalog.watch_connections.try_acquire().ok());
+        let read = |mut options| {
+            if connection.is_none() {
+                options = QueryOptions::non_blocking(catalog.consistency);
+            }
+            catalog.client.health_service(&name, options)
+        };
+        let entries = query.next(read).await;
+        cache.set_stale(CachedQuery::Service(name.clone()), is_stale(&entries));
+        if let Some(entries) = entries {
+            if entries.index < index {
+                cache.reset_index(&name);
+            }
+            index = entries.index;
+            cache.update(&name, to_instances(&entries.value), index);
         }
-    });
-    stream::iter(reads)
-        .buffer_unordered(MAX_CONCURRENT_QUERIES)
-        .collect()
-        .await
+        if connection.is_none() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
 }

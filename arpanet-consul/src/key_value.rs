@@ -7,17 +7,20 @@ use arpanet_core::kv::{Entry, HeldLock, Key, KeyValue, Revision, SessionId};
 use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking_query::{QueryFn, ResponseIndex, WatchHandler, run_watch};
+use crate::blocking_query::{BlockingQuery, WatchQuery, is_stale, watch_with_guard};
 use crate::client::ConsulClient;
 use crate::config::{Consistency, ConsulConfig, ms};
-use crate::error::{BACKEND, consul_error};
+use crate::error::{BACKEND, ResultExt, consul_error};
 use crate::leadership::LeaderMonitor;
 use crate::locks::{LOCK_PREFIX, Locks};
 use crate::query::QueryOptions;
-use crate::transaction::{Operation, TransactionOutcome, is_stale_index, rollback_error};
+use crate::transaction::TransactionOutcome::{Committed, RolledBack};
+use crate::transaction::is_stale_index;
 use crate::wire::KvPair;
 
 /// Consul's size limit of a value.
@@ -65,6 +68,7 @@ impl ConsulKeyValue {
         QueryOptions::non_blocking(self.consistency)
     }
 
+    /// Writes an entry. The expected revision 0 means that it must not exist.
     async fn write(&self, key: &Key, expected: Option<u64>, value: Bytes) -> Result<Revision> {
         let key = check_key(key)?;
         if value.len() > MAX_VALUE_BYTES {
@@ -78,19 +82,16 @@ impl ConsulKeyValue {
         if value.len() > MAX_TRANSACTION_VALUE_BYTES {
             return self.write_large_value(key, flags, expected, value).await;
         }
-        let operation = match expected {
-            None => Operation::set(key, &value, flags),
-            Some(index) => Operation::cas(key, &value, flags, index),
-        };
-        match self.client.transact(&operation).await? {
-            TransactionOutcome::Committed(pair) => Ok(Revision(pair.modify_index)),
-            TransactionOutcome::RolledBack(message) if is_stale_index(&message) => {
-                Err(conflict(key))
-            }
-            TransactionOutcome::RolledBack(message) => Err(rollback_error(
-                &self.client.transport.display_address,
-                &message,
-            )),
+        let value = BASE64_STANDARD.encode(value);
+        let mut operation = json!({ "Verb": "set", "Key": key, "Value": value, "Flags": flags });
+        if let Some(index) = expected {
+            operation["Verb"] = json!("cas");
+            operation["Index"] = json!(index);
+        }
+        match self.client.transact(operation).await? {
+            Committed(pair) => Ok(Revision(pair.modify_index)),
+            RolledBack(message) if is_stale_index(&message) => Err(conflict(key)),
+            RolledBack(message) => Err(self.client.rollback_error(&message)),
         }
     }
 
@@ -166,23 +167,6 @@ fn to_entries(pairs: Vec<KvPair>) -> BTreeMap<Key, Entry> {
         .collect()
 }
 
-struct EntriesHandler(WatchHub<Key, Entry>);
-
-impl WatchHandler<Vec<KvPair>> for EntriesHandler {
-    fn handle_result(&mut self, pairs: Vec<KvPair>, _index: ResponseIndex) {
-        self.0.replace(to_entries(pairs));
-    }
-
-    fn set_stale(&mut self, stale: bool) {
-        self.0.set_stale(stale);
-    }
-}
-
-/// Returns a function that adds an operation to an error.
-fn with_operation(operation: &'static str) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation)
-}
-
 #[async_trait]
 impl KeyValue for ConsulKeyValue {
     fn name(&self) -> &'static str {
@@ -190,15 +174,13 @@ impl KeyValue for ConsulKeyValue {
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
-        let path = check_key(key).map_err(with_operation("get"))?;
+        let path = check_key(key).operation("get")?;
         let result = self.client.key_value(path, self.read_options()).await;
-        Ok(result.map_err(with_operation("get"))?.value.map(to_entry))
+        Ok(result.operation("get")?.value.map(to_entry))
     }
 
     async fn put(&self, key: &Key, value: Bytes) -> Result<Revision> {
-        self.write(key, None, value)
-            .await
-            .map_err(with_operation("put"))
+        self.write(key, None, value).await.operation("put")
     }
 
     async fn compare_and_swap(
@@ -215,22 +197,19 @@ impl KeyValue for ConsulKeyValue {
         };
         self.write(key, Some(index), value)
             .await
-            .map_err(with_operation("compare and swap"))
+            .operation("compare and swap")
     }
 
     async fn delete(&self, key: &Key) -> Result<()> {
-        let path = check_key(key).map_err(with_operation("delete"))?;
-        self.client
-            .delete_key_value(path)
-            .await
-            .map_err(with_operation("delete"))
+        let path = check_key(key).operation("delete")?;
+        self.client.delete_key(path).await.operation("delete")
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Key>> {
-        check_path(prefix).map_err(with_operation("list"))?;
+        check_path(prefix).operation("list")?;
         let keys = self.client.keys(prefix, self.read_options()).await;
         let mut keys: Vec<Key> = keys
-            .map_err(with_operation("list"))?
+            .operation("list")?
             .into_iter()
             .filter(|key| !key.starts_with(LOCK_PREFIX))
             .filter_map(|key| key.parse().ok())
@@ -240,32 +219,26 @@ impl KeyValue for ConsulKeyValue {
     }
 
     async fn watch(&self, prefix: &str) -> Result<Watch<Key, Entry>> {
-        check_path(prefix).map_err(with_operation("watch"))?;
+        check_path(prefix).operation("watch")?;
         let first = self.client.key_values(prefix, self.read_options()).await;
-        let first = first.map_err(with_operation("watch"))?;
+        let first = first.operation("watch")?;
         let hub = WatchHub::new();
         hub.replace(to_entries(first.value));
         let (client, prefix) = (self.client.clone(), prefix.to_owned());
-        let (consistency, wait) = (self.consistency, self.wait);
-        let query: QueryFn<Vec<KvPair>> = Box::new(move |index| {
-            let (client, prefix) = (client.clone(), prefix.clone());
-            Box::pin(async move {
-                let options = QueryOptions::blocking(consistency, index, wait).for_watch();
-                client.key_values(&prefix, options).await
-            })
-        });
+        let query = BlockingQuery::new(self.consistency, first.index, self.wait);
+        let mut query = WatchQuery::new(query, &self.leadership);
         let cancel = CancellationToken::new();
-        let guard = cancel.clone().drop_guard();
-        let subscriber = hub.watch_where(move |_, _| {
-            // Stops the query when the watch is dropped.
-            let _ = &guard;
-            true
-        });
-        let has_leader = self.leadership.subscribe();
-        tokio::spawn(async move {
-            let watch = run_watch(query, (first.index, wait), has_leader, EntriesHandler(hub));
-            cancel.run_until_cancelled(watch).await;
-        });
+        let subscriber = watch_with_guard(&hub, &cancel);
+        tokio::spawn(cancel.run_until_cancelled_owned(async move {
+            loop {
+                let read = |options| client.key_values(&prefix, options);
+                let pairs = query.next(read).await;
+                hub.set_stale(is_stale(&pairs));
+                if let Some(pairs) = pairs {
+                    hub.replace(to_entries(pairs.value));
+                }
+            }
+        }));
         Ok(subscriber)
     }
 
@@ -273,49 +246,43 @@ impl KeyValue for ConsulKeyValue {
         self.locks
             .open_session(ttl)
             .await
-            .map_err(with_operation("open a session"))
+            .operation("open a session")
     }
 
     async fn renew_session(&self, session: &SessionId) -> Result<()> {
         self.locks
             .renew_session(session)
             .await
-            .map_err(with_operation("renew a session"))
+            .operation("renew a session")
     }
 
     async fn close_session(&self, session: &SessionId) -> Result<()> {
-        self.locks
-            .close_session(session)
+        self.client
+            .destroy_session(&session.0)
             .await
-            .map_err(with_operation("close a session"))
+            .operation("close a session")
     }
 
     async fn try_lock(&self, key: &Key, session: &SessionId) -> Result<Option<HeldLock>> {
-        self.locks
-            .try_lock(key, session)
-            .await
-            .map_err(with_operation("lock"))
+        self.locks.try_lock(key, session).await.operation("lock")
     }
 
     async fn unlock(&self, key: &Key, session: &SessionId) -> Result<()> {
-        self.locks
-            .unlock(key, session)
-            .await
-            .map_err(with_operation("unlock"))
+        self.locks.unlock(key, session).await.operation("unlock")
     }
 
     async fn holder(&self, key: &Key) -> Result<Option<HeldLock>> {
         self.locks
             .holder(key)
             .await
-            .map_err(with_operation("read the holder of a lock"))
+            .operation("read the holder of a lock")
     }
 
     async fn campaign(&self, key: &Key, session: &SessionId) -> Result<HeldLock> {
         self.locks
             .campaign(key, session)
             .await
-            .map_err(with_operation("campaign"))
+            .operation("campaign")
     }
 }
 

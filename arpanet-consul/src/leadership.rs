@@ -12,58 +12,51 @@ use crate::client::ConsulClient;
 /// Time between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Polls the agent while there are subscribers. Clones share one task.
 #[derive(Debug, Clone)]
-pub(crate) struct LeaderMonitor(Arc<LeadershipState>);
-
-#[derive(Debug)]
-struct LeadershipState {
+pub(crate) struct LeaderMonitor {
     client: ConsulClient,
-    has_leader: watch::Sender<bool>,
-    /// Whether the polling task runs.
-    is_polling: Mutex<bool>,
+    /// Present while the polling task runs.
+    sender: Arc<Mutex<Option<watch::Sender<bool>>>>,
 }
 
 impl LeaderMonitor {
     pub(crate) fn new(client: ConsulClient) -> Self {
-        Self(Arc::new(LeadershipState {
-            client,
-            has_leader: watch::Sender::new(true),
-            is_polling: Mutex::new(false),
-        }))
+        let sender = Arc::default();
+        Self { client, sender }
     }
 
     /// Returns whether there is a leader, and its changes. The value is true until the first check.
     pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
-        let receiver = self.0.has_leader.subscribe();
-        let mut is_polling = self
-            .0
-            .is_polling
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if !std::mem::replace(&mut *is_polling, true) {
-            self.0.has_leader.send_replace(true);
-            tokio::spawn(poll_leader(Arc::clone(&self.0)));
+        let mut sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let start_polling = || {
+            tokio::spawn(self.clone().poll());
+            watch::Sender::new(true)
+        };
+        sender.get_or_insert_with(start_polling).subscribe()
+    }
+
+    async fn poll(self) {
+        let mut interval = tokio::time::interval(POLL_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            let has_leader = self.client.has_leader().await.unwrap_or(false);
+            let mut sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+            sender.take_if(|sender| sender.is_closed());
+            let Some(sender) = &*sender else { return };
+            sender.send_if_modified(|old| std::mem::replace(old, has_leader) != has_leader);
         }
-        receiver
     }
 }
 
-async fn poll_leader(inner: Arc<LeadershipState>) {
-    let mut interval = tokio::time::interval(POLL_INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        interval.tick().await;
-        let has_leader = inner.client.has_leader().await.unwrap_or(false);
-        inner
-            .has_leader
-            .send_if_modified(|previous| std::mem::replace(previous, has_leader) != has_leader);
-        let mut is_polling = inner
-            .is_polling
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if inner.has_leader.receiver_count() == 0 {
-            *is_polling = false;
+/// Waits until `has_leader` changes to this value.
+pub(crate) async fn wait_for_change(has_leader: &mut watch::Receiver<bool>, value: bool) {
+    while has_leader.changed().await.is_ok() {
+        if *has_leader.borrow_and_update() == value {
             return;
         }
     }
+    // The monitor has stopped, so there are no more changes.
+    std::future::pending().await
 }

@@ -12,15 +12,12 @@ mod discovery;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
-mod heartbeat;
 mod instance_watch;
 mod key_value;
-mod key_value_api;
 mod leadership;
 mod locks;
 mod managed_consul;
 mod members;
-mod polled_services;
 mod query;
 mod registry;
 mod service_cache;

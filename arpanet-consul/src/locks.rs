@@ -1,25 +1,24 @@
 //! Sessions, locks and leader election.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::kv::{HeldLock, Key, SessionId};
 use arpanet_core::{Error, ErrorKind, Result};
-use tokio::sync::oneshot;
-use tokio::time::Instant;
+use arpanet_util::keyed_mutex::KeyedMutex;
+use serde_json::json;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::blocking_query::{QueryRateLimit, next_index};
+use crate::blocking_query::BlockingQuery;
 use crate::check::go_duration;
 use crate::client::ConsulClient;
 use crate::config::{Consistency, ConsulConfig, ms};
 use crate::error::{consul_error, invalid_response};
 use crate::key_value::check_path;
 use crate::query::QueryOptions;
-use crate::transaction::{
-    Operation, TransactionOutcome, is_invalid_session, is_lock_held, rollback_error,
-};
-use crate::wire::{KvPair, NewSession};
+use crate::transaction::TransactionOutcome::{Committed, RolledBack};
+use crate::transaction::{is_invalid_session, is_lock_held};
+use crate::wire::KvPair;
 
 /// Prefix of locks in the key-value store. It separates them from entries: deleting a lock's entry would reset its
 /// fencing token.
@@ -32,9 +31,6 @@ const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of attempts to release an abandoned lock, and the time between them.
 const RELEASE_RETRIES: (u8, Duration) = (5, Duration::from_secs(1));
 
-/// Serializes operations on the same lock and session.
-type LockMutexes = Mutex<HashMap<(Key, SessionId), Weak<tokio::sync::Mutex<()>>>>;
-
 /// Result of an attempt to acquire a lock.
 #[derive(Debug)]
 enum LockAttempt {
@@ -46,39 +42,10 @@ enum LockAttempt {
     NotAvailable,
 }
 
-/// A blocking query that is repeated until a condition holds.
-#[derive(Debug)]
-struct RepeatedQuery {
-    index: u64,
-    started: Instant,
-    rate_limit: QueryRateLimit,
-}
-
-impl RepeatedQuery {
-    fn new(index: u64) -> Self {
-        let started = Instant::now();
-        Self {
-            index,
-            started,
-            rate_limit: QueryRateLimit::new(started.elapsed()),
-        }
-    }
-
-    /// Waits for the rate limit, and returns the options of the next query.
-    async fn next_options(&mut self, consistency: Consistency) -> QueryOptions {
-        tokio::time::sleep(self.rate_limit.next_delay(self.started.elapsed())).await;
-        QueryOptions::blocking(consistency, self.index, LOCK_QUERY_WAIT).for_watch()
-    }
-
-    const fn record_index(&mut self, index: u64) {
-        self.index = next_index(self.index, index);
-    }
-}
-
 #[derive(Debug, Clone)]
 pub(crate) struct Locks {
     client: ConsulClient,
-    mutexes: Arc<LockMutexes>,
+    mutexes: Arc<KeyedMutex>,
     consistency: Consistency,
     lock_delay: Duration,
     sessions_follow_node: bool,
@@ -112,28 +79,19 @@ impl Locks {
     /// Waits until the lock has no holder.
     async fn wait_until_free(&self, key: &Key, index: u64) -> Result<()> {
         let path = lock_key(key)?;
-        let mut query = RepeatedQuery::new(index);
-        loop {
-            let options = query.next_options(self.consistency).await;
-            let result = self.client.key_value(&path, options).await?;
-            if result.value.is_none_or(|pair| pair.session.is_none()) {
-                return Ok(());
-            }
-            query.record_index(result.index);
-        }
+        let mut query = BlockingQuery::new(self.consistency, index, LOCK_QUERY_WAIT);
+        let read = |options| self.client.key_value(&path, options);
+        let is_held = |pair: KvPair| pair.session.is_some();
+        while query.next(read).await?.value.is_some_and(is_held) {}
+        Ok(())
     }
 
     /// Waits until the session has ended, and returns the error that reports it.
     async fn wait_for_session_end(&self, session: &SessionId) -> Result<Error> {
-        let mut query = RepeatedQuery::new(0);
-        loop {
-            let options = query.next_options(self.consistency).await;
-            let result = self.client.has_session(&session.0, options).await?;
-            if !result.value {
-                return Ok(session_ended(session));
-            }
-            query.record_index(result.index);
-        }
+        let mut query = BlockingQuery::new(self.consistency, 0, LOCK_QUERY_WAIT);
+        let exists = |options| self.client.has_session(&session.0, options);
+        while query.next(exists).await?.value {}
+        Ok(session_ended(session))
     }
 
     pub(crate) async fn open_session(&self, ttl: Duration) -> Result<SessionId> {
@@ -141,14 +99,17 @@ impl Locks {
             let message = "the TTL of a session must be above 0";
             return Err(consul_error(ErrorKind::InvalidInput, message));
         }
-        let session = NewSession {
-            name: "arpanet2",
-            ttl: go_duration(ttl),
-            lock_delay: go_duration(self.lock_delay),
-            behavior: "release",
-            node_checks: (!self.sessions_follow_node).then(Vec::new),
-        };
-        self.client.create_session(&session).await.map(SessionId)
+        let mut settings = json!({
+            "Name": "arpanet2",
+            "TTL": go_duration(ttl),
+            "LockDelay": go_duration(self.lock_delay),
+            "Behavior": "release",
+        });
+        if !self.sessions_follow_node {
+            // Consul's default is the node's `serfHealth`.
+            settings["NodeChecks"] = json!([]);
+        }
+        self.client.create_session(settings).await.map(SessionId)
     }
 
     pub(crate) async fn renew_session(&self, session: &SessionId) -> Result<()> {
@@ -158,20 +119,9 @@ impl Locks {
         }
     }
 
-    pub(crate) async fn close_session(&self, session: &SessionId) -> Result<()> {
-        self.client.destroy_session(&session.0).await
-    }
-
-    /// Returns the mutex of this lock and session.
-    fn mutex(&self, key: &Key, session: &SessionId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut mutexes = self.mutexes.lock().unwrap_or_else(PoisonError::into_inner);
-        mutexes.retain(|_, mutex| mutex.strong_count() > 0);
-        let mutex = mutexes.entry((key.clone(), session.clone())).or_default();
-        mutex.upgrade().unwrap_or_else(|| {
-            let new = Arc::default();
-            *mutex = Arc::downgrade(&new);
-            new
-        })
+    /// Waits for earlier operations on this lock and session.
+    async fn serialize(&self, key: &Key, session: &SessionId) -> OwnedMutexGuard<()> {
+        self.mutexes.lock(&format!("{} {key}", session.0)).await
     }
 
     pub(crate) async fn try_lock(
@@ -179,27 +129,22 @@ impl Locks {
         key: &Key,
         session: &SessionId,
     ) -> Result<Option<HeldLock>> {
-        let mutex = self.mutex(key, session);
-        let _guard = mutex.lock().await;
+        let _guard = self.serialize(key, session).await;
         self.acquire(key, session).await
     }
 
     async fn acquire(&self, key: &Key, session: &SessionId) -> Result<Option<HeldLock>> {
         let path = lock_key(key)?;
-        let operation = Operation::lock(&path, &session.0);
-        let outcome = self.client.transact(&operation).await?;
-        match outcome {
-            TransactionOutcome::Committed(pair) => match to_held(key, &pair) {
+        let operation = json!({ "Verb": "lock", "Key": path, "Value": "", "Session": session.0 });
+        match self.client.transact(operation).await? {
+            Committed(pair) => match to_held(key, &pair) {
                 Some(lock) if lock.session == *session => Ok(Some(lock)),
                 _ => {
                     let cause = "the acquired lock belongs to another session";
-                    Err(invalid_response(
-                        &self.client.transport.display_address,
-                        cause,
-                    ))
+                    Err(invalid_response(&self.client.http.address, cause))
                 }
             },
-            TransactionOutcome::RolledBack(message) if is_lock_held(&message) => {
+            RolledBack(message) if is_lock_held(&message) => {
                 // Report an ended session first: it could not have acquired the lock anyway.
                 let options = self.read_options();
                 let result = self.client.has_session(&session.0, options).await;
@@ -208,13 +153,8 @@ impl Locks {
                     false => Err(session_ended(session)),
                 }
             }
-            TransactionOutcome::RolledBack(message) if is_invalid_session(&message) => {
-                Err(session_ended(session))
-            }
-            TransactionOutcome::RolledBack(message) => Err(rollback_error(
-                &self.client.transport.display_address,
-                &message,
-            )),
+            RolledBack(message) if is_invalid_session(&message) => Err(session_ended(session)),
+            RolledBack(message) => Err(self.client.rollback_error(&message)),
         }
     }
 
@@ -226,8 +166,7 @@ impl Locks {
         let (result_sender, result) = oneshot::channel();
         let (locks, key, session) = (self.clone(), key.clone(), session.clone());
         tokio::spawn(async move {
-            let mutex = locks.mutex(&key, &session);
-            let _guard = mutex.lock().await;
+            let _guard = locks.serialize(&key, &session).await;
             if result_sender.is_closed() {
                 return;
             }
@@ -277,8 +216,7 @@ impl Locks {
     }
 
     pub(crate) async fn unlock(&self, key: &Key, session: &SessionId) -> Result<()> {
-        let mutex = self.mutex(key, session);
-        let _guard = mutex.lock().await;
+        let _guard = self.serialize(key, session).await;
         self.release(key, session).await
     }
 
@@ -288,18 +226,13 @@ impl Locks {
         if lock.is_none_or(|lock| lock.session != *session) {
             return Ok(());
         }
-        let operation = Operation::unlock(&path, &session.0);
-        match self.client.transact(&operation).await? {
-            TransactionOutcome::Committed(_) => Ok(()),
+        let operation = json!({ "Verb": "unlock", "Key": path, "Value": "", "Session": session.0 });
+        match self.client.transact(operation).await? {
+            Committed(_) => Ok(()),
             // The lock was lost in the meantime.
-            TransactionOutcome::RolledBack(message) if message.contains("lock isn't held") => {
-                Ok(())
-            }
-            TransactionOutcome::RolledBack(message) if is_invalid_session(&message) => Ok(()),
-            TransactionOutcome::RolledBack(message) => Err(rollback_error(
-                &self.client.transport.display_address,
-                &message,
-            )),
+            RolledBack(message) if message.contains("lock isn't held") => Ok(()),
+            RolledBack(message) if is_invalid_session(&message) => Ok(()),
+            RolledBack(message) => Err(self.client.rollback_error(&message)),
         }
     }
 
@@ -369,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn fencing_numbers_grow_after_a_deletion() {
+    fn fencing_tokens_grow_after_a_deletion() {
         let key: Key = "a".parse().unwrap();
         let fencing_token = |create, lock| {
             to_held(&key, &pair(create, lock, Some("s")))

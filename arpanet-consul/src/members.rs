@@ -1,7 +1,6 @@
 //! Cluster members: nodes that have registered the service [`MEMBER_SERVICE`], with their state in Serf.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::discovery::{Member, MemberState};
@@ -9,11 +8,11 @@ use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{NodeAddr, Result};
 use tokio::sync::watch;
 
-use crate::blocking_query::{QueryFn, ResponseIndex, WatchHandler, run_watch};
+use crate::blocking_query::watch_with_guard;
 use crate::catalog_reader::CatalogReader;
 use crate::query::QueryResult;
 use crate::translate::{MEMBER_SERVICE, to_member};
-use crate::wire::SerfMember;
+use crate::wire::{SerfMember, ServiceEntry};
 
 /// Time between queries of Serf's members, for which there is no blocking query.
 const SERF_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,18 +31,16 @@ pub(crate) fn merge_serf_state(
 ) -> BTreeMap<NodeAddr, Member> {
     let mut merged: BTreeMap<NodeAddr, Member> = BTreeMap::new();
     for (name, member) in members {
-        let is_reached = serf
-            .iter()
-            .any(|serf_member| serf_member.name == *name && serf_member.is_alive());
+        let is_reachable = SerfMember::is_alive(serf, name);
         let state = match member.state {
-            MemberState::Alive if !is_reached && has_leader => MemberState::Suspect,
-            MemberState::Alive if !is_reached => MemberState::Down,
+            MemberState::Alive if !is_reachable && has_leader => MemberState::Suspect,
+            MemberState::Alive if !is_reachable => MemberState::Down,
             state => state,
         };
         let member = member
             .clone()
             .state(state)
-            .reachable(is_reached && state != MemberState::Down);
+            .reachable(is_reachable && state != MemberState::Down);
         // A node that returned with another name in Consul has two entries until the old one is removed.
         match merged.get(&member.node) {
             Some(other) if other.state == MemberState::Alive => {}
@@ -57,34 +54,12 @@ pub(crate) fn merge_serf_state(
 
 /// Returns the members in the catalog.
 pub(crate) async fn catalog_members(catalog: &CatalogReader) -> Result<QueryResult<ConsulMembers>> {
-    Ok(to_consul_members(
-        catalog.service_entries(MEMBER_SERVICE).await?,
-    ))
+    let entries = catalog.service_entries(MEMBER_SERVICE).await?;
+    Ok(entries.map(to_members))
 }
 
-fn to_consul_members(
-    result: QueryResult<Vec<crate::wire::ServiceEntry>>,
-) -> QueryResult<ConsulMembers> {
-    QueryResult {
-        value: result.value.iter().filter_map(to_member).collect(),
-        index: result.index,
-        has_leader: result.has_leader,
-    }
-}
-
-struct MembersHandler {
-    latest: Arc<watch::Sender<(ConsulMembers, bool)>>,
-}
-
-impl WatchHandler<ConsulMembers> for MembersHandler {
-    fn handle_result(&mut self, members: ConsulMembers, _index: ResponseIndex) {
-        self.latest.send_modify(|latest| latest.0 = members);
-    }
-
-    fn set_stale(&mut self, stale: bool) {
-        self.latest
-            .send_if_modified(|latest| std::mem::replace(&mut latest.1, stale) != stale);
-    }
+fn to_members(entries: Vec<ServiceEntry>) -> ConsulMembers {
+    entries.iter().filter_map(to_member).collect()
 }
 
 /// Watches members until the watch is dropped or the backend stops.
@@ -95,59 +70,34 @@ pub(crate) async fn watch(catalog: &CatalogReader) -> Result<Watch<NodeAddr, Mem
     hub.replace(merge_serf_state(&first.value, &serf, first.has_leader));
     hub.set_stale(!first.has_leader);
 
-    let latest = Arc::new(watch::Sender::new((first.value, !first.has_leader)));
     let cancel = catalog.cancel.child_token();
-    let guard = cancel.clone().drop_guard();
-    let subscriber = hub.watch_where(move |_, _| {
-        // Stops the queries when the watch is dropped.
-        let _ = &guard;
-        true
-    });
-
-    let query_catalog = catalog.clone();
-    let query: QueryFn<ConsulMembers> = Box::new(move |index| {
-        let catalog = query_catalog.clone();
-        Box::pin(async move {
-            let options = catalog.watch_options(index);
-            let result = catalog
-                .client
-                .health_service(MEMBER_SERVICE, options)
-                .await?;
-            Ok(to_consul_members(result))
-        })
-    });
-    let handler = MembersHandler {
-        latest: Arc::clone(&latest),
-    };
-    let start = (first.index, catalog.wait);
-    let catalog_watch = run_watch(query, start, catalog.leadership.subscribe(), handler);
-
-    let client = catalog.client.clone();
-    let updated_hub = hub.clone();
-    let mut changes = latest.subscribe();
-    let serf_polling = async move {
-        let mut interval = tokio::time::interval(SERF_POLL_INTERVAL);
-        loop {
-            tokio::select! {
-                _ = interval.tick() => {}
-                changed = changes.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                }
-            }
-            if let Ok(current) = client.serf_members().await {
-                serf = current;
-            }
-            let (members, stale) = changes.borrow_and_update().clone();
-            updated_hub.set_stale(stale);
-            updated_hub.replace(merge_serf_state(&members, &serf, !stale));
-        }
-    };
+    let subscriber = watch_with_guard(&hub, &cancel);
+    let (client, mut query) = (catalog.client.clone(), catalog.watch_query(first.index));
+    let (latest, mut changes) = watch::channel(first);
     tokio::spawn(async move {
-        cancel
-            .run_until_cancelled(async { tokio::join!(catalog_watch, serf_polling) })
-            .await;
+        let follow_catalog = async {
+            loop {
+                let read = |options| client.health_service(MEMBER_SERVICE, options);
+                let entries = query.next(read).await;
+                latest.send_modify(|latest| match entries {
+                    Some(entries) => *latest = entries.map(to_members),
+                    None => latest.has_leader = false,
+                });
+            }
+        };
+        let poll_serf = async {
+            loop {
+                let _ = tokio::time::timeout(SERF_POLL_INTERVAL, changes.changed()).await;
+                if let Ok(current) = client.serf_members().await {
+                    serf = current;
+                }
+                let members = changes.borrow_and_update();
+                hub.set_stale(!members.has_leader);
+                hub.replace(merge_serf_state(&members.value, &serf, members.has_leader));
+            }
+        };
+        let both = futures_util::future::join(follow_catalog, poll_serf);
+        cancel.run_until_cancelled(both).await;
         hub.close();
     });
     Ok(subscriber)

@@ -2,64 +2,26 @@
 
 use std::time::Duration;
 
-use crate::blocking_query::ResponseIndex;
+use reqwest::header::HeaderMap;
+
 use crate::config::Consistency;
-use crate::transport::{ApiRequest, ApiResponse};
 
 /// Options of a query.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct QueryOptions {
     pub(crate) consistency: Consistency,
-    /// For blocking queries: the index that the data must exceed, and the maximum wait.
-    pub(crate) index_and_wait: Option<(u64, Duration)>,
+    /// The query blocks until the index of the data exceeds this one, up to `wait`. With 0, it does not block.
+    pub(crate) index: u64,
+    pub(crate) wait: Duration,
     /// Whether the query is part of a watch. Watches don't count for the limit of concurrent requests.
     pub(crate) is_watch: bool,
 }
 
 impl QueryOptions {
-    /// Returns the current data.
-    pub(crate) const fn non_blocking(consistency: Consistency) -> Self {
+    pub(crate) fn non_blocking(consistency: Consistency) -> Self {
         Self {
             consistency,
-            index_and_wait: None,
-            is_watch: false,
-        }
-    }
-
-    /// Waits until the data's index exceeds `index`, up to `wait`.
-    pub(crate) const fn blocking(consistency: Consistency, index: u64, wait: Duration) -> Self {
-        Self {
-            consistency,
-            index_and_wait: Some((index, wait)),
-            is_watch: false,
-        }
-    }
-
-    /// Marks the query as part of a watch.
-    pub(crate) const fn for_watch(mut self) -> Self {
-        self.is_watch = true;
-        self
-    }
-
-    pub(crate) fn to_request(self, path: impl Into<String>) -> ApiRequest {
-        let request = ApiRequest {
-            bypasses_limit: self.is_watch,
-            ..ApiRequest::get(path)
-        };
-        let request = match self.consistency {
-            Consistency::Default => request,
-            Consistency::Consistent => request.with_param("consistent", ""),
-            Consistency::Stale => request.with_param("stale", ""),
-        };
-        match self.index_and_wait {
-            None | Some((0, _)) => request,
-            Some((index, wait)) => ApiRequest {
-                // Consul adds up to 1/16 of the wait as jitter.
-                blocking_wait: wait + wait / 16,
-                ..request
-            }
-            .with_param("index", index.to_string())
-            .with_param("wait", format!("{}ms", wait.as_millis())),
+            ..Self::default()
         }
     }
 }
@@ -74,15 +36,21 @@ pub(crate) struct QueryResult<T> {
 }
 
 impl<T> QueryResult<T> {
-    pub(crate) const fn response_index(&self) -> ResponseIndex {
-        ResponseIndex::new(self.index)
-    }
-
-    pub(crate) fn new(response: &ApiResponse, value: T) -> Self {
+    pub(crate) fn new(headers: &HeaderMap, value: T) -> Self {
+        let header = |name| headers.get(name)?.to_str().ok();
+        let index = header("x-consul-index").and_then(|index| index.parse().ok());
         Self {
             value,
-            index: response.index(),
-            has_leader: response.has_leader(),
+            index: index.unwrap_or(0),
+            has_leader: header("x-consul-knownleader") != Some("false"),
+        }
+    }
+
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> QueryResult<U> {
+        QueryResult {
+            value: convert(self.value),
+            index: self.index,
+            has_leader: self.has_leader,
         }
     }
 }

@@ -10,15 +10,17 @@ use std::time::Duration;
 use arpanet_core::admission::NodeInfo;
 use arpanet_core::discovery::{Instance, MemberState};
 use arpanet_core::{Error, ErrorKind, InstanceId, Result};
-use tokio::sync::Notify;
+use scopeguard::ScopeGuard;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::backoff::backoff;
+use crate::backoff::Retries;
 use crate::blocking_query::next_index;
 use crate::check::{ServiceCheck, health_check_id};
 use crate::client::ConsulClient;
-use crate::config::Consistency;
+use crate::config::{ConsulConfig, ms};
 use crate::error::consul_error;
+use crate::leadership;
 use crate::query::QueryOptions;
 use crate::translate::{
     HEARTBEAT_CHECK, MEMBER_SERVICE, instance_id, is_in_catalog, service_id, to_heartbeat_check,
@@ -29,6 +31,9 @@ use crate::wire::{CatalogService, ConsulCheckStatus, NewService, ServiceEntry};
 /// Time limit for the catalog to show a change before it is sent to the agent again. An agent that failed to sync
 /// retries by itself only after a minute, or when it receives a registration.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Heartbeats per TTL, so that a lost one does no harm.
+const HEARTBEATS_PER_TTL: u32 = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ServiceRegistration {
@@ -59,15 +64,14 @@ impl ServiceRegistry {
         client: ConsulClient,
         node: NodeInfo,
         consul_node: String,
-        heartbeat_ttl: Duration,
-        timeout: Duration,
+        config: &ConsulConfig,
     ) -> Self {
         Self {
             client,
             node,
             consul_node,
-            heartbeat_ttl,
-            sync_timeout: timeout,
+            heartbeat_ttl: ms(config.heartbeat_ttl_ms),
+            sync_timeout: ms(config.sync_timeout_ms),
             desired: Mutex::default(),
             dirty: Mutex::default(),
             agent_responded: Notify::new(),
@@ -75,7 +79,7 @@ impl ServiceRegistry {
         }
     }
 
-    pub(crate) fn desired(&self) -> MutexGuard<'_, BTreeMap<InstanceId, ServiceRegistration>> {
+    fn desired(&self) -> MutexGuard<'_, BTreeMap<InstanceId, ServiceRegistration>> {
         self.desired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,36 +87,49 @@ impl ServiceRegistry {
         self.dirty.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns a guard that marks an instance as dirty, unless it is disarmed after a successful sync.
+    fn dirty_on_drop(&self, id: InstanceId) -> ScopeGuard<InstanceId, impl FnOnce(InstanceId)> {
+        scopeguard::guard(id, |id| {
+            self.dirty().insert(id);
+        })
+    }
+
     // === node ===
+
+    /// Sends heartbeats forever.
+    pub(crate) async fn run_heartbeat(&self, mut has_leader: watch::Receiver<bool>) {
+        let mut interval = tokio::time::interval(self.heartbeat_ttl / HEARTBEATS_PER_TTL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let result = tokio::select! {
+                _ = interval.tick() => self.send_heartbeat().await,
+                // Sends pending changes to a new leader at once, instead of within a minute.
+                () = leadership::wait_for_change(&mut has_leader, true) => self.register_member().await,
+            };
+            if let Err(error) = result {
+                tracing::debug!(%error, "the Consul agent rejected a heartbeat");
+            }
+        }
+    }
 
     /// Registers this node as a member and sends a heartbeat. This also makes the agent sync pending changes to the
     /// catalog.
     pub(crate) async fn register_member(&self) -> Result<()> {
-        self.client
-            .register_service(&to_member_service(&self.node))
-            .await?;
+        self.register_member_service().await?;
         self.send_heartbeat().await
     }
 
     /// Sends a heartbeat. If the agent has lost its state, the node is registered again, and
     /// [`run_sync`](Self::run_sync) repeats its instances.
-    pub(crate) async fn send_heartbeat(&self) -> Result<()> {
-        match self
-            .client
-            .update_check(HEARTBEAT_CHECK, ConsulCheckStatus::Passing)
-            .await
-        {
+    async fn send_heartbeat(&self) -> Result<()> {
+        let passing = ConsulCheckStatus::Passing;
+        match self.client.update_check(HEARTBEAT_CHECK, passing).await {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.client
-                    .register_check(&to_heartbeat_check(self.heartbeat_ttl))
-                    .await?;
-                self.client
-                    .update_check(HEARTBEAT_CHECK, ConsulCheckStatus::Passing)
-                    .await?;
-                self.client
-                    .register_service(&to_member_service(&self.node))
-                    .await?;
+                let check = to_heartbeat_check(self.heartbeat_ttl);
+                self.client.register_check(check).await?;
+                self.client.update_check(HEARTBEAT_CHECK, passing).await?;
+                self.register_member_service().await?;
                 let ids = self.desired().keys().cloned().collect::<Vec<_>>();
                 self.dirty().extend(ids);
             }
@@ -139,11 +156,11 @@ impl ServiceRegistry {
         for id in &dirty {
             self.sync_instance(id, true).await?;
         }
-        self.trigger_catalog_sync().await
+        self.register_member_service().await
     }
 
-    /// Makes the agent sync to the catalog. Only a registration does that.
-    async fn trigger_catalog_sync(&self) -> Result<()> {
+    /// Also makes the agent sync to the catalog. Only a registration does that.
+    async fn register_member_service(&self) -> Result<()> {
         self.client
             .register_service(&to_member_service(&self.node))
             .await
@@ -164,13 +181,6 @@ impl ServiceRegistry {
         .await
     }
 
-    /// Removes this node from the members.
-    pub(crate) async fn deregister_member(&self) -> Result<()> {
-        let service = self.client.deregister_service(MEMBER_SERVICE).await;
-        let check = self.client.deregister_check(HEARTBEAT_CHECK).await;
-        service.and(check)
-    }
-
     /// Returns the instances that the agent has from arpanet2, including those of earlier processes, with their
     /// services.
     pub(crate) async fn agent_instances(&self) -> Result<Vec<(InstanceId, String)>> {
@@ -186,32 +196,44 @@ impl ServiceRegistry {
     /// Registers an instance and waits until the catalog shows it.
     pub(crate) async fn register(&self, registration: ServiceRegistration) -> Result<()> {
         let id = registration.instance.id.clone();
-        let previous = self.desired().insert(id, registration.clone());
+        let previous = self.desired().insert(id.clone(), registration.clone());
         let is_new = previous.as_ref() != Some(&registration);
-        let change = CatalogChange::Register {
-            registration,
-            is_new,
+        let change = CatalogChange {
+            service: registration.instance.service.to_string(),
+            id,
+            desired: Some(registration),
         };
-        self.apply_until_visible(&change).await
+        self.apply_until_visible(&change, is_new).await
     }
 
     /// Removes an instance and waits until the catalog does not show it any more.
     pub(crate) async fn deregister(&self, id: &InstanceId) -> Result<()> {
         let previous = self.desired().remove(id);
-        let guard = DirtyGuard::new(self, id);
+        let guard = self.dirty_on_drop(id.clone());
         let service = match (self.service_of_instance(id).await, previous) {
             (Ok(service), _) => service,
             (Err(_), Some(previous)) => Some(previous.instance.service.to_string()),
             (Err(error), None) => return Err(error),
         };
-        guard.disarm();
-        let id = id.clone();
-        match service {
-            Some(service) => {
-                self.apply_until_visible(&CatalogChange::Deregister { service, id })
-                    .await
+        ScopeGuard::into_inner(guard);
+        let Some(service) = service else {
+            return self.sync_instance(id, true).await;
+        };
+        let change = CatalogChange {
+            service,
+            id: id.clone(),
+            desired: None,
+        };
+        self.apply_until_visible(&change, true).await
+    }
+
+    /// Removes instances of an earlier process, unless they were registered again.
+    pub(crate) async fn remove_old_instances(&self, instances: Vec<(InstanceId, String)>) {
+        for (id, _) in instances {
+            let is_desired = self.desired().contains_key(&id);
+            if !is_desired && let Err(error) = self.deregister(&id).await {
+                tracing::warn!(%error, %id, "an old registration could not be removed");
             }
-            None => self.sync_instance(&id, true).await,
         }
     }
 
@@ -220,18 +242,14 @@ impl ServiceRegistry {
         let deadline = Instant::now() + timeout;
         self.desired().clear();
         self.dirty().clear();
-        let mut result = Ok(());
-        let instances = match self.agent_instances().await {
-            Ok(instances) => instances,
-            Err(error) => {
-                result = Err(error);
-                Vec::new()
-            }
+        let (instances, mut result) = match self.agent_instances().await {
+            Ok(instances) => (instances, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
         };
         for (id, _) in &instances {
             result = result.and(self.sync_instance(id, true).await);
         }
-        result = result.and(self.deregister_member().await);
+        result = result.and(deregister_member(&self.client).await);
         let removals = async {
             for (id, service) in &instances {
                 self.wait_for_removal(service, &service_id(id)).await?;
@@ -243,25 +261,17 @@ impl ServiceRegistry {
         result
     }
 
-    async fn agent_service(&self, service_id: &str) -> Result<Option<CatalogService>> {
-        match self.client.local_service(service_id).await {
-            Ok(service) => Ok(Some(service)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Returns the service that an instance is registered under at the agent.
     async fn service_of_instance(&self, id: &InstanceId) -> Result<Option<String>> {
         let _lock = self.agent_lock.lock().await;
-        let registered = self.agent_service(&service_id(id)).await?;
+        let registered = self.client.local_service(&service_id(id)).await?;
         Ok(registered.map(|registered| registered.service))
     }
 
     /// Applies the desired state of an instance to the agent. It is read after the lock is acquired, so the last of
     /// several concurrent calls wins.
     async fn sync_instance(&self, id: &InstanceId, force: bool) -> Result<()> {
-        let guard = DirtyGuard::new(self, id);
+        let guard = self.dirty_on_drop(id.clone());
         let _lock = self.agent_lock.lock().await;
         let desired = self.desired().get(id).cloned();
         match &desired {
@@ -270,7 +280,7 @@ impl ServiceRegistry {
         }
         if self.desired().get(id) == desired.as_ref() {
             self.dirty().remove(id);
-            guard.disarm();
+            ScopeGuard::into_inner(guard);
         }
         Ok(())
     }
@@ -278,7 +288,7 @@ impl ServiceRegistry {
     /// Updates a registration at the agent. Skips unchanged ones, unless `force` is set.
     async fn update_agent(&self, registration: &ServiceRegistration, force: bool) -> Result<()> {
         let desired = to_service(&registration.instance, &registration.checks);
-        let registered = self.agent_service(&desired.id).await?;
+        let registered = self.client.local_service(&desired.id).await?;
         let health = health_check_id(&desired.id);
         let status = to_status(registration.instance.health);
         if let Some(registered) = &registered {
@@ -306,9 +316,11 @@ impl ServiceRegistry {
         is_expected: impl Fn(&[ServiceEntry]) -> bool + Send + Sync,
     ) -> Result<()> {
         let deadline = Instant::now() + CATALOG_TIMEOUT;
-        let mut index = 0;
+        let mut options = QueryOptions {
+            wait: CATALOG_TIMEOUT,
+            ..QueryOptions::default()
+        };
         loop {
-            let options = QueryOptions::blocking(Consistency::Default, index, CATALOG_TIMEOUT);
             let result = self.client.health_service(service, options).await?;
             if is_expected(&result.value) {
                 return Ok(());
@@ -319,7 +331,7 @@ impl ServiceRegistry {
                     "Consul's catalog does not show the change yet",
                 ));
             }
-            index = next_index(index, result.index);
+            options.index = next_index(options.index, result.index);
         }
     }
 
@@ -332,124 +344,66 @@ impl ServiceRegistry {
         .await
     }
 
-    fn is_current(&self, change: &CatalogChange) -> bool {
-        match change {
-            CatalogChange::Register { registration, .. } => {
-                self.desired().get(&registration.instance.id) == Some(registration)
-            }
-            CatalogChange::Deregister { id, .. } => !self.desired().contains_key(id),
+    /// Applies a change once and waits for the catalog, unless a later call has replaced the change.
+    async fn apply(&self, change: &CatalogChange, is_new: bool, is_retry: bool) -> Result<()> {
+        let (service, id) = (&change.service, &change.id);
+        let is_replaced = || self.desired().get(id) != change.desired.as_ref();
+        if is_replaced() {
+            return Ok(());
         }
-    }
-
-    async fn wait_for_change(&self, change: &CatalogChange) -> Result<()> {
-        match change {
-            // A later call has replaced this change.
-            _ if !self.is_current(change) => Ok(()),
-            CatalogChange::Register { registration, .. } => {
-                let instance = &registration.instance;
-                self.wait_for_catalog(instance.service.as_str(), |entries| {
-                    is_in_catalog(entries, &self.consul_node, instance)
-                })
-                .await
-            }
-            CatalogChange::Deregister { service, id } => {
-                self.wait_for_removal(service, &service_id(id)).await
-            }
+        self.sync_instance(id, is_new || is_retry).await?;
+        if is_retry && change.desired.is_none() {
+            self.register_member_service().await?;
         }
-    }
-
-    async fn apply_change(&self, change: &CatalogChange, is_retry: bool) -> Result<()> {
-        match change {
-            _ if !self.is_current(change) => Ok(()),
-            CatalogChange::Register {
-                registration,
-                is_new,
-            } => {
-                let force = *is_new || is_retry;
-                self.sync_instance(&registration.instance.id, force).await
+        match &change.desired {
+            _ if is_replaced() => Ok(()),
+            Some(ServiceRegistration { instance, .. }) => {
+                let is_visible =
+                    |entries: &[_]| is_in_catalog(entries, &self.consul_node, instance);
+                self.wait_for_catalog(service, is_visible).await
             }
-            CatalogChange::Deregister { id, .. } => {
-                self.sync_instance(id, true).await?;
-                if is_retry {
-                    self.trigger_catalog_sync().await?;
-                }
-                Ok(())
-            }
+            None => self.wait_for_removal(service, &service_id(id)).await,
         }
     }
 
     /// Applies a change until the catalog shows it, up to the configured timeout.
-    async fn apply_until_visible(&self, change: &CatalogChange) -> Result<()> {
-        let deadline = Instant::now() + self.sync_timeout;
-        let mut failures = 0;
-        let mut last_error: Option<Error> = None;
+    async fn apply_until_visible(&self, change: &CatalogChange, is_new: bool) -> Result<()> {
+        let mut retries = Retries::within(self.sync_timeout);
+        let mut timeout_error = sync_timeout_error(self.sync_timeout);
         loop {
-            let attempt = async {
-                self.apply_change(change, failures > 0).await?;
-                self.wait_for_change(change).await
-            };
-            match tokio::time::timeout_at(deadline, attempt).await {
-                Ok(Err(error)) if error.is_retryable() => last_error = Some(error),
+            let attempt = self.apply(change, is_new, retries.failures > 0);
+            match tokio::time::timeout_at(retries.deadline, attempt).await {
+                Ok(Err(error)) if error.is_retryable() => {
+                    timeout_error = timeout_error.with_source(error)
+                }
                 Ok(result) => return result,
-                Err(_) => return Err(sync_timeout_error(self.sync_timeout, last_error)),
+                Err(_) => {}
             }
-            failures += 1;
-            let retry_at = Instant::now() + backoff(failures, rand::random());
-            if retry_at >= deadline {
-                return Err(sync_timeout_error(self.sync_timeout, last_error));
+            if !retries.wait().await {
+                return Err(timeout_error);
             }
-            tokio::time::sleep_until(retry_at).await;
         }
     }
 }
 
-/// Marks an instance as dirty when dropped, unless it was disarmed after a successful sync.
-struct DirtyGuard<'a> {
-    registry: &'a ServiceRegistry,
-    id: Option<&'a InstanceId>,
-}
-
-impl<'a> DirtyGuard<'a> {
-    const fn new(registry: &'a ServiceRegistry, id: &'a InstanceId) -> Self {
-        let id = Some(id);
-        Self { registry, id }
-    }
-
-    fn disarm(mut self) {
-        self.id = None;
-    }
-}
-
-impl Drop for DirtyGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(id) = self.id {
-            self.registry.dirty().insert(id.clone());
-        }
-    }
+/// Removes the agent's node from the members.
+pub(crate) async fn deregister_member(client: &ConsulClient) -> Result<()> {
+    let service = client.deregister_service(MEMBER_SERVICE).await;
+    service.and(client.deregister_check(HEARTBEAT_CHECK).await)
 }
 
 /// A change that the catalog must show.
-enum CatalogChange {
-    Register {
-        registration: ServiceRegistration,
-        is_new: bool,
-    },
-    Deregister {
-        service: String,
-        id: InstanceId,
-    },
+struct CatalogChange {
+    service: String,
+    id: InstanceId,
+    /// `None` for a removal.
+    desired: Option<ServiceRegistration>,
 }
 
-fn sync_timeout_error(timeout: Duration, last_error: Option<Error>) -> Error {
-    let message = format!(
-        "Consul's catalog did not show the change within {} s",
-        timeout.as_secs_f32()
-    );
-    let error = match last_error {
-        Some(last_error) => consul_error(ErrorKind::Unavailable, message).with_source(last_error),
-        None => consul_error(ErrorKind::Unavailable, message),
-    };
-    error.with_hint(
+fn sync_timeout_error(timeout: Duration) -> Error {
+    let seconds = timeout.as_secs_f32();
+    let message = format!("Consul's catalog did not show the change within {seconds} s");
+    consul_error(ErrorKind::Unavailable, message).with_hint(
         "the change is applied when this node's agent responds and a majority of Consul's servers reach each other",
     )
 }

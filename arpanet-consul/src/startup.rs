@@ -1,18 +1,15 @@
 //! Registers the node when discovery starts, with retries while the agent or the cluster is starting.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
-use arpanet_core::{ErrorKind, InstanceId, Result};
-use tokio::time::Instant;
+use arpanet_core::{ErrorKind, Result};
+use tokio::time::{Instant, timeout_at};
 
-use crate::backoff::backoff;
-use crate::catalog_reader::RunningDiscovery;
+use crate::backoff::Retries;
 use crate::client::ConsulClient;
 use crate::config::{Consistency, ConsulConfig, ms};
 use crate::error::consul_error;
-use crate::heartbeat;
 use crate::query::QueryOptions;
 use crate::registry::ServiceRegistry;
 
@@ -27,41 +24,31 @@ pub(crate) async fn start_registry(
     membership: &Membership,
 ) -> Result<ServiceRegistry> {
     let started = Instant::now();
-    let deadline = started + ms(config.sync_timeout_ms);
-    let mut failures = 0;
+    let mut retries = Retries::within(ms(config.sync_timeout_ms));
     loop {
-        let attempt =
-            tokio::time::timeout_at(deadline, try_start_registry(client, config, membership));
-        let error = match attempt.await {
+        let attempt = try_start_registry(client, config, membership);
+        let error = match timeout_at(retries.deadline, attempt).await {
             Ok(Ok(registry)) => return Ok(registry),
             Ok(Err(error)) => error,
-            Err(_) => consul_error(
-                ErrorKind::Unavailable,
-                format!(
-                    "Consul at {} did not become ready in time",
-                    client.transport.display_address
-                ),
-            ),
+            Err(_) => {
+                let message = format!("Consul at {} did not become ready in time", config.address);
+                consul_error(ErrorKind::Unavailable, message)
+            }
         };
         // Without permissions, the catalog looks empty. A read of the key-value store reports the reason.
-        let key_value_read = client.key_value(
-            "arpanet",
-            QueryOptions::non_blocking(Consistency::Consistent),
-        );
-        if let Ok(Err(denied)) = tokio::time::timeout_at(deadline, key_value_read).await
+        let options = QueryOptions::non_blocking(Consistency::Consistent);
+        let read = client.key_value("arpanet", options);
+        if let Ok(Err(denied)) = timeout_at(retries.deadline, read).await
             && denied.kind() == ErrorKind::PermissionDenied
         {
             return Err(denied);
         }
-        failures += 1;
-        let retry_at = Instant::now() + backoff(failures, rand::random());
         let is_token_pending = config.token.is_some()
             && error.kind() == ErrorKind::Unauthenticated
-            && retry_at < started + TOKEN_SYNC_TIMEOUT;
-        if !(error.is_retryable() || is_token_pending) || retry_at >= deadline {
+            && started.elapsed() < TOKEN_SYNC_TIMEOUT;
+        if !(error.is_retryable() || is_token_pending) || !retries.wait().await {
             return Err(error);
         }
-        tokio::time::sleep_until(retry_at).await;
     }
 }
 
@@ -76,7 +63,7 @@ async fn try_start_registry(
     {
         let message = format!(
             "Consul at {} is in datacenter {} instead of {expected}",
-            client.transport.display_address, agent.datacenter
+            config.address, agent.datacenter
         );
         return Err(consul_error(ErrorKind::InvalidInput, message));
     }
@@ -85,43 +72,9 @@ async fn try_start_registry(
         version = agent.version,
         "connected to Consul"
     );
-    let registry = ServiceRegistry::new(
-        client.clone(),
-        membership.local_node.clone(),
-        agent.node_name,
-        ms(config.heartbeat_ttl_ms),
-        ms(config.sync_timeout_ms),
-    );
+    let node = membership.local_node.clone();
+    let registry = ServiceRegistry::new(client.clone(), node, agent.node_name, config);
     registry.register_member().await?;
     registry.wait_for_member().await?;
     Ok(registry)
-}
-
-/// Spawns the tasks that run until the backend stops: heartbeats, syncs, and the removal of old registrations.
-pub(crate) fn spawn_tasks(
-    discovery: &RunningDiscovery,
-    heartbeat: Duration,
-    cleanup_delay: Duration,
-    old_ids: Vec<InstanceId>,
-) {
-    let cancel = discovery.catalog.cancel.clone();
-    let registry = Arc::clone(&discovery.registry);
-    let has_leader = discovery.catalog.has_leader.clone();
-    let heartbeats = heartbeat::run_heartbeat(Arc::clone(&registry), heartbeat, has_leader);
-    let syncing_registry = Arc::clone(&registry);
-    let sync = async move { syncing_registry.run_sync().await };
-    let cleanup = async move {
-        tokio::time::sleep(cleanup_delay).await;
-        for id in old_ids {
-            let is_desired = registry.desired().contains_key(&id);
-            if !is_desired && let Err(error) = registry.deregister(&id).await {
-                tracing::warn!(%error, %id, "an old registration could not be removed");
-            }
-        }
-    };
-    tokio::spawn(async move {
-        cancel
-            .run_until_cancelled(async { tokio::join!(heartbeats, sync, cleanup) })
-            .await;
-    });
 }

@@ -1,10 +1,9 @@
 //! TLS client configuration.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use arpanet_core::{ErrorKind, Result};
-use tokio_rustls::TlsConnector;
+use arpanet_util::http::tls_builder;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
@@ -12,8 +11,8 @@ use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
 use crate::config::TlsConfig;
 use crate::error::consul_error;
 
-/// Creates a connector that uses ring, independently of the process's default provider.
-pub(crate) fn connector(config: &TlsConfig) -> Result<TlsConnector> {
+/// Reads the certificates and the key.
+pub(crate) fn client_config(config: &TlsConfig) -> Result<ClientConfig> {
     let invalid_pem = |file: &Path, cause: rustls::pki_types::pem::Error| {
         consul_error(
             ErrorKind::InvalidInput,
@@ -40,19 +39,12 @@ pub(crate) fn connector(config: &TlsConfig) -> Result<TlsConnector> {
     for certificate in certificates(ca)? {
         roots.add(certificate).map_err(invalid_settings)?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(invalid_settings)?
-        .with_root_certificates(roots);
-    let config = match (&config.certificate, &config.key) {
-        (Some(certificate), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|cause| invalid_pem(key, cause))?;
-            builder
-                .with_client_auth_cert(certificates(certificate)?, key)
-                .map_err(invalid_settings)?
-        }
-        _ => builder.with_no_client_auth(),
+    let builder = tls_builder().with_root_certificates(roots);
+    let (Some(certificate), Some(key)) = (&config.certificate, &config.key) else {
+        return Ok(builder.with_no_client_auth());
     };
-    Ok(TlsConnector::from(Arc::new(config)))
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|cause| invalid_pem(key, cause))?;
+    builder
+        .with_client_auth_cert(certificates(certificate)?, key)
+        .map_err(invalid_settings)
 }

@@ -8,9 +8,10 @@ use arpanet_core::admission::NodeInfo;
 use arpanet_core::discovery::{Health, Instance, Member, MemberState};
 use arpanet_core::roster::Role;
 use arpanet_core::{InstanceId, NodeAddr};
+use serde_json::{Value, json};
 
 use crate::check::{ServiceCheck, health_check, health_check_id};
-use crate::wire::{ConsulCheck, ConsulCheckStatus, NewCheck, NewService, ServiceEntry};
+use crate::wire::{ConsulCheck, ConsulCheckStatus, NewService, ServiceEntry};
 
 /// Service that registers a node as a member. It is hidden from the cluster's services.
 pub(crate) const MEMBER_SERVICE: &str = "arpanet-member";
@@ -102,14 +103,9 @@ pub(crate) fn to_member_service(node: &NodeInfo) -> NewService {
 }
 
 /// Returns the node's heartbeat check.
-pub(crate) fn to_heartbeat_check(ttl: std::time::Duration) -> NewCheck {
-    NewCheck {
-        id: Some(HEARTBEAT_CHECK.to_owned()),
-        name: "arpanet2's agent".to_owned(),
-        ttl: Some(crate::check::go_duration(ttl)),
-        status: Some(ConsulCheckStatus::Passing),
-        ..NewCheck::default()
-    }
+pub(crate) fn to_heartbeat_check(ttl: std::time::Duration) -> Value {
+    let ttl = crate::check::go_duration(ttl);
+    json!({ "ID": HEARTBEAT_CHECK, "Name": "arpanet2's agent", "TTL": ttl, "Status": "passing" })
 }
 
 /// Converts an entry to an instance. It can come from arpanet2, or from another client if it has everything that an
@@ -210,12 +206,7 @@ pub(crate) fn by_id(
 /// Converts an entry of [`MEMBER_SERVICE`] to a member, with its node's name in Consul.
 pub(crate) fn to_member(entry: &ServiceEntry) -> Option<(String, Member)> {
     let meta = |key: &str| entry.service.meta.get(key);
-    let role = match meta(META_ROLE)?.as_str() {
-        "boot" => Role::Boot,
-        "server" => Role::Server,
-        "client" => Role::Client,
-        _ => return None,
-    };
+    let role: Role = serde_json::from_value(json!(meta(META_ROLE)?)).ok()?;
     let state = if is_node_unreachable(entry) {
         MemberState::Down
     } else {

@@ -27,8 +27,8 @@ fn web() -> Instance {
 fn catalog_entry(instance: &Instance, more_checks: serde_json::Value) -> ServiceEntry {
     let service = to_service(instance, &[]);
     let mut checks = vec![json!({
-        "CheckID": service.checks[0].check_id,
-        "Status": service.checks[0].status,
+        "CheckID": service.checks[0]["CheckID"],
+        "Status": service.checks[0]["Status"],
         "ServiceID": service.id,
     })];
     checks.extend(more_checks.as_array().unwrap().iter().cloned());
@@ -66,37 +66,17 @@ fn converts_instances_both_ways() {
 
 #[test]
 fn unreachable_nodes_suspend_and_other_failed_checks_are_critical() {
-    for (checks, health) in [
-        (
-            json!([{"CheckID": "serfHealth", "Status": "passing"}]),
-            Health::Passing,
-        ),
-        (
-            json!([{"CheckID": "serfHealth", "Status": "critical"}]),
-            Health::Suspended,
-        ),
-        (
-            json!([{"CheckID": "arpanet", "Status": "critical"}]),
-            Health::Suspended,
-        ),
-        (
-            json!([{"CheckID": "disk", "Status": "warning"}]),
-            Health::Passing,
-        ),
-        (
-            json!([{"CheckID": "disk", "Status": "critical"}]),
-            Health::Critical,
-        ),
-        (
-            json!([{"CheckID": "_node_maintenance", "Status": "critical"}]),
-            Health::Critical,
-        ),
+    for (id, status, service, health) in [
+        ("serfHealth", "passing", "", Health::Passing),
+        ("serfHealth", "critical", "", Health::Suspended),
+        ("arpanet", "critical", "", Health::Suspended),
+        ("disk", "warning", "", Health::Passing),
+        ("disk", "critical", "", Health::Critical),
+        ("_node_maintenance", "critical", "", Health::Critical),
         // Checks of a service can have any ID, even that of the heartbeat.
-        (
-            json!([{"CheckID": "arpanet", "Status": "critical", "ServiceID": "w1"}]),
-            Health::Critical,
-        ),
+        ("arpanet", "critical", "w1", Health::Critical),
     ] {
+        let checks = json!([{"CheckID": id, "Status": status, "ServiceID": service}]);
         let entry = catalog_entry(&web(), checks.clone());
         assert_eq!(to_instance(&entry).unwrap().health, health, "{checks}");
     }

@@ -1,30 +1,23 @@
-//! HTTP transport: one request per connection.
+//! Sends requests to the agent, with limits and retries. Start reading at [`ApiRequest`].
 
-use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::http::{client_builder, read_body};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::header::{HOST, HeaderMap, HeaderValue};
-use hyper::{Method, StatusCode};
-use hyper_util::rt::TokioIo;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::{HeaderMap, HeaderValue};
+use reqwest::{ClientBuilder, Method, StatusCode};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_rustls::rustls::pki_types::DnsName;
 
-use crate::backoff::backoff;
-use crate::client::encode_segment;
-use crate::config::{ConsulConfig, ms};
-use crate::error::{
-    TransportError, consul_error, invalid_response, response_error, transport_error,
-};
+use crate::backoff::Retries;
+use crate::config::{Consistency, ConsulConfig, ms};
+use crate::error::{consul_error, invalid_response, response_error, transport_error};
+use crate::query::{QueryOptions, QueryResult};
 use crate::tls;
 
 /// Time limit of an attempt. A server that knows a leader responds sooner.
@@ -37,386 +30,256 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// heartbeats must stay possible.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// A request to Consul's API. Its path is percent-encoded.
+/// The HTTP client of an agent.
 #[derive(Debug, Clone)]
-pub(crate) struct ApiRequest {
-    pub(crate) method: Method,
-    pub(crate) path: String,
-    pub(crate) query: Vec<(&'static str, String)>,
-    pub(crate) body: Bytes,
-    /// Wait of a blocking query, which extends the request's time limit.
-    pub(crate) blocking_wait: Duration,
-    /// Whether the request is exempt from [`MAX_CONCURRENT_REQUESTS`]: blocking queries take long, and heartbeats can't
-    /// wait.
-    pub(crate) bypasses_limit: bool,
-}
-
-impl ApiRequest {
-    pub(crate) fn get(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::GET,
-            path: path.into(),
-            query: Vec::new(),
-            body: Bytes::new(),
-            blocking_wait: Duration::ZERO,
-            bypasses_limit: false,
-        }
-    }
-
-    pub(crate) fn put(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::PUT,
-            ..Self::get(path)
-        }
-    }
-
-    pub(crate) fn post(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::POST,
-            ..Self::get(path)
-        }
-    }
-
-    pub(crate) fn delete(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::DELETE,
-            ..Self::get(path)
-        }
-    }
-
-    pub(crate) fn with_param(mut self, name: &'static str, value: impl Into<String>) -> Self {
-        self.query.push((name, value.into()));
-        self
-    }
-
-    pub(crate) const fn bypass_limit(mut self) -> Self {
-        self.bypasses_limit = true;
-        self
-    }
-
-    pub(crate) fn body(mut self, body: impl Into<Bytes>) -> Self {
-        self.body = body.into();
-        self
-    }
-}
-
-/// A response with a successful status, or 404.
-#[derive(Debug)]
-pub(crate) struct ApiResponse {
-    pub(crate) status: StatusCode,
-    headers: HeaderMap,
-    pub(crate) body: Bytes,
-}
-
-impl ApiResponse {
-    pub(crate) fn is_not_found(&self) -> bool {
-        self.status == StatusCode::NOT_FOUND
-    }
-
-    fn numeric_header(&self, name: &str) -> Option<u64> {
-        self.headers.get(name)?.to_str().ok()?.parse().ok()
-    }
-
-    /// Returns the index of the response's data.
-    pub(crate) fn index(&self) -> u64 {
-        self.numeric_header("x-consul-index").unwrap_or(0)
-    }
-
-    /// Whether the server that responded knew a leader. True without the header.
-    pub(crate) fn has_leader(&self) -> bool {
-        self.headers
-            .get("x-consul-knownleader")
-            .is_none_or(|known| known != "false")
-    }
-}
-
-/// Address of an agent.
-#[derive(Clone)]
-enum AgentAddress {
-    Unix(PathBuf),
-    Tcp(String, u16),
-    Tls(String, u16, TlsConnector, ServerName<'static>),
-    /// Returns these responses one after the other, and then refuses connections.
-    #[cfg(any(test, fuzzing))]
-    Scripted(Arc<std::sync::Mutex<std::collections::VecDeque<Vec<u8>>>>),
-}
-
-/// Connection settings of an agent.
-///
-/// Each request has its own connection. So requests succeed again after a restart of the agent, and a cancelled request
-/// closes its connection.
-#[derive(Clone)]
 pub(crate) struct HttpTransport {
-    address: AgentAddress,
-    host: HeaderValue,
-    token: Option<HeaderValue>,
+    client: reqwest::Client,
+    base_url: String,
     /// The configured address, for messages.
-    pub(crate) display_address: Arc<str>,
+    pub(crate) address: String,
     request_timeout: Duration,
     request_permits: Arc<Semaphore>,
-}
-
-impl std::fmt::Debug for HttpTransport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Transport({})", self.display_address)
-    }
+    /// Responses that replace those of the agent.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) script: Option<Arc<crate::fuzzing::ResponseScript>>,
 }
 
 impl HttpTransport {
     pub(crate) fn new(config: &ConsulConfig) -> Result<Self> {
-        let token = match &config.token {
-            None => None,
-            Some(token) => {
-                let mut value = HeaderValue::from_str(token.expose()).map_err(|_| {
-                    consul_error(
-                        ErrorKind::InvalidInput,
-                        "the ACL token contains invalid characters",
-                    )
-                })?;
-                value.set_sensitive(true);
-                Some(value)
-            }
-        };
-        let invalid = || invalid_address(&config.address);
-        let (address, host) = match config.address.split_once(':').ok_or_else(invalid)? {
-            ("unix", path) => {
-                let path = path.strip_prefix("//").unwrap_or(path);
-                if !path.starts_with('/') {
-                    return Err(invalid());
-                }
-                (AgentAddress::Unix(path.into()), "localhost".to_owned())
-            }
-            ("http", authority) => {
-                let (host, port) = parse_host_and_port(authority, 8500).ok_or_else(invalid)?;
-                let host_and_port = format!("{host}:{port}");
-                (AgentAddress::Tcp(host, port), host_and_port)
-            }
-            ("https", authority) => {
-                let (host, port) = parse_host_and_port(authority, 8501).ok_or_else(invalid)?;
-                let host_and_port = format!("{host}:{port}");
-                let name = config
-                    .tls
-                    .server_name
-                    .clone()
-                    .unwrap_or_else(|| host.clone());
-                let name =
-                    ServerName::try_from(name).map_err(|cause| invalid().with_source(cause))?;
-                (
-                    AgentAddress::Tls(host, port, tls::connector(&config.tls)?, name),
-                    host_and_port,
-                )
-            }
-            _ => return Err(invalid()),
-        };
+        let mut headers = HeaderMap::new();
+        if let Some(token) = &config.token {
+            let mut token = HeaderValue::from_str(token.expose()).map_err(|_| {
+                let message = "the ACL token contains invalid characters";
+                consul_error(ErrorKind::InvalidInput, message)
+            })?;
+            token.set_sensitive(true);
+            headers.insert("x-consul-token", token);
+        }
+        let (builder, base_url) = builder_and_base_url(config)?;
+        // Idle connections would count for Consul's limit, and break when it restarts.
+        let builder = builder.pool_max_idle_per_host(0).default_headers(headers);
+        let invalid = |cause| invalid_address(&config.address).with_source(cause);
         Ok(Self {
-            address,
-            host: HeaderValue::from_str(&host).map_err(|cause| invalid().with_source(cause))?,
-            token,
-            display_address: config.address.as_str().into(),
+            client: builder.build().map_err(invalid)?,
+            base_url,
+            address: config.address.clone(),
             request_timeout: ms(config.request_timeout_ms),
             request_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            #[cfg(any(test, fuzzing))]
+            script: None,
         })
     }
 
-    pub(crate) async fn send(&self, request: ApiRequest) -> Result<ApiResponse> {
-        self.send_accepting(request, None).await
+    /// Starts a request. The path must be percent-encoded.
+    pub(crate) fn request(&self, method: Method, path: &str) -> ApiRequest<'_> {
+        ApiRequest {
+            http: self,
+            method,
+            url: format!("{}{path}", self.base_url),
+            params: Vec::new(),
+            body: Bytes::new(),
+            timeout: self.request_timeout,
+            accepted_status: None,
+            is_retried: false,
+            bypasses_limit: false,
+        }
     }
 
-    /// Sends an idempotent request, and retries it until the request timeout.
-    ///
-    /// After the loss of a leader, a server can wait for the old one's response although it knows the new one. A new
-    /// request goes to the new leader.
-    pub(crate) async fn send_with_retries(&self, request: ApiRequest) -> Result<ApiResponse> {
-        let deadline = Instant::now() + self.request_timeout;
-        let mut failures = 0;
-        loop {
-            let attempt = tokio::time::timeout_at(
-                deadline.min(Instant::now() + ATTEMPT_TIMEOUT),
-                self.send(request.clone()),
-            );
-            let error = match attempt.await {
-                Ok(Err(error)) if error.is_retryable() => error,
-                Ok(response) => return response,
-                Err(_) => self.timeout_error().await,
-            };
-            failures += 1;
-            let retry_at = Instant::now() + backoff(failures, rand::random());
-            if retry_at >= deadline {
-                return Err(error);
-            }
-            tokio::time::sleep_until(retry_at).await;
+    pub(crate) fn get(&self, path: &str) -> ApiRequest<'_> {
+        self.request(Method::GET, path)
+    }
+
+    pub(crate) fn put(&self, path: &str) -> ApiRequest<'_> {
+        self.request(Method::PUT, path)
+    }
+
+    /// Starts a read from the servers. It is retried unless it blocks: callers repeat blocking queries.
+    pub(crate) fn query(&self, path: &str, options: QueryOptions) -> ApiRequest<'_> {
+        let mut request = match options.consistency {
+            Consistency::Default => self.get(path),
+            Consistency::Consistent => self.get(path).param("consistent", ""),
+            Consistency::Stale => self.get(path).param("stale", ""),
+        };
+        request.bypasses_limit = options.is_watch;
+        if options.index == 0 {
+            return request.retry();
         }
+        // Consul adds up to 1/16 of the wait as jitter.
+        request.timeout += options.wait + options.wait / 16;
+        let wait = format!("{}ms", options.wait.as_millis());
+        request.param("index", options.index).param("wait", wait)
     }
 
     /// Returns the error for a timeout. Without a leader, Consul delays responses, so this is checked first.
     async fn timeout_error(&self) -> Error {
-        let leader_request = self.exchange(ApiRequest::get("/v1/status/leader"));
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, leader_request).await {
-            Ok(Ok(response)) if response.body.trim_ascii() == b"\"\"" => response_error(
-                &self.display_address,
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "No cluster leader",
-            ),
-            _ => transport_error(&self.display_address, TransportError::Timeout),
+        let leader = timeout(ATTEMPT_TIMEOUT, self.get("/v1/status/leader").exchange()).await;
+        if matches!(leader, Ok(Ok((_, leader))) if leader.value.trim_ascii() == b"\"\"") {
+            let status = StatusCode::INTERNAL_SERVER_ERROR;
+            return response_error(&self.address, status, "No cluster leader");
         }
+        let message = format!("Consul at {} did not respond in time", self.address);
+        consul_error(ErrorKind::Timeout, message)
     }
+}
 
-    /// Sends a request for which the status `accepted` is also a success.
-    pub(crate) async fn send_accepting(
-        &self,
-        request: ApiRequest,
-        accepted: Option<StatusCode>,
-    ) -> Result<ApiResponse> {
-        let _permit = if request.bypasses_limit {
-            None
-        } else {
-            self.request_permits.acquire().await.ok()
-        };
-        let timeout = self.request_timeout + request.blocking_wait;
-        let exchange = tokio::time::timeout(timeout, self.exchange(request));
-        let response = match exchange.await {
-            Ok(response) => {
-                response.map_err(|failure| transport_error(&self.display_address, failure))?
-            }
-            Err(_) => return Err(self.timeout_error().await),
-        };
-        let status = response.status;
-        let is_accepted = status.is_success() || Some(status) == accepted;
-        // Consul reports a missing item as 404 with a message, and an empty result as 404 without one.
-        if is_accepted || (response.is_not_found() && response.body.is_empty()) {
-            return Ok(response);
-        }
-        let body = String::from_utf8_lossy(&response.body);
-        Err(response_error(&self.display_address, status, &body))
-    }
+/// A request to Consul's API. A cancelled request closes its connection.
+pub(crate) struct ApiRequest<'a> {
+    http: &'a HttpTransport,
+    method: Method,
+    url: String,
+    params: Vec<(&'static str, String)>,
+    body: Bytes,
+    timeout: Duration,
+    accepted_status: Option<StatusCode>,
+    is_retried: bool,
+    bypasses_limit: bool,
+}
 
-    async fn exchange(&self, request: ApiRequest) -> Result<ApiResponse, TransportError> {
-        let connect = async |host: &String, port: u16| {
-            let stream = TcpStream::connect((host.as_str(), port)).await?;
-            stream.set_nodelay(true)?;
-            Ok::<_, std::io::Error>(stream)
-        };
-        match &self.address {
-            AgentAddress::Unix(path) => {
-                let stream = UnixStream::connect(path)
-                    .await
-                    .map_err(TransportError::Connect)?;
-                self.exchange_over(stream, request).await
-            }
-            AgentAddress::Tcp(host, port) => {
-                let stream = connect(host, *port)
-                    .await
-                    .map_err(TransportError::Connect)?;
-                self.exchange_over(stream, request).await
-            }
-            AgentAddress::Tls(host, port, connector, name) => {
-                let stream = connect(host, *port)
-                    .await
-                    .map_err(TransportError::Connect)?;
-                let stream = connector.connect(name.clone(), stream).await;
-                let stream = stream.map_err(TransportError::Connect)?;
-                self.exchange_over(stream, request).await
-            }
-            #[cfg(any(test, fuzzing))]
-            AgentAddress::Scripted(responses) => {
-                let next = responses
-                    .lock()
-                    .ok()
-                    .and_then(|mut responses| responses.pop_front());
-                let refused = || std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-                let response = next.ok_or_else(|| TransportError::Connect(refused()))?;
-                let stream = tokio::io::join(std::io::Cursor::new(response), tokio::io::sink());
-                self.exchange_over(stream, request).await
-            }
-        }
-    }
-
-    /// Replaces the connection by scripted responses, whatever the requests are.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn with_responses(mut self, responses: impl IntoIterator<Item = Vec<u8>>) -> Self {
-        let responses = responses.into_iter().collect();
-        self.address = AgentAddress::Scripted(Arc::new(std::sync::Mutex::new(responses)));
+impl ApiRequest<'_> {
+    pub(crate) fn param(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.params.push((name, value.to_string()));
         self
     }
 
-    async fn exchange_over(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-        request: ApiRequest,
-    ) -> Result<ApiResponse, TransportError> {
-        let stream = TokioIo::new(stream);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let request = self.build_request(request)?;
-        let exchange = async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-            let body = body.map_err(|error| match error.downcast() {
-                Ok(error) => TransportError::Http(*error),
-                Err(_) => TransportError::ResponseTooLarge,
-            })?;
-            let body = body.to_bytes();
-            Ok(ApiResponse {
-                status: head.status,
-                headers: head.headers,
-                body,
-            })
-        };
-        let (mut exchange, mut connection) = (pin!(exchange), pin!(connection));
-        tokio::select! {
-            response = &mut exchange => response,
-            // If the agent closes the connection after its response, the connection ends first. The response is
-            // complete then.
-            closed = &mut connection => {
-                closed?;
-                exchange.await
+    pub(crate) fn body(self, body: Bytes) -> Self {
+        Self { body, ..self }
+    }
+
+    pub(crate) fn json(self, body: serde_json::Value) -> Self {
+        self.body(body.to_string().into())
+    }
+
+    /// Treats this status as a success. An accepted 404 must have no message, and is parsed as `null`.
+    pub(crate) fn accept(mut self, status: StatusCode) -> Self {
+        self.accepted_status = Some(status);
+        self
+    }
+
+    /// Retries an idempotent request until its timeout.
+    ///
+    /// After the loss of a leader, a server can wait for the old one's response although it knows the new one. A new
+    /// request goes to the new leader.
+    pub(crate) fn retry(mut self) -> Self {
+        self.is_retried = true;
+        self
+    }
+
+    /// Exempts a request that can't wait from [`MAX_CONCURRENT_REQUESTS`].
+    pub(crate) fn bypass_limit(mut self) -> Self {
+        self.bypasses_limit = true;
+        self
+    }
+
+    /// Sends the request, and ignores the body of the response.
+    pub(crate) async fn send(self) -> Result<()> {
+        self.fetch_bytes().await.map(drop)
+    }
+
+    /// Sends the request, and parses the response.
+    pub(crate) async fn fetch<T: DeserializeOwned>(self) -> Result<QueryResult<T>> {
+        let body = self.fetch_bytes().await?;
+        match serde_json::from_slice(&body.value) {
+            Ok(value) => Ok(body.map(|_| value)),
+            Err(cause) => Err(invalid_response(&self.http.address, cause)),
+        }
+    }
+
+    async fn fetch_bytes(&self) -> Result<QueryResult<Vec<u8>>> {
+        if !self.is_retried {
+            return self.attempt().await;
+        }
+        let mut retries = Retries::within(self.timeout);
+        loop {
+            let deadline = retries.deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+            let error = match timeout_at(deadline, self.attempt()).await {
+                Ok(Err(error)) if error.is_retryable() => error,
+                Ok(response) => return response,
+                Err(_) => self.http.timeout_error().await,
+            };
+            if !retries.wait().await {
+                return Err(error);
             }
         }
     }
 
-    fn build_request(
-        &self,
-        request: ApiRequest,
-    ) -> Result<hyper::Request<Full<Bytes>>, TransportError> {
-        let mut path = request.path;
-        for (position, (name, value)) in request.query.iter().enumerate() {
-            path.push(if position == 0 { '?' } else { '&' });
-            path.push_str(name);
-            path.push('=');
-            path.push_str(&encode_segment(value));
+    async fn attempt(&self) -> Result<QueryResult<Vec<u8>>> {
+        let _permit = match self.bypasses_limit {
+            true => None,
+            false => self.http.request_permits.acquire().await.ok(),
+        };
+        let (status, body) = match timeout(self.timeout, self.exchange()).await {
+            Ok(response) => response?,
+            Err(_) => return Err(self.http.timeout_error().await),
+        };
+        if status.is_success() || self.accepted_status == Some(status) {
+            if status != StatusCode::NOT_FOUND {
+                return Ok(body);
+            }
+            // Consul reports an empty result as 404 without a message.
+            if body.value.is_empty() {
+                return Ok(body.map(|_| b"null".to_vec()));
+            }
         }
-        let mut builder = hyper::Request::builder()
-            .method(request.method)
-            .uri(path)
-            .header(HOST, self.host.clone());
-        if let Some(token) = &self.token {
-            builder = builder.header("X-Consul-Token", token.clone());
+        let message = String::from_utf8_lossy(&body.value);
+        Err(response_error(&self.http.address, status, &message))
+    }
+
+    async fn exchange(&self) -> Result<(StatusCode, QueryResult<Vec<u8>>)> {
+        #[cfg(any(test, fuzzing))]
+        if let Some(script) = &self.http.script {
+            return script.next_response();
         }
-        Ok(builder.body(Full::new(request.body))?)
+        let address = &self.http.address;
+        let failed = |error| transport_error(address, error);
+        let request = self.http.client.request(self.method.clone(), &self.url);
+        let request = request.query(&self.params).body(self.body.clone());
+        let response = request.send().await.map_err(failed)?;
+        let (status, headers) = (response.status(), response.headers().clone());
+        let body = read_body(response, MAX_RESPONSE_BYTES).await;
+        let Some(body) = body.map_err(failed)? else {
+            return Err(invalid_response(address, "the response is too large"));
+        };
+        Ok((status, QueryResult::new(&headers, body)))
     }
+}
 
-    pub(crate) fn parse<T: DeserializeOwned>(&self, response: &ApiResponse) -> Result<T> {
-        serde_json::from_slice(&response.body)
-            .map_err(|cause| invalid_response(&self.display_address, cause))
-    }
-
-    /// Sends a request and parses its response. Returns `NotFound` for any 404.
-    pub(crate) async fn request_json<T: DeserializeOwned>(&self, request: ApiRequest) -> Result<T> {
-        let response = self.send_required(request).await?;
-        self.parse(&response)
-    }
-
-    /// Sends a request. Returns `NotFound` for any 404.
-    pub(crate) async fn send_required(&self, request: ApiRequest) -> Result<ApiResponse> {
-        let response = self.send(request).await?;
-        self.require_found(response)
-    }
-
-    /// Converts a 404 without a message to an error.
-    pub(crate) fn require_found(&self, response: ApiResponse) -> Result<ApiResponse> {
-        if response.is_not_found() {
-            return Err(response_error(&self.display_address, response.status, ""));
+fn builder_and_base_url(config: &ConsulConfig) -> Result<(ClientBuilder, String)> {
+    let invalid = || invalid_address(&config.address);
+    let builder = client_builder();
+    match config.address.split_once(':').ok_or_else(invalid)? {
+        ("unix", path) => {
+            let path = path.strip_prefix("//").unwrap_or(path);
+            if !path.starts_with('/') {
+                return Err(invalid());
+            }
+            Ok((builder.unix_socket(path), "http://localhost".to_owned()))
         }
-        Ok(response)
+        ("http", authority) => {
+            let (host, port) = parse_host_and_port(authority, 8500).ok_or_else(invalid)?;
+            Ok((builder, format!("http://{host}:{port}")))
+        }
+        ("https", authority) => {
+            let (host, port) = parse_host_and_port(authority, 8501).ok_or_else(invalid)?;
+            let name = config.tls.server_name.as_deref().unwrap_or(&host);
+            if name != host && DnsName::try_from(name).is_err() {
+                let message = "tls.server_name must be a DNS name";
+                return Err(consul_error(ErrorKind::InvalidInput, message));
+            }
+            let base_url = format!("https://{name}:{port}");
+            let builder = builder.tls_backend_preconfigured(tls::client_config(&config.tls)?);
+            Ok((builder.dns_resolver(AgentResolver(host)), base_url))
+        }
+        _ => Err(invalid()),
+    }
+}
+
+/// Resolves the agent's host instead of the name in the URL, which is that of the certificate.
+struct AgentResolver(String);
+
+impl Resolve for AgentResolver {
+    fn resolve(&self, _: Name) -> Resolving {
+        let lookup = tokio::net::lookup_host((self.0.clone(), 0));
+        Box::pin(async { Ok(Box::new(lookup.await?) as Addrs) })
     }
 }
 

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// Deserializes `null` as an empty value. Consul sends it for empty lists and maps.
 fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
@@ -44,8 +45,11 @@ impl SerfMember {
     /// Serf's number for live members (`serf/serf.go`, `MemberStatus`).
     const ALIVE: u8 = 1;
 
-    pub(crate) const fn is_alive(&self) -> bool {
-        self.status == Self::ALIVE
+    /// Whether a live member has this name.
+    pub(crate) fn is_alive(members: &[Self], name: &str) -> bool {
+        members
+            .iter()
+            .any(|member| member.name == name && member.status == Self::ALIVE)
     }
 }
 
@@ -110,7 +114,7 @@ pub(crate) struct ServiceEntry {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct KvPair {
     pub(crate) key: String,
-    #[serde(default, with = "base64_bytes")]
+    #[serde(default, deserialize_with = "base64_bytes")]
     pub(crate) value: Vec<u8>,
     #[serde(default, deserialize_with = "nullable")]
     pub(crate) session: Option<String>,
@@ -127,19 +131,9 @@ fn positive<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error>
     Ok(number.get())
 }
 
-mod base64_bytes {
-    use base64::Engine;
-    use base64::engine::general_purpose::STANDARD;
-    use serde::{Deserialize, Deserializer, de};
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<u8>, D::Error> {
-        let text: Option<String> = Option::deserialize(deserializer)?;
-        STANDARD
-            .decode(text.unwrap_or_default())
-            .map_err(de::Error::custom)
-    }
+fn base64_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    let text: String = nullable(deserializer)?;
+    BASE64_STANDARD.decode(text).map_err(de::Error::custom)
 }
 
 /// Item of `/v1/session/info/ID`.
@@ -147,20 +141,6 @@ mod base64_bytes {
 pub(crate) struct ConsulSession {
     #[serde(rename = "ID")]
     pub(crate) id: String,
-}
-
-/// Body of `/v1/session/create`.
-#[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NewSession {
-    pub(crate) name: &'static str,
-    #[serde(rename = "TTL")]
-    pub(crate) ttl: String,
-    pub(crate) lock_delay: String,
-    pub(crate) behavior: &'static str,
-    /// `None` uses Consul's default, the node's `serfHealth`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) node_checks: Option<Vec<String>>,
 }
 
 /// Body of `/v1/agent/service/register`.
@@ -176,44 +156,7 @@ pub(crate) struct NewService {
     pub(crate) address: String,
     pub(crate) port: u16,
     pub(crate) meta: BTreeMap<String, String>,
-    pub(crate) checks: Vec<NewCheck>,
-}
-
-/// Body of `/v1/agent/check/register`, or a check of a [`NewService`].
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NewCheck {
-    /// ID of a check that is registered alone. Checks of a service use `CheckID`.
-    #[serde(rename = "ID", skip_serializing_if = "Option::is_none")]
-    pub(crate) id: Option<String>,
-    #[serde(rename = "CheckID", skip_serializing_if = "Option::is_none")]
-    pub(crate) check_id: Option<String>,
-    pub(crate) name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) status: Option<ConsulCheckStatus>,
-    #[serde(rename = "TTL", skip_serializing_if = "Option::is_none")]
-    pub(crate) ttl: Option<String>,
-    #[serde(rename = "HTTP", skip_serializing_if = "Option::is_none")]
-    pub(crate) http: Option<String>,
-    #[serde(rename = "TCP", skip_serializing_if = "Option::is_none")]
-    pub(crate) tcp: Option<String>,
-    #[serde(rename = "DockerContainerID", skip_serializing_if = "Option::is_none")]
-    pub(crate) docker_container_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) shell: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) args: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) interval: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) timeout: Option<String>,
-}
-
-/// Body of `/v1/agent/check/update/ID`.
-#[derive(Debug, Clone, Copy, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct CheckUpdate {
-    pub(crate) status: ConsulCheckStatus,
+    pub(crate) checks: Vec<serde_json::Value>,
 }
 
 #[cfg(test)]

@@ -39,6 +39,8 @@ const RPC_PORT: u16 = 8300;
 const SERF_PORT: u16 = 8301;
 /// Consul's port for its API with TLS.
 const HTTPS_PORT: u16 = 8501;
+/// The node's Consul accepts 4,096 connections, but this process may be limited to 1,024 file descriptors.
+const WATCH_CONNECTIONS: u32 = 512;
 
 /// The parts of a node with Consul.
 #[derive(Debug)]
@@ -70,6 +72,7 @@ impl ConsulBackend {
             .address(format!("unix:{}", socket.display()))
             // `members` detects failures faster than Consul.
             .node_health(false);
+        client.watch_connections = WATCH_CONNECTIONS;
         let recursors = host::upstream_resolvers()
             .into_iter()
             .map(|server| server.ip());

@@ -2,5 +2,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod file;
+#[cfg(feature = "http")]
+pub mod http;
 pub mod keyed_mutex;
 pub mod process;

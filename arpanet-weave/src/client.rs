@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{ErrorKind, Result};
-use reqwest::{Method, StatusCode};
+use arpanet_util::http::{client_builder, read_body};
+use reqwest::{Method, RequestBuilder, StatusCode};
 
 use crate::error::{backend_error, invalid_response, request_error, status_error};
 use crate::report::WeaveReport;
@@ -25,7 +26,6 @@ pub(crate) struct WeaveClient {
     base_url: String,
     /// The router's API address, for error messages.
     pub(crate) address: Arc<str>,
-    timeout: Duration,
 }
 
 impl WeaveClient {
@@ -37,10 +37,7 @@ impl WeaveClient {
             )
             .with_hint("use IP:PORT or the path of a Unix socket")
         };
-        let builder = reqwest::Client::builder()
-            .no_proxy()
-            .pool_max_idle_per_host(0)
-            .redirect(reqwest::redirect::Policy::none());
+        let builder = client_builder().pool_max_idle_per_host(0).timeout(timeout);
         let (builder, base) = if address.starts_with('/') {
             let builder = builder.unix_socket(Path::new(address));
             (builder, "http://localhost".to_owned())
@@ -56,13 +53,12 @@ impl WeaveClient {
                 .map_err(|error| invalid_address().with_source(error))?,
             base_url: base,
             address: address.into(),
-            timeout,
         })
     }
 
     /// Whether the router is ready. Until then it responds with 503.
     pub(crate) async fn is_ready(&self) -> Result<bool> {
-        let (status, body) = self.send_request(Method::GET, "/status", None).await?;
+        let (status, body) = self.send(self.request(Method::GET, "/status")).await?;
         match status {
             StatusCode::OK => Ok(true),
             StatusCode::SERVICE_UNAVAILABLE => Ok(false),
@@ -72,7 +68,7 @@ impl WeaveClient {
 
     /// Requests the router's report.
     pub(crate) async fn report(&self) -> Result<WeaveReport> {
-        let (status, body) = self.send_request(Method::GET, "/report", None).await?;
+        let (status, body) = self.send(self.request(Method::GET, "/report")).await?;
         if status != StatusCode::OK {
             return Err(status_error(&self.address, status, &body));
         }
@@ -93,45 +89,29 @@ impl WeaveClient {
         if peers.is_empty() {
             return Ok(());
         }
-        let form = peers
-            .iter()
-            .map(|peer| format!("peer={}", peer.to_string().replace(':', "%3A")))
-            .collect::<Vec<_>>()
-            .join("&");
-        let (status, body) = self.send_request(Method::POST, path, Some(form)).await?;
+        let form: Vec<_> = peers.iter().map(|peer| ("peer", peer)).collect();
+        let request = self.request(Method::POST, path).form(&form);
+        let (status, body) = self.send(request).await?;
         if status.is_success() {
             return Ok(());
         }
         Err(status_error(&self.address, status, &body))
     }
 
-    async fn send_request(
-        &self,
-        method: Method,
-        path: &str,
-        form: Option<String>,
-    ) -> Result<(StatusCode, String)> {
-        let mut request = self
-            .http
-            .request(method, format!("{}{path}", self.base_url))
-            // Without this header, the router expects a Go template.
-            .header("Accept", "application/json")
-            .timeout(self.timeout);
-        if let Some(form) = form {
-            request = request
-                .header("Content-Type", "application/x-www-form-urlencoded")
-                .body(form);
-        }
+    fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let request = self.http.request(method, self.base_url.clone() + path);
+        // Without this header, the router expects a Go template.
+        request.header("Accept", "application/json")
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<(StatusCode, String)> {
         let failed = |error| request_error(&self.address, error);
-        let mut response = request.send().await.map_err(failed)?;
+        let response = request.send().await.map_err(failed)?;
         let status = response.status();
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(failed)? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_RESPONSE_BYTES {
-                return Err(invalid_response(&self.address, "the response is too large"));
-            }
-        }
+        let body = read_body(response, MAX_RESPONSE_BYTES).await;
+        let Some(body) = body.map_err(failed)? else {
+            return Err(invalid_response(&self.address, "the response is too large"));
+        };
         let body =
             String::from_utf8(body).map_err(|error| invalid_response(&self.address, error))?;
         Ok((status, body))
@@ -213,7 +193,7 @@ mod tests {
         client.connect(&peers).await.unwrap();
         let request = serving.join().unwrap();
         assert!(request.starts_with("POST /connect HTTP/1.1"), "{request}");
-        let form = "peer=192.0.2.1%3A6783&peer=[2001%3Adb8%3A%3A1]%3A7000";
+        let form = "peer=192.0.2.1%3A6783&peer=%5B2001%3Adb8%3A%3A1%5D%3A7000";
         assert!(request.ends_with(form), "{request}");
     }
 

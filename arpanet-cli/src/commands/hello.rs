@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::http::client_builder;
 use clap::Args;
 
 use crate::output::print_result;
@@ -60,7 +61,7 @@ pub(crate) async fn fetch(args: &FetchArgs) -> Result<()> {
         let message = format!("could not fetch {}", args.url);
         Error::new(ErrorKind::Unavailable, message).with_source(source)
     };
-    let client = reqwest::Client::builder().timeout(HTTP_TIMEOUT).build();
+    let client = client_builder().timeout(HTTP_TIMEOUT).build();
     let request = client.map_err(failed)?.get(&args.url);
     let response = request.send().await.map_err(failed)?;
     let body = response.text().await.map_err(failed)?;

@@ -1,6 +1,6 @@
 //! Access control and TLS certificates of the node's Consul agent.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use arpanet_core::Result;
 use hkdf::Hkdf;
@@ -9,7 +9,7 @@ use sha2::Sha256;
 
 use super::ConsulAgentConfig;
 use crate::config::{AclToken, TlsConfig};
-use crate::tls::connector;
+use crate::tls::client_config;
 
 /// Port of the HTTP API with TLS, which is open if certificates are configured.
 pub(super) const HTTPS_PORT: u16 = 8501;
@@ -46,7 +46,7 @@ impl AgentTls {
         let tls = TlsConfig::default()
             .ca(&self.ca)
             .certificate(&self.certificate, &self.key);
-        connector(&tls).map(drop)
+        client_config(&tls).map(drop)
     }
 }
 
@@ -73,10 +73,9 @@ pub(super) fn add_access_control(
         }
     }
     if let Some(tls) = &settings.tls {
-        let path = |path: &Path| json!(path);
-        config["ca_file"] = path(&tls.ca);
-        config["cert_file"] = path(&tls.certificate);
-        config["key_file"] = path(&tls.key);
+        config["ca_file"] = json!(tls.ca);
+        config["cert_file"] = json!(tls.certificate);
+        config["key_file"] = json!(tls.key);
         config["verify_incoming"] = json!(true);
         config["verify_outgoing"] = json!(true);
         config["verify_server_hostname"] = json!(true);

@@ -61,7 +61,6 @@ impl ConsulAgent {
         if !role.admits() {
             return self.client.has_leader().await.map(drop);
         }
-        self.cluster_client.install_key(&key).await?;
         self.cluster_client.use_key(&key).await?;
         self.finish_key_rotation()
     }

@@ -19,8 +19,8 @@ use arpanet_core::admission::Membership;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 pub use self::access_control::AgentTls;
 pub use self::config::ConsulAgentConfig;
@@ -83,13 +83,7 @@ pub enum AgentState {
 #[derive(Debug)]
 struct RunningAgent {
     membership: Membership,
-    supervisor: JoinHandle<()>,
-}
-
-impl Drop for RunningAgent {
-    fn drop(&mut self) {
-        self.supervisor.abort();
-    }
+    _supervisor: AbortOnDropHandle<()>,
 }
 
 impl std::fmt::Debug for ConsulAgent {
@@ -212,7 +206,7 @@ impl ConsulAgent {
                 }
                 files::write_config(&self.config.config_file(), &config).await?;
                 files::remove(&self.config.key_rotation_marker())?;
-                self.spawn_process()?
+                supervisor::spawn_consul(&self.config, &self.spawn)?
             }
         };
         self.state
@@ -226,13 +220,9 @@ impl ConsulAgent {
         };
         *running = Some(RunningAgent {
             membership: membership.clone(),
-            supervisor: tokio::spawn(supervisor.keep_running(process)),
+            _supervisor: AbortOnDropHandle::new(tokio::spawn(supervisor.keep_running(process))),
         });
         Ok(())
-    }
-
-    fn spawn_process(&self) -> Result<ConsulProcess> {
-        supervisor::spawn_consul(&self.config, &self.spawn)
     }
 
     /// Whether this start bootstraps Consul's cluster. That includes the repetition of an interrupted bootstrap.

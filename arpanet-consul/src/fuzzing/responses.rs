@@ -1,27 +1,46 @@
 //! Generates responses of a faulty Consul.
 
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
 use arpanet_core::unstructured::Unstructured;
+use arpanet_core::{Error, ErrorKind, Result};
+use reqwest::StatusCode;
 use serde_json::{Value, json};
 
-/// Generates a response.
-pub(super) fn response(input: &mut Unstructured<'_>) -> Vec<u8> {
+use crate::query::QueryResult;
+
+type Response = (StatusCode, QueryResult<Vec<u8>>);
+
+/// Responses to the next requests, whatever those are. `None` stands for a failed connection.
+#[derive(Debug)]
+pub(crate) struct ResponseScript(Mutex<VecDeque<Option<Response>>>);
+
+impl ResponseScript {
+    pub(super) fn generate(input: &mut Unstructured<'_>) -> Self {
+        let responses = std::iter::from_fn(|| (!input.is_empty()).then(|| response(input)));
+        Self(Mutex::new(responses.collect()))
+    }
+
+    pub(crate) fn next_response(&self) -> Result<Response> {
+        let response = self.0.lock().unwrap().pop_front().flatten();
+        response.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the connection failed"))
+    }
+}
+
+fn response(input: &mut Unstructured<'_>) -> Option<Response> {
     const STATUS: [u16; 10] = [200, 200, 200, 200, 204, 404, 409, 403, 429, 500];
-    let status = input.choose(&STATUS);
-    let mut head = format!("HTTP/1.1 {status} Status\r\n");
-    if input.bool() {
-        head += &format!("X-Consul-Index: {}\r\n", input.number());
-    }
-    if input.byte() < 16 {
-        head += "X-Consul-KnownLeader: false\r\n";
-    }
-    let body = match input.byte() % 8 {
-        0 => input.bytes().to_vec(),
-        1 => return input.bytes().to_vec(),
-        2 => return [head.as_bytes(), b"\r\n", input.bytes()].concat(),
-        kind => body(kind, input).to_string().into_bytes(),
+    let status = StatusCode::from_u16(input.choose(&STATUS)).unwrap();
+    let result = QueryResult {
+        index: if input.bool() { input.number() } else { 0 },
+        has_leader: input.byte() >= 16,
+        value: match input.byte() % 8 {
+            0 | 2 => input.bytes().to_vec(),
+            1 => return None,
+            kind => body(kind, input).to_string().into_bytes(),
+        },
     };
-    head += &format!("Content-Length: {}\r\n\r\n", body.len());
-    [head.as_bytes(), &body].concat()
+    Some((status, result))
 }
 
 fn body(kind: u8, input: &mut Unstructured<'_>) -> Value {

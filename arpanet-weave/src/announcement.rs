@@ -1,4 +1,4 @@
-//! What a node publishes about its weave router: name and port. Routers that arpanet2 launches have known values, so their
+//! The name and port of a node's weave router, as it publishes them. Routers that arpanet2 launches have known values, so their
 //! announcement is optional.
 
 use arpanet_core::overlay::Announcement;

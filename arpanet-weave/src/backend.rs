@@ -7,15 +7,12 @@ use arpanet_core::admission::Membership;
 use arpanet_core::overlay::OverlayCapabilities;
 use arpanet_core::runtime::HostContainerRuntime;
 use arpanet_netlink::{Namespace, Netlink};
-use arpanet_router::{
-    LaunchContext, PacketTransport, RoutedOverlay, RouterConfig, Uplink, underlay_mtu,
-};
+use arpanet_router::{LaunchContext, PacketTransport, RoutedOverlay, RouterConfig, underlay_mtu};
 use async_trait::async_trait;
 
-use crate::bridge_port::UPLINK;
 use crate::config::{MIN_MTU, WeaveConfig};
 use crate::error::BACKEND;
-use crate::launcher::{Launcher, WeaveRouter};
+use crate::launcher::Launcher;
 use crate::running_weave::RunningWeave;
 
 /// Weave's own default MTU, in bytes.
@@ -57,23 +54,6 @@ impl Weave {
             launcher: Arc::new(Launcher::new(&config, host, engine)?),
             config,
         })
-    }
-
-    async fn start_session(
-        &self,
-        context: LaunchContext,
-        weave_router: WeaveRouter,
-    ) -> Result<RunningWeave> {
-        let router = context.launch_router(Uplink::ethernet(UPLINK)).await?;
-        let running = RunningWeave::new(
-            self.config.clone(),
-            Arc::clone(&self.launcher),
-            context,
-            weave_router,
-            router,
-        )?;
-        running.attach_namespace().await?;
-        Ok(running)
     }
 }
 
@@ -127,7 +107,8 @@ impl PacketTransport for Weave {
         // First, because it fails most often, and it undoes its own changes.
         let weave_router = self.launcher.ensure_running(&context.membership).await?;
         let is_new = weave_router.is_new;
-        let result = self.start_session(context, weave_router).await;
+        let (config, launcher) = (self.config.clone(), Arc::clone(&self.launcher));
+        let result = RunningWeave::start(config, launcher, context, weave_router).await;
         if result.is_err()
             && is_new
             && let Err(failure) = self.launcher.remove(&host).await

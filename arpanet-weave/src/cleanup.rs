@@ -1,14 +1,15 @@
 //! Removes links, firewall rules and files that a weave router leaves on the host. Weave's own `reset` is a script that needs
 //! Docker.
 
-use std::io;
+use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
 use std::path::Path;
 use std::process::{Command, Output};
 
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_netlink::{Namespace, Netlink};
 
-use crate::error::{backend_error, system_error};
+use crate::error::{backend_error, file_error, system_error};
 use crate::router_record::{RouterRecord, remove_file};
 
 /// The links that weave creates in addition to its bridge (net/bridge.go).
@@ -39,14 +40,7 @@ pub(crate) async fn remove_network(host: &Netlink, bridge: &str) -> Result<()> {
     }
     let namespace = host.namespace().clone();
     let bridge = bridge.to_owned();
-    let rules = tokio::task::spawn_blocking(move || remove_rules(&namespace, &bridge)).await;
-    result = result.and(rules.unwrap_or_else(|error| {
-        Err(backend_error(
-            ErrorKind::Internal,
-            "can't remove the firewall rules of weave",
-        )
-        .with_source(error))
-    }));
+    result = result.and(run_blocking(move || remove_rules(&namespace, &bridge)).await);
     if host.link(DATAPATH).await?.is_some() && host.delete_link(DATAPATH).await.is_err() {
         result = result.and(Err(backend_error(
             ErrorKind::Unsupported,
@@ -64,16 +58,8 @@ pub(crate) fn remove_files(directory: &Path) -> Result<()> {
     }
     RouterRecord::remove(directory)?;
     match std::fs::remove_dir(directory) {
-        Err(error)
-            if !matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty
-            ) =>
-        {
-            Err(system_error(
-                format!("can't delete {}", directory.display()),
-                error,
-            ))
+        Err(error) if !matches!(error.kind(), NotFound | DirectoryNotEmpty) => {
+            Err(file_error("delete", directory, error))
         }
         _ => Ok(()),
     }
@@ -134,8 +120,7 @@ fn run_iptables(namespace: &Namespace, table: &str, arguments: &[String]) -> Res
 /// Returns the `iptables` arguments that delete weave's rules and then its chains, from the output of `iptables -S`.
 fn removal_commands(rules: &str, bridge: &str) -> Vec<Vec<String>> {
     let (mut deletions, mut chains) = (Vec::new(), Vec::new());
-    for line in rules.lines() {
-        let mut words = split_words(line);
+    for mut words in rules.lines().filter_map(shlex::split) {
         let is_weave_chain = |word: &str| word == NAT_CHAIN || word.starts_with("WEAVE-");
         match words.first().map(String::as_str) {
             Some("-N") if words.get(1).is_some_and(|name| is_weave_chain(name)) => {
@@ -160,33 +145,6 @@ fn removal_commands(rules: &str, bridge: &str) -> Vec<Vec<String>> {
     }
     let chains = chains.into_iter().map(|chain| vec!["-X".to_owned(), chain]);
     deletions.into_iter().chain(chains).collect()
-}
-
-/// Splits a line of `iptables -S` into words. Quoted words can contain spaces and escaped quotation marks.
-fn split_words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quoted, mut has_content) =
-        (Vec::new(), String::new(), false, false);
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '"' => {
-                quoted = !quoted;
-                has_content = true;
-            }
-            '\\' if quoted => word.extend(characters.next()),
-            ' ' if !quoted => {
-                if has_content || !word.is_empty() {
-                    words.push(std::mem::take(&mut word));
-                }
-                has_content = false;
-            }
-            character => word.push(character),
-        }
-    }
-    if has_content || !word.is_empty() {
-        words.push(word);
-    }
-    words
 }
 
 #[cfg(test)]
@@ -240,14 +198,5 @@ mod tests {
                 "-X WEAVE"
             ]
         );
-    }
-
-    #[test]
-    fn splits_quoted_words() {
-        assert_eq!(
-            split_words(r#"-A X --comment "a \"b\" c" -j Y"#),
-            ["-A", "X", "--comment", "a \"b\" c", "-j", "Y"]
-        );
-        assert_eq!(split_words(r#"a  "" b"#), ["a", "", "b"]);
     }
 }

@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, NodeAddr};
 
+use self::UnreachableReason::{
+    ConnectFailed, ConnectionReset, NameCollision, NoResponse, NoRoute, NotConnected, Other,
+    SelfConnection, WrongPassword,
+};
 use crate::PeerName;
 use crate::error::backend_error;
 use crate::report::{ConnectionState, RouterReport};
@@ -40,23 +44,21 @@ pub(crate) fn diagnose(
     endpoint: Option<SocketAddr>,
 ) -> Result<(), UnreachableReason> {
     if router.peer_name() == Some(name) {
-        return Err(UnreachableReason::NameCollision(format!(
-            "both have the name {name}"
-        )));
+        return Err(NameCollision(format!("both have the name {name}")));
     }
     if router.has_route(name) {
         return Ok(());
     }
     if router.connection_with(name).is_some() {
-        return Err(UnreachableReason::NoRoute);
+        return Err(NoRoute);
     }
     let attempt = endpoint.and_then(|endpoint| router.outbound_connection(endpoint));
     let Some(attempt) = attempt else {
-        return Err(UnreachableReason::NotConnected);
+        return Err(NotConnected);
     };
     Err(match attempt.state {
-        ConnectionState::Established | ConnectionState::Pending => UnreachableReason::NoRoute,
-        ConnectionState::Connecting if attempt.info.is_empty() => UnreachableReason::NoResponse,
+        ConnectionState::Established | ConnectionState::Pending => NoRoute,
+        ConnectionState::Connecting if attempt.info.is_empty() => NoResponse,
         _ => parse_connection_info(&attempt.info),
     })
 }
@@ -66,33 +68,30 @@ fn parse_connection_info(info: &str) -> UnreachableReason {
     let info = Error::sanitize(info.split(", retry: ").next().unwrap_or_default());
     let contains = |text: &str| info.contains(text);
     if contains("Unable to decrypt TCP msg") {
-        UnreachableReason::WrongPassword
+        WrongPassword
     } else if contains("peer names collision") {
-        UnreachableReason::NameCollision(info)
+        NameCollision(info)
     } else if contains("cannot connect to ourself") {
-        UnreachableReason::SelfConnection
+        SelfConnection
     } else if contains("connection reset by peer") || contains("EOF") || contains("broken pipe") {
-        UnreachableReason::ConnectionReset
+        ConnectionReset
     } else if contains("i/o timeout") || contains("connection timed out") || info.is_empty() {
-        UnreachableReason::NoResponse
+        NoResponse
     } else if info.starts_with("dial ") {
-        UnreachableReason::ConnectFailed(info)
+        ConnectFailed(info)
     } else {
-        UnreachableReason::Other(info)
+        Other(info)
     }
 }
 
 impl UnreachableReason {
     /// Whether the failure is permanent until a person fixes its cause.
     pub(crate) const fn is_permanent(&self) -> bool {
-        matches!(
-            self,
-            Self::WrongPassword | Self::NameCollision(_) | Self::SelfConnection
-        )
+        matches!(self, WrongPassword | NameCollision(_) | SelfConnection)
     }
 }
 
-/// What the reports have shown about a peer over time.
+/// The state of a peer over several reports.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionHistory {
     last_failure: Option<UnreachableReason>,
@@ -114,7 +113,7 @@ impl ConnectionHistory {
         endpoint: Option<SocketAddr>,
     ) {
         self.last_failure = diagnose(router, name, endpoint).err();
-        self.saw_wrong_password |= self.last_failure == Some(UnreachableReason::WrongPassword);
+        self.saw_wrong_password |= self.last_failure == Some(WrongPassword);
         let (first, _) = self
             .terminations
             .unwrap_or((router.termination_count, router.termination_count));
@@ -175,12 +174,9 @@ impl ConnectionHistory {
                 "check that arpanet2 runs there, and that firewalls allow UDP between the hosts",
             ),
             // The last failure may only be due to a restart of the router.
-            Some(_) if self.saw_wrong_password => self.describe(
-                &UnreachableReason::WrongPassword,
-                node,
-                endpoint,
-                Some(limit),
-            ),
+            Some(_) if self.saw_wrong_password => {
+                self.describe(&WrongPassword, node, endpoint, Some(limit))
+            }
             Some(failure) => self.describe(failure, node, endpoint, Some(limit)),
         }
     }
@@ -197,68 +193,49 @@ impl ConnectionHistory {
         let duration = limit.map_or_else(String::new, |limit| format!(" within {limit:?}"));
         let ports = "check that firewalls allow weave's ports between the hosts (TCP and UDP 6783 and UDP 6784 by default)";
         let passwords = "all routers need the same password: check that the node is in this cluster, and that arpanet2 has launched its router";
+        let error = |kind, problem: &str| backend_error(kind, format!("{router} {problem}"));
+        let timeout = |problem: &str| error(ErrorKind::Timeout, &format!("{problem}{duration}"));
         match failure {
-            UnreachableReason::NotConnected => {
-                let closed_connections = self
-                    .terminations
-                    .map_or(0, |(first, last)| last.saturating_sub(first));
-                let error = backend_error(
-                    ErrorKind::Timeout,
-                    format!("{router} has not connected{duration}"),
-                );
+            NotConnected => {
+                let (first, last) = self.terminations.unwrap_or_default();
+                let error = timeout("has not connected");
                 // On the listening side, closed connections are the only sign of a wrong password.
-                match closed_connections {
+                match last.saturating_sub(first) {
                     0 => error.with_hint(ports),
-                    closed_connections => error
-                        .with_source(backend_error(
-                            ErrorKind::Unauthenticated,
-                            format!("{closed_connections} connections of this router were closed meanwhile, which is typical of different passwords"),
-                        ))
-                        .with_hint(passwords),
+                    closed => {
+                        let cause = format!(
+                            "{closed} connections of this router were closed meanwhile, which is typical of different passwords"
+                        );
+                        error.with_source(cause).with_hint(passwords)
+                    }
                 }
             }
-            UnreachableReason::NoRoute => backend_error(
-                ErrorKind::Timeout,
-                format!("{router} is connected, but weave had no route to it{duration}"),
-            )
-            .with_hint(ports),
-            UnreachableReason::NoResponse => backend_error(
-                ErrorKind::Timeout,
-                format!("{router} did not respond{duration}"),
-            )
-            .with_hint(ports),
-            UnreachableReason::ConnectFailed(message) => backend_error(
-                ErrorKind::Timeout,
-                format!("this node's router could not connect to {router}{duration}"),
-            )
-            .with_source(backend_error(ErrorKind::Unavailable, message.clone()))
-            .with_hint("check that the router is running and uses this port"),
-            UnreachableReason::WrongPassword => backend_error(
-                ErrorKind::Unauthenticated,
-                format!("{router} has another password than this node"),
-            )
-            .with_hint(passwords),
-            UnreachableReason::ConnectionReset => backend_error(
-                ErrorKind::Timeout,
-                format!("{router} closed the connection{duration}"),
-            )
-            .with_hint(passwords),
-            UnreachableReason::NameCollision(message) => backend_error(
-                ErrorKind::Conflict,
-                format!("{router} has the same name as this node's router"),
-            )
-            .with_source(backend_error(ErrorKind::Conflict, message.clone()))
-            .with_hint("names are derived from node addresses: check that no two nodes have the same address"),
-            UnreachableReason::SelfConnection => backend_error(
-                ErrorKind::Conflict,
-                format!("the endpoint of {router} belongs to this node's own router"),
-            )
-            .with_hint("check that the node advertises its own underlay address"),
-            UnreachableReason::Other(message) => backend_error(
-                ErrorKind::Timeout,
-                format!("{router} did not connect{duration}"),
-            )
-            .with_source(backend_error(ErrorKind::Unavailable, message.clone())),
+            NoRoute => timeout("is connected, but weave had no route to it").with_hint(ports),
+            NoResponse => timeout("did not respond").with_hint(ports),
+            ConnectionReset => timeout("closed the connection").with_hint(passwords),
+            Other(cause) => timeout("did not connect").with_source(cause.as_str()),
+            ConnectFailed(cause) => {
+                let message = format!("this node's router could not connect to {router}{duration}");
+                backend_error(ErrorKind::Timeout, message)
+                    .with_source(cause.as_str())
+                    .with_hint("check that the router is running and uses this port")
+            }
+            WrongPassword => {
+                let problem = "has another password than this node";
+                error(ErrorKind::Unauthenticated, problem).with_hint(passwords)
+            }
+            NameCollision(cause) => {
+                let problem = "has the same name as this node's router";
+                let hint = "names are derived from node addresses: check that no two nodes have the same address";
+                error(ErrorKind::Conflict, problem)
+                    .with_source(cause.as_str())
+                    .with_hint(hint)
+            }
+            SelfConnection => {
+                let message = format!("the endpoint of {router} belongs to this node's own router");
+                backend_error(ErrorKind::Conflict, message)
+                    .with_hint("check that the node advertises its own underlay address")
+            }
         }
     }
 }
@@ -288,18 +265,13 @@ mod tests {
     use super::*;
     use crate::report::WeaveReport;
 
-    fn parse_recording(text: &str) -> RouterReport {
-        serde_json::from_str::<WeaveReport>(text).unwrap().router
+    fn recording(name: &str) -> RouterReport {
+        let text = std::fs::read_to_string(format!("tests/recordings/{name}.json")).unwrap();
+        serde_json::from_str::<WeaveReport>(&text).unwrap().router
     }
 
-    macro_rules! failure {
-        ($name:literal) => {
-            parse_recording(include_str!(concat!(
-                "../tests/recordings/failures/",
-                $name,
-                ".report.json"
-            )))
-        };
+    fn failure(name: &str) -> RouterReport {
+        recording(&format!("failures/{name}.report"))
     }
 
     fn name(number: u8) -> PeerName {
@@ -326,29 +298,23 @@ mod tests {
 
     #[test]
     fn reports_peers_with_a_route_as_routed() {
-        let router = parse_recording(include_str!("../tests/recordings/three-peers/report.json"));
+        let router = recording("three-peers/report");
         for number in [2, 3] {
             assert_eq!(diagnose(&router, name(number), at(number)), Ok(()));
         }
+        assert_eq!(diagnose(&router, name(9), at(9)), Err(NotConnected));
         assert_eq!(
-            diagnose(&router, name(9), at(9)),
-            Err(UnreachableReason::NotConnected)
-        );
-        assert_eq!(
-            diagnose(&failure!("lone-peer"), name(2), None),
-            Err(UnreachableReason::NotConnected)
+            diagnose(&failure("lone-peer"), name(2), None),
+            Err(NotConnected)
         );
     }
 
     #[test]
     fn established_connections_are_not_routed_yet() {
-        let router = failure!("established-no-routes-yet");
+        let router = failure("established-no-routes-yet");
         // Also if the peer has opened the connection, from another port than its listening port.
         for endpoint in [at(2), None] {
-            assert_eq!(
-                diagnose(&router, name(2), endpoint),
-                Err(UnreachableReason::NoRoute)
-            );
+            assert_eq!(diagnose(&router, name(2), endpoint), Err(NoRoute));
         }
         let error = history_of(&[router], 2).timeout_error(node(), at(2), LIMIT);
         assert_eq!(error.kind(), ErrorKind::Timeout);
@@ -357,36 +323,29 @@ mod tests {
 
     #[test]
     fn detects_a_wrong_password_on_the_dialing_side() {
-        let history = history_of(&[failure!("wrong-password-dialler")], 1);
+        let history = history_of(&[failure("wrong-password-dialler")], 1);
         let error = history.permanent_error(node(), at(1)).unwrap();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);
         assert!(error.to_string().contains("another password"), "{error}");
         // A connection reset can have other causes, so it is not reported as a wrong password.
-        let mut reset = failure!("wrong-password-dialler");
+        let mut reset = failure("wrong-password-dialler");
         reset.connections[0].info =
             "read tcp 192.168.77.2:41170->192.168.77.1:6783: read: connection reset by peer, retry: soon".to_owned();
         let history = history_of(&[reset], 1);
         assert!(history.permanent_error(node(), at(1)).is_none());
-        assert!(
-            history
-                .timeout_error(node(), at(1), LIMIT)
-                .hint()
-                .unwrap()
-                .contains("password")
-        );
+        let error = history.timeout_error(node(), at(1), LIMIT);
+        assert!(error.hint().unwrap().contains("password"));
         // Unless another report has shown the wrong password.
-        let mut down = failure!("wrong-password-dialler");
+        let mut down = failure("wrong-password-dialler");
         down.connections.clear();
-        let history = history_of(&[failure!("wrong-password-dialler"), down], 1);
-        assert_eq!(
-            history.timeout_error(node(), at(1), LIMIT).kind(),
-            ErrorKind::Unauthenticated
-        );
+        let history = history_of(&[failure("wrong-password-dialler"), down], 1);
+        let error = history.timeout_error(node(), at(1), LIMIT);
+        assert_eq!(error.kind(), ErrorKind::Unauthenticated);
     }
 
     #[test]
     fn suspects_a_wrong_password_on_the_listening_side() {
-        let before = failure!("wrong-password-listener");
+        let before = failure("wrong-password-listener");
         let mut after = before.clone();
         after.termination_count += 3;
         let error = history_of(&[before.clone(), after], 2).timeout_error(node(), None, LIMIT);
@@ -399,22 +358,14 @@ mod tests {
 
     #[test]
     fn distinguishes_network_failures_from_wrong_passwords() {
-        let connecting = failure!("refused-and-connecting");
-        assert_eq!(
-            diagnose(
-                &connecting,
-                name(9),
-                Some("192.168.77.99:6783".parse().unwrap())
-            ),
-            Err(UnreachableReason::NoResponse)
-        );
+        let connecting = failure("refused-and-connecting");
+        assert_eq!(diagnose(&connecting, name(9), at(99)), Err(NoResponse));
         for router in [
             connecting,
-            failure!("refused-and-noroute"),
-            failure!("retrying"),
+            failure("refused-and-noroute"),
+            failure("retrying"),
         ] {
-            let Err(UnreachableReason::ConnectFailed(words)) = diagnose(&router, name(2), at(2))
-            else {
+            let Err(ConnectFailed(words)) = diagnose(&router, name(2), at(2)) else {
                 panic!("{:?}", diagnose(&router, name(2), at(2)));
             };
             assert!(words.ends_with("connection refused"), "{words}");
@@ -426,8 +377,8 @@ mod tests {
 
     #[test]
     fn reports_a_peer_that_never_responds() {
-        let router = failure!("refused-and-connecting");
-        let unresponsive: Option<SocketAddr> = Some("192.168.77.99:6783".parse().unwrap());
+        let router = failure("refused-and-connecting");
+        let unresponsive: Option<SocketAddr> = at(99);
         let mut history = ConnectionHistory::default();
         history.add(&router, name(9), unresponsive);
         let error = history.timeout_error(node(), unresponsive, LIMIT);
@@ -438,15 +389,15 @@ mod tests {
     #[test]
     fn reports_name_collisions() {
         let mut collision = ConnectionHistory::default();
-        collision.add(&failure!("name-collision"), name(2), at(1));
+        collision.add(&failure("name-collision"), name(2), at(1));
         // Also if the peer's expected name is this router's own.
-        for history in [collision, history_of(&[failure!("lone-peer")], 1)] {
+        for history in [collision, history_of(&[failure("lone-peer")], 1)] {
             let error = history.permanent_error(node(), at(1)).unwrap();
             assert_eq!(error.kind(), ErrorKind::Conflict);
             assert!(error.to_string().contains("same name"), "{error}");
         }
         let mut itself = ConnectionHistory::default();
-        itself.add(&failure!("connect-to-self"), name(2), at(1));
+        itself.add(&failure("connect-to-self"), name(2), at(1));
         let error = itself.permanent_error(node(), at(1)).unwrap();
         assert!(error.to_string().contains("own router"), "{error}");
     }
@@ -456,7 +407,7 @@ mod tests {
         let restarts = |count: u64| -> Vec<RouterReport> {
             (0..count)
                 .map(|start| {
-                    let mut router = failure!("established-no-routes-yet");
+                    let mut router = failure("established-no-routes-yet");
                     for peer in &mut router.peers {
                         peer.uid += start;
                         peer.nick_name = format!("h{}", start % 2 + 2);
@@ -465,12 +416,8 @@ mod tests {
                 })
                 .collect()
         };
-        assert_eq!(
-            history_of(&restarts(2), 2)
-                .timeout_error(node(), at(2), LIMIT)
-                .kind(),
-            ErrorKind::Timeout
-        );
+        let error = history_of(&restarts(2), 2).timeout_error(node(), at(2), LIMIT);
+        assert_eq!(error.kind(), ErrorKind::Timeout);
         let error = history_of(&restarts(3), 2).timeout_error(node(), at(2), LIMIT);
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(error.to_string().contains("h2 and h3"), "{error}");

@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::io;
+use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind};
 use reqwest::StatusCode;
@@ -24,6 +25,16 @@ pub(crate) fn system_error(message: impl Into<String>, error: io::Error) -> Erro
     backend_error(kind, message).with_source(error)
 }
 
+/// Creates the error for a failed action on a file, such as `read`.
+pub(crate) fn file_error(action: &str, path: &Path, error: io::Error) -> Error {
+    system_error(format!("can't {action} {}", path.display()), error)
+}
+
+/// Creates an error that describes a problem of the router at this address.
+fn router_error(kind: ErrorKind, address: &str, problem: &str) -> Error {
+    backend_error(kind, format!("the weave router at {address} {problem}"))
+}
+
 /// Converts an unsuccessful response.
 pub(crate) fn status_error(address: &str, status: StatusCode, body: &str) -> Error {
     let kind = match status.as_u16() {
@@ -32,67 +43,40 @@ pub(crate) fn status_error(address: &str, status: StatusCode, body: &str) -> Err
         503 => ErrorKind::Unavailable,
         _ => ErrorKind::Internal,
     };
-    backend_error(kind, status_message(address, status, body))
-}
-
-fn status_message(address: &str, status: StatusCode, body: &str) -> String {
-    let message = Error::sanitize(body);
-    if message.is_empty() {
-        let status = status.as_u16();
-        return format!("the weave router at {address} returned status {status} without a message");
-    }
-    format!("the weave router at {address} returned an error: {message}")
+    let problem = match Error::sanitize(body).as_str() {
+        "" => format!("returned status {} without a message", status.as_u16()),
+        message => format!("returned an error: {message}"),
+    };
+    router_error(kind, address, &problem)
 }
 
 /// Creates the error for a response that is not from a supported version of weave.
-pub(crate) fn invalid_response(
-    address: &str,
-    cause: impl Into<Box<dyn StdError + Send + Sync>>,
-) -> Error {
-    backend_error(
-        ErrorKind::Incompatible,
-        format!("the response from {address} is not from a supported weave router"),
-    )
-    // The message can contain parts of the response.
-    .with_source(Error::sanitize(&cause.into().to_string()))
-    .with_hint("supported versions are 2.8 and 2.9")
+pub(crate) fn invalid_response(address: &str, cause: impl ToString) -> Error {
+    let message = format!("the response from {address} is not from a supported weave router");
+    backend_error(ErrorKind::Incompatible, message)
+        // The message can contain parts of the response.
+        .with_source(Error::sanitize(&cause.to_string()))
+        .with_hint("supported versions are 2.8 and 2.9")
 }
 
 /// Converts an error of the HTTP client: no response, or an incomplete one.
 pub(crate) fn request_error(address: &str, error: reqwest::Error) -> Error {
-    if error.is_timeout() {
-        return backend_error(
-            ErrorKind::Timeout,
-            format!("the weave router at {address} did not respond in time"),
-        )
-        .with_source(error);
-    }
-    let is_incomplete = error.is_body() || error.is_decode();
-    let problem = if is_incomplete {
-        "sent an incomplete response"
+    let (kind, problem) = if error.is_timeout() {
+        (ErrorKind::Timeout, "did not respond in time")
+    } else if error.is_body() || error.is_decode() {
+        (ErrorKind::Unavailable, "sent an incomplete response")
     } else {
-        "does not respond"
+        (ErrorKind::Unavailable, "does not respond")
     };
-    backend_error(
-        ErrorKind::Unavailable,
-        format!("the weave router at {address} {problem}"),
-    )
-    .with_source(error)
+    router_error(kind, address, problem).with_source(error)
 }
 
 /// Whether the error means that no router is running: the connection was refused, or there is no socket.
 pub(crate) fn is_not_running(error: &Error) -> bool {
-    let mut cause: Option<&(dyn StdError + 'static)> = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return matches!(
-                error.kind(),
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
-            );
-        }
-        cause = error.source();
-    }
-    false
+    use io::ErrorKind::{ConnectionRefused, NotFound};
+    std::iter::successors(error.source(), |&cause| cause.source())
+        .find_map(|cause| cause.downcast_ref::<io::Error>())
+        .is_some_and(|cause| matches!(cause.kind(), ConnectionRefused | NotFound))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use arpanet_util::process::ProcessIdentity;
 
 use crate::cleanup::{self, LOG};
 use crate::config::WeaveConfig;
-use crate::error::system_error;
+use crate::error::file_error;
 use crate::launcher::WeaveRouter;
 use crate::password::fingerprint;
 use crate::router_record::remove_file;
@@ -47,7 +47,8 @@ impl LaunchSpec {
         let name = PeerName::from_node(membership.local_node.node);
         let password = config.encryption.then(|| {
             let configured = config.password.clone();
-            configured.unwrap_or_else(|| RouterPassword::from_membership(membership))
+            configured
+                .unwrap_or_else(|| RouterPassword::derive(&membership.cluster, &membership.key))
         });
         let arguments = arguments(config, name, membership.local_node.name.as_str(), host);
         let program = config.binary.as_deref().map(Path::to_string_lossy);
@@ -103,7 +104,7 @@ impl LaunchSpec {
         directory: &Path,
         host: &Namespace,
     ) -> Result<Option<ProcessIdentity>> {
-        let failed = |error| system_error(format!("can't start {}", program.display()), error);
+        let failed = |error| file_error("start", program, error);
         remove_file(&directory.join(LOG))?;
         let log = OpenOptions::new()
             // The agent truncates the log while the router writes to it.
@@ -186,9 +187,8 @@ pub(crate) fn is_local_ip(ip: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use arpanet_core::admission::{ClusterKey, NodeInfo, Secret};
-    use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster};
     use arpanet_router::RouterConfig;
+    use arpanet_router::testing::membership;
 
     use super::*;
 
@@ -239,21 +239,14 @@ mod tests {
     #[test]
     fn fingerprint_depends_on_password_and_arguments() {
         let config = WeaveConfig::new(RouterConfig::new("/l"), "/f");
-        let print = |config: &WeaveConfig, key| {
-            let node = NodeInfo::new("0.1".parse().unwrap(), "one".parse().unwrap(), Role::Boot);
-            let membership = Membership::new(
-                node,
-                NodePublicKey::from_bytes([1; 32]),
-                ClusterId::from_bytes([7; 16]),
-                ClusterKey::new(1, Secret::from_bytes([key; 32])),
-                Roster::default(),
-            );
+        let hash = |config: &WeaveConfig, key| {
+            let membership = membership("0.1".parse().unwrap(), ([192, 0, 2, 1], 1).into(), key);
             LaunchSpec::new(config, None, &membership, None).fingerprint
         };
-        assert_eq!(print(&config, 9), print(&config, 9));
-        assert_ne!(print(&config, 9), print(&config, 8));
-        assert_ne!(print(&config, 9), print(&config.clone().port(7000), 9));
+        assert_eq!(hash(&config, 9), hash(&config, 9));
+        assert_ne!(hash(&config, 9), hash(&config, 8));
+        assert_ne!(hash(&config, 9), hash(&config.clone().port(7000), 9));
         let open = config.encryption(false);
-        assert_eq!(print(&open, 9), print(&open, 8));
+        assert_eq!(hash(&open, 9), hash(&open, 8));
     }
 }

@@ -20,7 +20,7 @@ use crate::PeerName;
 use crate::cleanup::{self, DATABASE, LOG, RESTART_SENTINEL};
 use crate::client::WeaveClient;
 use crate::config::{ExistingRouter, WeaveConfig};
-use crate::error::{backend_error, is_not_running, system_error};
+use crate::error::{backend_error, file_error, is_not_running, system_error};
 use crate::launch_spec::{CONTAINER_NAME, LaunchSpec, is_local_ip};
 use crate::log;
 use crate::report::WeaveReport;
@@ -38,18 +38,6 @@ pub(crate) struct WeaveRouter {
     pub(crate) is_managed: bool,
     /// Whether the current call has launched it.
     pub(crate) is_new: bool,
-}
-
-/// What was found at the address of weave's HTTP API.
-#[derive(Debug)]
-enum DetectedRouter {
-    NotRunning,
-    /// A router that arpanet2 has launched with the current settings.
-    UpToDate,
-    /// A router that arpanet2 has launched with other settings.
-    Outdated,
-    /// A router that arpanet2 has not launched.
-    Unmanaged(Box<WeaveReport>),
 }
 
 /// The program that is launched.
@@ -104,19 +92,27 @@ impl Launcher {
             // The launching process was killed before it recorded the router's process.
             self.remove_container(record).await?;
         }
-        match self.find_router(record.as_ref(), &spec).await? {
-            DetectedRouter::UpToDate => match self.wait_until_ready(&spec, record.as_ref()).await {
-                Ok(()) => return Ok(spec.to_router(false)),
-                // The router is running but not working.
-                Err(error) => {
-                    tracing::warn!(%error, "the weave router does not work and is restarted")
-                }
-            },
-            DetectedRouter::Outdated => {
-                tracing::info!("the weave router is restarted with new settings")
+        let running = record.as_ref().filter(|record| record.is_running());
+        let has_node_name =
+            |report: &WeaveReport| report.router.peer_name().and_then(PeerName::node).is_some();
+        match self.client.report().await {
+            Ok(report) if running.is_none() || !has_node_name(&report) => {
+                return self.adopt(&report);
             }
-            DetectedRouter::Unmanaged(report) => return self.adopt(&report),
-            DetectedRouter::NotRunning => {}
+            Err(error) if running.is_none() && !is_not_running(&error) => {
+                return Err(self.address_in_use(error));
+            }
+            // A launched router may still be starting. `wait_until_ready` detects if it hangs.
+            _ => {}
+        }
+        if let Some(record) = running {
+            if record.fingerprint != spec.fingerprint {
+                tracing::info!("the weave router is restarted with new settings");
+            } else if let Err(error) = self.wait_until_ready(&spec, record).await {
+                tracing::warn!(%error, "the weave router does not work and is restarted");
+            } else {
+                return Ok(spec.to_router(false));
+            }
         }
         if let Some(record) = &record {
             self.stop(record).await?;
@@ -127,10 +123,7 @@ impl Launcher {
     /// Checks whether [`ensure_running`](Self::ensure_running) would fail, without changes to the host.
     pub(crate) async fn preflight(&self) -> Result<()> {
         let record = RouterRecord::read(&self.config.directory)?;
-        if record
-            .as_ref()
-            .is_some_and(|record| record.running_process().is_some())
-        {
+        if record.is_some_and(|record| record.is_running()) {
             return Ok(());
         }
         match self.client.report().await {
@@ -146,7 +139,7 @@ impl Launcher {
     /// Whether the launched router has exited unexpectedly.
     pub(crate) fn has_exited(&self) -> bool {
         RouterRecord::read(&self.config.directory)
-            .is_ok_and(|record| record.is_some_and(|record| record.running_process().is_none()))
+            .is_ok_and(|record| record.is_some_and(|record| !record.is_running()))
     }
 
     /// Stops the launched router and removes its traces from the host. Keeps unmanaged routers, and a bridge that existed
@@ -189,34 +182,6 @@ impl Launcher {
         };
         let image = self.engine.is_some().then_some(&*self.config.image);
         Ok(LaunchSpec::new(&self.config, image, membership, host))
-    }
-
-    async fn find_router(
-        &self,
-        record: Option<&RouterRecord>,
-        spec: &LaunchSpec,
-    ) -> Result<DetectedRouter> {
-        let is_running = record.is_some_and(|record| record.running_process().is_some());
-        let has_same_settings = record.is_some_and(|record| record.fingerprint == spec.fingerprint);
-        let managed = || {
-            if has_same_settings {
-                DetectedRouter::UpToDate
-            } else {
-                DetectedRouter::Outdated
-            }
-        };
-        match self.client.report().await {
-            Ok(report)
-                if is_running && report.router.peer_name().and_then(PeerName::node).is_some() =>
-            {
-                Ok(managed())
-            }
-            Ok(report) => Ok(DetectedRouter::Unmanaged(Box::new(report))),
-            // The router may still be starting. `wait_until_ready` detects if it hangs.
-            Err(_) if is_running => Ok(managed()),
-            Err(error) if is_not_running(&error) => Ok(DetectedRouter::NotRunning),
-            Err(error) => Err(self.address_in_use(error)),
-        }
     }
 
     /// Creates the error for a program at the API address that is not a working router.
@@ -298,10 +263,7 @@ impl Launcher {
                 ErrorKind::InvalidInput,
                 format!("{} is not a file", program.display()),
             )),
-            Err(error) => Err(system_error(
-                format!("can't find weave's program {}", program.display()),
-                error,
-            )),
+            Err(error) => Err(file_error("find weave's program", program, error)),
         }
     }
 
@@ -340,9 +302,7 @@ impl Launcher {
             .recursive(true)
             .mode(0o700)
             .create(directory);
-        created.map_err(|error| {
-            system_error(format!("can't create {}", directory.display()), error)
-        })?;
+        created.map_err(|error| file_error("create", directory, error))?;
         // With this file, weave would ignore new peers and connect to earlier ones.
         crate::router_record::remove_file(&directory.join(RESTART_SENTINEL))?;
         let mut record = RouterRecord {
@@ -362,18 +322,12 @@ impl Launcher {
                 })
             }
         };
-        let recorded = match process {
-            Ok(process) => {
-                record.process = process;
-                record.write(directory).await
-            }
-            Err(error) => Err(error),
+        let start = async {
+            record.process = process?;
+            record.write(directory).await?;
+            self.wait_until_ready(spec, &record).await
         };
-        let result = match recorded {
-            Ok(()) => self.wait_until_ready(spec, Some(&record)).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = result {
+        if let Err(error) = start.await {
             if let Err(error) = self.clean_up(&host, &record).await {
                 tracing::error!(error = %error, "can't remove all traces of the weave router");
             }
@@ -383,23 +337,15 @@ impl Launcher {
     }
 
     /// Waits until the router is ready and has the expected name.
-    async fn wait_until_ready(
-        &self,
-        spec: &LaunchSpec,
-        record: Option<&RouterRecord>,
-    ) -> Result<()> {
+    async fn wait_until_ready(&self, spec: &LaunchSpec, record: &RouterRecord) -> Result<()> {
         let timeout = self.config.launch_timeout();
         let deadline = Instant::now() + timeout;
         let mut last_error = None;
         loop {
-            if record.is_none_or(|record| record.running_process().is_none()) {
-                return Err(self
-                    .error_with_log(
-                        ErrorKind::Unavailable,
-                        "the weave router exited during its start",
-                        last_error,
-                    )
-                    .await);
+            if !record.is_running() {
+                let message = "the weave router exited during its start";
+                let error = self.error_with_log(ErrorKind::Unavailable, message, last_error);
+                return Err(error.await);
             }
             let requests = async {
                 let ready = self.client.is_ready().await?;
@@ -479,7 +425,7 @@ impl Launcher {
 }
 
 async fn terminate(record: &RouterRecord) -> Result<()> {
-    let Some(process) = record.running_process() else {
+    let Some(process) = &record.process else {
         return Ok(());
     };
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use arpanet_core::{Error, ErrorKind, NodeAddr};
+use hex::FromHex;
 
 use crate::error::backend_error;
 
@@ -49,10 +50,8 @@ impl FromStr for PeerName {
         let mut name = [0; 6];
         let mut parts = text.split(':');
         for byte in &mut name {
-            let digits = parts.next().filter(|digits| digits.len() == 2);
-            *byte = digits
-                .and_then(|digits| u8::from_str_radix(digits, 16).ok())
-                .ok_or_else(|| invalid_name(text))?;
+            let digits = parts.next().unwrap_or_default();
+            [*byte] = <[u8; 1]>::from_hex(digits).map_err(|_| invalid_name(text))?;
         }
         match parts.next() {
             None => Ok(Self(name)),

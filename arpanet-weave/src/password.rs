@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use arpanet_core::admission::{ClusterKey, Membership};
+use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::ClusterId;
 use hkdf::Hkdf;
 use serde::{Deserialize, Serialize, Serializer};
@@ -35,11 +35,7 @@ impl RouterPassword {
             result.is_ok(),
             "32 bytes are a valid length for HKDF-SHA256"
         );
-        Self(Zeroizing::new(hex(derived.as_slice())))
-    }
-
-    pub(crate) fn from_membership(membership: &Membership) -> Self {
-        Self::derive(&membership.cluster, &membership.key)
+        Self(Zeroizing::new(hex::encode(derived.as_slice())))
     }
 
     /// Returns the password, which must not be logged.
@@ -75,15 +71,7 @@ pub(crate) fn fingerprint<'a>(parts: impl IntoIterator<Item = &'a str>) -> Strin
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part.as_bytes());
     }
-    hex(&hash.finalize())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(hash.finalize())
 }
 
 #[cfg(test)]

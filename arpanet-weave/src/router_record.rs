@@ -10,7 +10,7 @@ use arpanet_util::file::replace_file;
 use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{backend_error, system_error};
+use crate::error::{backend_error, file_error};
 
 const FILE_NAME: &str = "router.json";
 
@@ -50,28 +50,17 @@ impl RouterRecord {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(system_error(
-                    format!("can't read {}", path.display()),
-                    error,
-                ));
-            }
+            Err(error) => return Err(file_error("read", &path, error)),
         };
-        let read: serde_json::Result<Self> = serde_json::from_str(&text);
-        let found = read.map(|mut record| {
-            // The launching process was killed before it recorded the router's process.
-            let process = record.process.take();
-            record.process = process.or_else(|| find_process(directory));
-            Some(record)
-        });
-        found.map_err(|error| {
-            backend_error(
-                ErrorKind::Corrupt,
-                format!("{} is invalid", path.display()),
-            )
-            .with_source(error)
-            .with_hint("the file identifies the process of this host's weave router: stop it by hand, then delete the file")
-        })
+        let mut record: Self = serde_json::from_str(&text).map_err(|error| {
+            let message = format!("{} is invalid", path.display());
+            backend_error(ErrorKind::Corrupt, message)
+                .with_source(error)
+                .with_hint("the file identifies the process of this host's weave router: stop it by hand, then delete the file")
+        })?;
+        // The launching process may have been killed before it recorded the router's process.
+        record.process = record.process.or_else(|| find_process(directory));
+        Ok(Some(record))
     }
 
     /// Writes the record atomically. The write begins at the first poll and completes even if the future is dropped.
@@ -80,7 +69,7 @@ impl RouterRecord {
         let text = serde_json::to_vec(self).map_err(io::Error::from);
         run_blocking(move || {
             text.and_then(|text| replace_file(&path, &text, 0o600))
-                .map_err(|error| system_error(format!("can't write {}", path.display()), error))
+                .map_err(|error| file_error("write", &path, error))
         })
         .await
     }
@@ -89,19 +78,18 @@ impl RouterRecord {
         remove_file(&record_path(directory))
     }
 
-    /// Returns the process if it is still running.
-    pub(crate) fn running_process(&self) -> Option<&ProcessIdentity> {
-        self.process.as_ref().filter(|process| process.is_alive())
+    /// Whether the router's process is running.
+    pub(crate) fn is_running(&self) -> bool {
+        self.process.as_ref().is_some_and(ProcessIdentity::is_alive)
     }
 }
 
 /// Deletes a file. Succeeds if it does not exist.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system_error(
-            format!("can't delete {}", path.display()),
-            error,
-        )),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(file_error("delete", path, error))
+        }
         _ => Ok(()),
     }
 }

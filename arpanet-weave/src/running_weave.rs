@@ -10,13 +10,13 @@ use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::{Netlink, RecordedChange, UndoLog};
-use arpanet_router::{LaunchContext, PeerMonitor, PingStatus, Router, RunningTransport};
+use arpanet_router::{LaunchContext, PeerMonitor, PingStatus, Router, RunningTransport, Uplink};
 use async_trait::async_trait;
 use tokio::time::Instant;
 
 use crate::PeerName;
 use crate::announcement::RouterAnnouncement;
-use crate::bridge_port;
+use crate::bridge_port::{self, UPLINK};
 use crate::bypass_routes::{bypass_routes, may_need_bypass};
 use crate::config::WeaveConfig;
 use crate::diagnosis::{ConnectionHistory, diagnose, diff_targets};
@@ -54,18 +54,15 @@ pub(crate) struct WeavePeer {
 }
 
 impl RunningWeave {
-    /// Combines the parts of a launched overlay.
-    ///
-    /// # Errors
-    /// If peers can't be pinged from the host's namespace.
-    pub(crate) fn new(
+    /// Launches the router namespace, and connects it to a running weave router.
+    pub(crate) async fn start(
         config: WeaveConfig,
         launcher: Arc<Launcher>,
         context: LaunchContext,
         weave_router: WeaveRouter,
-        router: Router,
     ) -> Result<Self> {
-        Ok(Self {
+        let router = context.launch_router(Uplink::ethernet(UPLINK)).await?;
+        let running = Self {
             weave_router,
             router,
             config,
@@ -77,7 +74,9 @@ impl RunningWeave {
             mtu: AtomicU16::new(context.mtu),
             needs_sync: AtomicBool::new(false),
             bypass_routes: tokio::sync::Mutex::default(),
-        })
+        };
+        running.attach_namespace().await?;
+        Ok(running)
     }
 
     /// Adds and removes targets of weave. If this fails, it is repeated later.
@@ -109,7 +108,7 @@ impl RunningWeave {
     }
 
     /// Connects the router namespace to weave's bridge, or repairs the connection.
-    pub(crate) async fn attach_namespace(&self) -> Result<()> {
+    async fn attach_namespace(&self) -> Result<()> {
         let namespace = self.router.namespace().netlink()?;
         let mtu = self.mtu.load(Ordering::Relaxed);
         let node = self.membership.local_node.node;
@@ -129,7 +128,9 @@ impl RunningWeave {
         if unresponsive.is_empty() && is_healthy {
             return Ok(());
         }
-        self.restore().await?;
+        let result = self.restore().await;
+        self.needs_sync.fetch_or(result.is_err(), Ordering::Relaxed);
+        result?;
         for (peer, ping_status) in unresponsive {
             // Peers that have been unreachable for longer are retried when the cluster reports them.
             if ping_status.should_reconnect() {
@@ -145,12 +146,6 @@ impl RunningWeave {
 
     /// Restarts the router if it has exited, and repairs its bridge and its targets.
     async fn restore(&self) -> Result<()> {
-        let result = self.try_restore().await;
-        self.needs_sync.fetch_or(result.is_err(), Ordering::Relaxed);
-        result
-    }
-
-    async fn try_restore(&self) -> Result<()> {
         if self.has_router_exited() {
             tracing::warn!("the weave router has exited and is restarted");
             self.launcher.ensure_running(&self.membership).await?;
@@ -312,12 +307,8 @@ impl RunningTransport for RunningWeave {
         }
         Err(match report_error {
             Some(error) => {
-                let kind = ErrorKind::Timeout;
-                backend_error(
-                    kind,
-                    format!("node {node} did not respond within {limit:?}"),
-                )
-                .with_source(error)
+                let message = format!("node {node} did not respond within {limit:?}");
+                backend_error(ErrorKind::Timeout, message).with_source(error)
             }
             None => history.timeout_error(node, peer.endpoint, limit),
         })

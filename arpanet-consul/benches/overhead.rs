@@ -14,33 +14,22 @@
 mod consul_cluster;
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arpanet_consul::{ConsulDiscovery, ConsulKeyValue};
 use arpanet_core::Discovery;
-use arpanet_core::discovery::{Instance, Selector};
+use arpanet_core::discovery::Selector;
 use arpanet_core::kv::KeyValue;
 use arpanet_core::watch::Change;
-use consul_cluster::{ConsulCluster, TestConsul};
+use consul_cluster::{ConsulCluster, TestConsul, instance};
 use serde_json::json;
 
 const ROUNDS: usize = 40;
 
-fn main() {
-    assert!(
-        nix::unistd::geteuid().is_root() && consul_cluster::consul_program().is_some(),
-        "needs root, and consul in the search path or in ARPANET_CONSUL"
-    );
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(run());
-}
-
-async fn run() {
+#[tokio::main]
+async fn main() {
+    assert!(consul_cluster::is_available(), "needs root and Consul");
     let started = Instant::now();
     let ports = json!({"dns": 8600, "serf_wan": -1, "grpc": -1});
     let dns = json!({"allow_stale": true, "max_stale": "87600h"});
@@ -60,32 +49,20 @@ async fn run() {
     for (node, membership) in consul_cluster::memberships(3).iter().enumerate() {
         let backend = ConsulDiscovery::new(cluster.agents[node].client_config()).unwrap();
         backend.start(membership).await.unwrap();
-        backends.push(Arc::new(backend));
+        backends.push(backend);
     }
     println!(
         "\nmedian of {ROUNDS} rounds, ms{:>29} {:>9} {:>7}",
         "direct", "crate", "ratio"
     );
-    measure_dns(
-        &cluster.agents[first],
-        &cluster.agents[second],
-        &backends[first],
-        first,
-    )
-    .await;
-    measure_watch(
-        &cluster.agents[first],
-        &cluster.agents[second],
-        &backends[first],
-        &backends[second],
-        first,
-    )
-    .await;
-    measure_key_value(&cluster.agents[first]).await;
+    let (from, to) = (&cluster.agents[first], &cluster.agents[second]);
+    measure_dns(from, to, &backends[first], first).await;
+    measure_watch(from, to, &backends[first], &backends[second], first).await;
+    measure_key_value(from).await;
 }
 
-fn print_medians(label: &str, direct: &mut [Duration], with_crate: &mut [Duration]) {
-    let median = |times: &mut [Duration]| {
+fn print_medians(label: &str, direct: Vec<Duration>, with_crate: Vec<Duration>) {
+    let median = |mut times: Vec<Duration>| {
         times.sort();
         times[times.len() / 2].as_secs_f64() * 1e3
     };
@@ -96,27 +73,13 @@ fn print_medians(label: &str, direct: &mut [Duration], with_crate: &mut [Duratio
     );
 }
 
-fn instance(node: usize, name: &str) -> Instance {
-    let node: arpanet_core::NodeAddr = format!("0.{}", node + 1).parse().unwrap();
-    Instance::new(
-        name.parse().unwrap(),
-        name.parse().unwrap(),
-        [10, 1, 0, 5].into(),
-        80,
-        node,
-    )
-}
-
 /// Registers a service with a TTL check by one request to Consul's API, as the crate does.
 fn register_directly(agent: &TestConsul, name: &str) {
     let body = json!({
         "ID": name, "Name": name, "Address": "10.1.0.5", "Port": 80,
         "Checks": [{"CheckID": format!("service:{name}"), "Name": "c", "TTL": "1h", "Status": "passing"}],
     });
-    let (status, body) = agent
-        .request("PUT", "/v1/agent/service/register", &body.to_string())
-        .unwrap();
-    assert_eq!(status, 200, "{body}");
+    agent.put("/v1/agent/service/register", &body.to_string());
 }
 
 /// Whether a DNS server has an A record of `NAME.service.consul` (RFC 1035, 4.1).
@@ -135,12 +98,7 @@ fn resolves(socket: &UdpSocket, name: &str) -> bool {
 }
 
 /// Measures the time from a registration on one node until DNS on another node returns it.
-async fn measure_dns(
-    from: &TestConsul,
-    to: &TestConsul,
-    backend: &Arc<ConsulDiscovery>,
-    node: usize,
-) {
+async fn measure_dns(from: &TestConsul, to: &TestConsul, backend: &ConsulDiscovery, node: usize) {
     let server = SocketAddr::from((to.ip, 8600));
     let (mut direct, mut with_crate) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
@@ -166,7 +124,7 @@ async fn measure_dns(
                 let started = Instant::now();
                 if uses_crate {
                     let runtime = tokio::runtime::Handle::current();
-                    let registered = instance(node, &name);
+                    let registered = instance(node, &name, &name);
                     tokio::task::block_in_place(|| {
                         runtime.block_on(backend.register(registered)).unwrap()
                     });
@@ -175,19 +133,13 @@ async fn measure_dns(
                 }
                 resolved.join().unwrap().duration_since(started)
             });
-            if uses_crate {
-                &mut with_crate
-            } else {
-                &mut direct
+            match uses_crate {
+                true => with_crate.push(elapsed),
+                false => direct.push(elapsed),
             }
-            .push(elapsed);
         }
     }
-    print_medians(
-        "registration until DNS on another node",
-        &mut direct,
-        &mut with_crate,
-    );
+    print_medians("registration until DNS on another node", direct, with_crate);
 }
 
 /// Measures the time from a change on one node until another node receives it: by a blocking query, and by a watch.
@@ -200,7 +152,8 @@ async fn measure_watch(
 ) {
     let (mut direct, mut with_crate) = (Vec::new(), Vec::new());
     let service = "watched";
-    registering.register(instance(node, service)).await.unwrap();
+    let watched = instance(node, service, service);
+    registering.register(watched).await.unwrap();
     for round in 0..ROUNDS {
         let port =
             |uses_crate: bool| 1_000 + u16::try_from(round * 2).unwrap() + u16::from(uses_crate);
@@ -208,16 +161,10 @@ async fn measure_watch(
             let body = json!({
                 "ID": "w", "Name": service, "Address": "10.1.0.5", "Port": port(uses_crate),
             });
-            from.request("PUT", "/v1/agent/service/register", &body.to_string())
-                .unwrap();
+            from.put("/v1/agent/service/register", &body.to_string());
         };
         let path = format!("/v1/health/service/{service}");
-        let (_, head) = to.header(&path).unwrap();
-        let index = head
-            .lines()
-            .find_map(|line| line.strip_prefix("X-Consul-Index: "))
-            .unwrap()
-            .trim();
+        let index = to.index(&path);
         let path = format!("{path}?index={index}&wait=10s");
         let elapsed = std::thread::scope(|scope| {
             let received = scope.spawn(|| {
@@ -247,11 +194,7 @@ async fn measure_watch(
         }
         with_crate.push(started.elapsed());
     }
-    print_medians(
-        "change until a watch on another node",
-        &mut direct,
-        &mut with_crate,
-    );
+    print_medians("change until a watch on another node", direct, with_crate);
 }
 
 /// Measures a write followed by a consistent read.
@@ -263,7 +206,7 @@ async fn measure_key_value(agent: &TestConsul) {
         let value = round.to_string();
         let started = Instant::now();
         tokio::task::block_in_place(|| {
-            agent.request("PUT", "/v1/kv/bench", &value).unwrap();
+            agent.put("/v1/kv/bench", &value);
             agent.request("GET", "/v1/kv/bench?consistent", "").unwrap();
         });
         direct.push(started.elapsed());
@@ -272,9 +215,5 @@ async fn measure_key_value(agent: &TestConsul) {
         kv.get(&key).await.unwrap();
         with_crate.push(started.elapsed());
     }
-    print_medians(
-        "put and get of the key-value store",
-        &mut direct,
-        &mut with_crate,
-    );
+    print_medians("put and get of the key-value store", direct, with_crate);
 }

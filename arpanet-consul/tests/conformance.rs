@@ -42,13 +42,13 @@ const SKIPPED: [&str; 17] = [
     "rotates_the_key_after_a_removal",
 ];
 
-struct ConsulDiscoveryRig {
+struct ConsulDiscoveryHarness {
     cluster: ConsulCluster,
     memberships: Vec<Membership>,
     backends: Mutex<Vec<Arc<ConsulDiscovery>>>,
 }
 
-impl ConsulDiscoveryRig {
+impl ConsulDiscoveryHarness {
     async fn new() -> Self {
         let cluster = ConsulCluster::servers(NODES).await;
         let backends = (0..usize::from(NODES))
@@ -67,7 +67,7 @@ fn backend(cluster: &ConsulCluster, node: usize) -> Arc<ConsulDiscovery> {
 }
 
 #[async_trait]
-impl DiscoveryHarness for ConsulDiscoveryRig {
+impl DiscoveryHarness for ConsulDiscoveryHarness {
     fn memberships(&self) -> &[Membership] {
         &self.memberships
     }
@@ -107,17 +107,17 @@ impl DiscoveryHarness for ConsulDiscoveryRig {
 #[tokio::test(flavor = "multi_thread")]
 async fn discovery_conforms_to_its_contract() {
     require_consul!();
-    let report = conformance::discovery(ConsulDiscoveryRig::new).await;
+    let report = conformance::discovery(ConsulDiscoveryHarness::new).await;
     eprintln!("{report}");
     report.assert_passed();
     let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
     assert_eq!(skipped, SKIPPED);
 }
 
-struct ConsulKeyValueRig(ConsulCluster);
+struct ConsulKeyValueHarness(ConsulCluster);
 
 #[async_trait]
-impl KeyValueHarness for ConsulKeyValueRig {
+impl KeyValueHarness for ConsulKeyValueHarness {
     fn node_count(&self) -> usize {
         self.0.agents.len()
     }
@@ -147,7 +147,7 @@ impl KeyValueHarness for ConsulKeyValueRig {
 async fn key_value_conforms_to_its_contract() {
     require_consul!();
     let report =
-        conformance::key_value(async || ConsulKeyValueRig(ConsulCluster::servers(NODES).await))
+        conformance::key_value(async || ConsulKeyValueHarness(ConsulCluster::servers(NODES).await))
             .await;
     eprintln!("{report}");
     report.assert_passed();

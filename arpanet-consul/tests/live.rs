@@ -17,10 +17,9 @@ mod recovery;
 use std::sync::Arc;
 
 use arpanet_consul::{ConsulConfig, ConsulDiscovery, ConsulKeyValue};
-use arpanet_core::discovery::Instance;
-use arpanet_core::{Discovery, NodeAddr};
+use arpanet_core::Discovery;
 
-use crate::consul_cluster::ConsulCluster;
+use crate::consul_cluster::{ConsulCluster, instance, wait_for};
 
 /// Creates the backend of a node with changed settings.
 fn backend(
@@ -52,17 +51,15 @@ fn store(cluster: &ConsulCluster, node: usize) -> ConsulKeyValue {
     ConsulKeyValue::new(cluster.agents[node].client_config()).unwrap()
 }
 
-/// Returns an instance on the node with this index: index 0 is node `0.1`.
-fn instance(node: usize, id: &str, service: &str) -> Instance {
-    let node: NodeAddr = format!("0.{}", node + 1).parse().unwrap();
-    let [_, last] = node.octets();
-    Instance::new(
-        id.parse().unwrap(),
-        service.parse().unwrap(),
-        [10, 1, 0, last].into(),
-        80,
-        node,
-    )
+/// Registers an instance of the service `web`.
+async fn register_web(backend: &ConsulDiscovery, node: usize, id: &str) {
+    backend.register(instance(node, id, "web")).await.unwrap();
+}
+
+/// Waits until a lookup of the service `web` returns these IDs.
+async fn wait_for_ids(backend: &ConsulDiscovery, expected: &[&str]) {
+    let is_found = async || (lookup_ids(backend, "web").await? == expected).then_some(());
+    wait_for(&format!("{expected:?} is found"), is_found).await;
 }
 
 /// Returns the IDs of a service's instances.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use arpanet_consul::agent::{AgentState, ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
 use arpanet_core::admission::{ClusterKey, Membership, Secret};
-use arpanet_core::kv::KeyValue;
+use arpanet_core::kv::{Key, KeyValue};
 use arpanet_core::roster::Role;
 use arpanet_core::{Discovery, ErrorKind};
 use arpanet_netlink::Namespace;
@@ -22,8 +22,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::consul_cluster::{
-    consul_program, create_hosts, get, memberships, memberships_as, wait_for, wait_for_async,
+    consul_program, create_hosts, get, memberships, memberships_as, wait_for, wait_until,
 };
+
+// Statuses of members in Serf.
+const ALIVE: i64 = 1;
+const LEFT: i64 = 3;
+const FAILED: i64 = 4;
 
 /// A network namespace and a directory for a Consul process, which is killed on drop.
 struct ConsulHost {
@@ -36,7 +41,7 @@ struct ConsulHost {
 impl ConsulHost {
     /// Creates hosts on one bridge. The returned namespace contains the bridge.
     async fn create(count: u8) -> (Vec<Self>, Namespace) {
-        let directory = Arc::new(TempDir::with_prefix("arpanet-hosted-").unwrap());
+        let directory = Arc::new(TempDir::with_prefix("arpanet-consul-").unwrap());
         let (switch, namespaces) = create_hosts(count).await;
         let host = |(number, namespace): (usize, Namespace)| Self {
             directory: directory.path().join(number.to_string()),
@@ -104,11 +109,25 @@ impl ConsulHost {
         counts
     }
 
-    /// Returns the status of another agent as this one sees it: 1 alive, 3 left, 4 failed.
+    /// Returns the status of another agent as this one sees it.
     fn serf_status(&self, name: &str) -> Option<i64> {
         let members = get(&self.socket(), "/v1/agent/members")?;
         let mut members = members.as_array()?.iter();
         members.find(|member| member["Name"] == name)?["Status"].as_i64()
+    }
+
+    async fn wait_for_status(&self, name: &str, status: i64) {
+        wait_until(name, || self.serf_status(name) == Some(status)).await;
+    }
+
+    async fn wait_for_peers(&self, count: usize) {
+        wait_until("the number of Raft peers", || self.peers() == Some(count)).await;
+    }
+
+    /// Writes the value `one` as soon as there is a leader.
+    async fn wait_for_write(&self, key: &Key) {
+        let write = async || self.store().put(key, "one".into()).await.ok();
+        wait_for("the store accepts writes", write).await;
     }
 }
 
@@ -116,6 +135,10 @@ impl Drop for ConsulHost {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+async fn wait_for_rotation(agent: &ConsulAgent, key: &ClusterKey) {
+    wait_for("a rotation", async || agent.rotate_key(key).await.ok()).await;
 }
 
 fn running_pid(agent: &ConsulAgent) -> Option<i32> {
@@ -137,10 +160,7 @@ async fn bootstraps_once_and_finds_its_process_again() {
     agent.start(membership).await.unwrap();
     assert_eq!(running_pid(&agent), Some(first));
     let key = "paas/web".parse().unwrap();
-    wait_for_async("the store accepts writes", async || {
-        host.store().put(&key, "one".into()).await.ok()
-    })
-    .await;
+    host.wait_for_write(&key).await;
 
     // A later process of ours finds Consul running.
     agent.detach().await;
@@ -152,10 +172,10 @@ async fn bootstraps_once_and_finds_its_process_again() {
     later_agent.stop().await.unwrap();
     later_agent.stop().await.unwrap();
     let process = PathBuf::from(format!("/proc/{first}"));
-    wait_for("the process exited", || (!process.exists()).then_some(())).await;
+    wait_until("the process exited", || !process.exists()).await;
     later_agent.start(membership).await.unwrap();
     assert_ne!(running_pid(&later_agent), Some(first));
-    let stored = wait_for_async("the store responds", async || {
+    let stored = wait_for("the store responds", async || {
         host.store().get(&key).await.ok()
     })
     .await;
@@ -175,36 +195,15 @@ async fn restarts_a_killed_server_and_rejoins_the_cluster() {
     first.start(&memberships(1)[0]).await.unwrap();
     let second = hosts[1].agent();
     second.start(&memberships(2)[1]).await.unwrap();
-    wait_for("both are servers", || {
-        (hosts[0].peers() == Some(2)).then_some(())
-    })
-    .await;
+    hosts[0].wait_for_peers(2).await;
 
     let pid = running_pid(&second).unwrap();
-    let mut state = second.state();
     hosts[1].kill();
-    let other = async {
-        loop {
-            state.changed().await.unwrap();
-            if let AgentState::Running { pid: now } = *state.borrow_and_update()
-                && now != pid
-            {
-                return;
-            }
-        }
-    };
-    tokio::time::timeout(consul_cluster::TEST_TIMEOUT, other)
-        .await
-        .unwrap();
+    let has_restarted = || running_pid(&second).is_some_and(|new| new != pid);
+    wait_until("a new process", has_restarted).await;
     let key = "paas/web".parse().unwrap();
-    wait_for_async("the store accepts writes", async || {
-        hosts[1].store().put(&key, "one".into()).await.ok()
-    })
-    .await;
-    wait_for("the server is alive", || {
-        (hosts[0].serf_status("node2") == Some(1)).then_some(())
-    })
-    .await;
+    hosts[1].wait_for_write(&key).await;
+    hosts[0].wait_for_status("node2", ALIVE).await;
     assert_eq!(hosts[0].peers(), Some(2));
 }
 
@@ -217,10 +216,7 @@ async fn a_boot_node_without_data_does_not_bootstrap_a_second_cluster() {
     let both = memberships(2);
     agents[1].start(&both[1]).await.unwrap();
     let key = "paas/web".parse().unwrap();
-    wait_for_async("the store accepts writes", async || {
-        hosts[1].store().put(&key, "one".into()).await.ok()
-    })
-    .await;
+    hosts[1].wait_for_write(&key).await;
 
     // The roster has other servers, which do not respond. So the node waits for them and has no leader.
     for agent in &agents {
@@ -261,12 +257,9 @@ async fn reports_a_program_that_fails_to_start() {
     let agent = hosts[0].agent_with_program(&program);
     let error = agent.start(membership).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    let keys_response = error.message_with_causes();
-    assert!(
-        keys_response.contains("exited unexpectedly")
-            && keys_response.contains("address already in use"),
-        "{keys_response}"
-    );
+    let message = error.message_with_causes();
+    assert!(message.contains("exited unexpectedly"), "{message}");
+    assert!(message.contains("address already in use"), "{message}");
     agent.stop().await.unwrap();
 }
 
@@ -285,40 +278,29 @@ async fn rotates_the_gossip_key_with_the_cluster_key() {
     for node in [1, 2] {
         agents[node].start(&all[node]).await.unwrap();
     }
-    let is_seen = |name: &'static str, state: i64| {
-        let status = move |host: &ConsulHost| host.serf_status(name) == Some(state);
-        let hosts = &hosts;
-        async move { wait_for(name, || hosts[..2].iter().all(status).then_some(())).await }
+    let wait_for_status = async |name, status| {
+        let is_reported = |host: &ConsulHost| host.serf_status(name) == Some(status);
+        wait_until(name, || hosts[..2].iter().all(is_reported)).await;
     };
-    is_seen("node3", 1).await;
+    wait_for_status("node3", ALIVE).await;
     agents[2].stop().await.unwrap();
-    is_seen("node3", 4).await;
+    wait_for_status("node3", FAILED).await;
 
     // Two nodes rotate the key at the same time, while a third one is stopped.
     let key = rotated(0).key;
     for agent in &agents[..2] {
-        wait_for_async("the key is rotated", async || {
-            agent.rotate_key(&key).await.ok()
-        })
-        .await;
+        wait_for_rotation(agent, &key).await;
     }
     let previous = running_pid(&agents[1]);
     agents[1].detach().await;
     agents[1].start(&rotated(1)).await.unwrap();
-    assert_eq!(
-        running_pid(&agents[1]),
-        previous,
-        "the process must not restart"
-    );
+    assert_eq!(running_pid(&agents[1]), previous, "restarted");
     // The new node has only the new key, and the stopped one had only the old key.
     agents[3].start(&rotated(3)).await.unwrap();
-    is_seen("node4", 1).await;
+    wait_for_status("node4", ALIVE).await;
     agents[2].start(&rotated(2)).await.unwrap();
-    is_seen("node3", 1).await;
-    wait_for("all are servers", || {
-        (hosts[0].peers() == Some(4)).then_some(())
-    })
-    .await;
+    wait_for_status("node3", ALIVE).await;
+    hosts[0].wait_for_peers(4).await;
 
     assert_eq!(
         hosts[0].agents_per_key(),
@@ -326,7 +308,7 @@ async fn rotates_the_gossip_key_with_the_cluster_key() {
         "agents that did not restart have both keys"
     );
     let old_key = &all[0].key;
-    wait_for_async("the old key is removed", async || {
+    wait_for("the old key is removed", async || {
         agents[1].remove_key(old_key, &key).await.ok()
     })
     .await;
@@ -349,21 +331,15 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
         agents[node].start(&all[node]).await.unwrap();
     }
     let others = ["node2", "node3"];
-    let status = |state| {
-        let status = others.map(|name| hosts[0].serf_status(name));
-        (status == [Some(state); 2]).then_some(())
-    };
-    wait_for("all agents are alive", || status(1)).await;
+    let have_status = |status| others.map(|name| hosts[0].serf_status(name)) == [Some(status); 2];
+    wait_until("all agents are alive", || have_status(ALIVE)).await;
     let netlink = switch.netlink().unwrap();
     for name in others {
         netlink.set_link_up(name, false).await.unwrap();
     }
-    wait_for("the others failed", || status(4)).await;
+    wait_until("the others failed", || have_status(FAILED)).await;
     for node in [1, 2] {
-        wait_for("the node is isolated", || {
-            (hosts[node].serf_status("node1") == Some(4)).then_some(())
-        })
-        .await;
+        hosts[node].wait_for_status("node1", FAILED).await;
     }
     agents[0].rotate_key(&key).await.unwrap();
     agents[0].remove_key(&all[0].key, &key).await.unwrap();
@@ -376,10 +352,7 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     assert!(agents[1].join(&first).await.is_err());
     // A server can rotate its own key without a restart.
     let previous = running_pid(&agents[1]);
-    wait_for_async("the server rotated its key", async || {
-        agents[1].rotate_key(&key).await.ok()
-    })
-    .await;
+    wait_for_rotation(&agents[1], &key).await;
     agents[1].join(&first).await.unwrap();
     assert_eq!(running_pid(&agents[1]), previous);
     netlink.set_link_up("node3", true).await.unwrap();
@@ -387,22 +360,15 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     // A client can't change keys, and no server responds to it.
     assert!(agents[2].rotate_key(&key).await.is_err());
     agents[2].restart_with_key(&key).await.unwrap();
-    wait_for("all agents are alive again", || status(1)).await;
-    wait_for_async("a server responds", async || {
-        agents[2].rotate_key(&key).await.ok()
-    })
-    .await;
+    wait_until("all agents are alive again", || have_status(ALIVE)).await;
+    wait_for_rotation(&agents[2], &key).await;
     for node in [1, 2] {
         let mut rotated = all[node].clone();
         rotated.key = key.clone();
         let previous = running_pid(&agents[node]);
         agents[node].detach().await;
         agents[node].start(&rotated).await.unwrap();
-        assert_eq!(
-            running_pid(&agents[node]),
-            previous,
-            "the process must not restart"
-        );
+        assert_eq!(running_pid(&agents[node]), previous, "restarted");
     }
 }
 
@@ -441,9 +407,9 @@ async fn restarts_a_process_after_an_interrupted_key_rotation() {
     assert_eq!(running_pid(&later_agent), previous);
 }
 
-async fn start(hosted: &ManagedConsul, membership: &Membership) {
-    hosted.start(membership).await.unwrap();
-    hosted.start_after_overlay(false).await.unwrap();
+async fn start(consul: &ManagedConsul, membership: &Membership) {
+    consul.start(membership).await.unwrap();
+    consul.start_after_overlay(false).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -457,17 +423,14 @@ async fn clients_leave_and_servers_stay_until_they_are_removed() {
     let [client, server] = [1, 2].map(|at| hosts[at].managed_consul());
     start(&client, &all[1]).await;
     start(&server, &all[2]).await;
-    wait_for("both agents are alive", || {
+    wait_until("both agents are alive", || {
         let status = ["node2", "node3"].map(|name| hosts[0].serf_status(name));
-        (status == [Some(1), Some(1)] && hosts[0].peers() == Some(2)).then_some(())
+        status == [Some(ALIVE); 2] && hosts[0].peers() == Some(2)
     })
     .await;
 
     client.leave(LEAVE).await.unwrap();
-    wait_for("the client left", || {
-        (hosts[0].serf_status("node2") == Some(3)).then_some(())
-    })
-    .await;
+    hosts[0].wait_for_status("node2", LEFT).await;
     assert_eq!(hosts[1].pid(), None);
 
     // The server counts for the quorum, so the cluster waits for it.
@@ -475,25 +438,12 @@ async fn clients_leave_and_servers_stay_until_they_are_removed() {
     assert_eq!(hosts[2].pid(), None);
     assert_eq!(hosts[0].peers(), Some(2));
     start(&server, &all[2]).await;
-    wait_for_async("there is a leader", async || {
-        hosts[0]
-            .store()
-            .put(&"k".parse().unwrap(), "v".into())
-            .await
-            .ok()
-    })
-    .await;
+    hosts[0].wait_for_write(&"k".parse().unwrap()).await;
 
     server.remove_member(all[2].local_node.node).await.unwrap();
     server.leave(LEAVE).await.unwrap();
-    wait_for("the server left", || {
-        (hosts[0].serf_status("node3") == Some(3)).then_some(())
-    })
-    .await;
-    wait_for("the server is no Raft peer", || {
-        (hosts[0].peers() == Some(1)).then_some(())
-    })
-    .await;
+    hosts[0].wait_for_status("node3", LEFT).await;
+    hosts[0].wait_for_peers(1).await;
     first.stop().await.unwrap();
     assert!(hosts[0].pid().is_some());
 }

@@ -1,7 +1,8 @@
 //! Requests to a scripted agent, whose responses have the format of newer versions (1.20) or are rare in practice.
 
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, clippy::print_stderr)]
 
+mod consul_cluster;
 mod scripted;
 
 use std::sync::Arc;
@@ -10,25 +11,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use arpanet_consul::{AclToken, Consistency, ConsulConfig, ConsulDiscovery, ConsulKeyValue};
-use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
-use arpanet_core::discovery::{Health, Instance, MemberState, Selector};
+use arpanet_core::discovery::{Health, MemberState, Selector};
 use arpanet_core::kv::{KeyValue, Revision, SessionId};
-use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster};
+use arpanet_core::roster::Role;
 use arpanet_core::watch::Change;
 use arpanet_core::{Discovery, ErrorKind};
+use consul_cluster::{instance, memberships};
 use scripted::{RecordedRequest, ScriptedAgent, ScriptedReply};
 use serde_json::json;
-
-fn membership() -> Membership {
-    let name = "banana".parse().unwrap();
-    Membership::new(
-        NodeInfo::new("0.2".parse().unwrap(), name, Role::Server),
-        NodePublicKey::from_bytes([2; 32]),
-        ClusterId::from_bytes([5; 16]),
-        ClusterKey::new(1, Secret::from_bytes([6; 32])),
-        Roster::new(),
-    )
-}
 
 fn config(agent: &ScriptedAgent) -> ConsulConfig {
     let mut config = ConsulConfig::default().address(agent.address());
@@ -37,10 +27,16 @@ fn config(agent: &ScriptedAgent) -> ConsulConfig {
     config
 }
 
+async fn agent_and_store() -> (ScriptedAgent, ConsulKeyValue) {
+    let agent = ScriptedAgent::start().await;
+    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    (agent, kv)
+}
+
 async fn started(agent: &ScriptedAgent, config: ConsulConfig) -> ConsulDiscovery {
     agent.add_member("banana", "0.2", "server");
     let discovery = ConsulDiscovery::new(config).unwrap();
-    discovery.start(&membership()).await.unwrap();
+    discovery.start(&memberships(2)[1]).await.unwrap();
     discovery
 }
 
@@ -121,8 +117,7 @@ async fn sends_consistency_mode_and_token() {
 
 #[tokio::test]
 async fn restarts_a_watch_when_the_index_goes_backwards() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     let pair = |value: &str| json!([{"LockIndex": 0, "Key": "a", "Flags": 7, "Value": value, "CreateIndex": 1, "ModifyIndex": 2}]);
     // The index is 100 first, then 10 after a restored snapshot, and then 0 from a faulty proxy.
     agent.respond("/v1/kv/", move |request| match request.index() {
@@ -143,20 +138,15 @@ async fn restarts_a_watch_when_the_index_goes_backwards() {
     }
     assert_eq!(values, ["one", "two", "three"]);
     agent.wait_for_requests("/v1/kv/", 4).await;
-    let requests = agent.requests("/v1/kv/");
-    let indices: Vec<Option<u64>> = requests.iter().map(|request| request.index()).collect();
+    let indices = agent.indices("/v1/kv/");
     assert_eq!(indices, [None, Some(100), None, Some(1)]);
-    assert!(
-        requests[1].query.contains("wait=60000ms"),
-        "{}",
-        requests[1].query
-    );
+    let query = &agent.requests("/v1/kv/")[1].query;
+    assert!(query.contains("wait=60000ms"), "{query}");
 }
 
 #[tokio::test]
 async fn a_watch_is_stale_while_its_query_fails() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     let pair = |value: &str| json!([{"LockIndex": 0, "Key": "a", "Flags": 0, "Value": value, "CreateIndex": 1, "ModifyIndex": 2}]);
     agent.respond("/v1/kv/", move |request| match request.count {
         1 => ScriptedReply::index(5, pair("b25l")),
@@ -172,18 +162,13 @@ async fn a_watch_is_stale_while_its_query_fails() {
         matches!(watch.next().await, Some(Change::Upsert(_, entry)) if &entry.value[..] == b"two")
     );
     // After a failure, queries start from index 0.
-    let indices: Vec<Option<u64>> = agent
-        .requests("/v1/kv/")
-        .iter()
-        .map(|request| request.index())
-        .collect();
+    let indices = agent.indices("/v1/kv/");
     assert_eq!(indices[..4], [None, Some(5), None, None]);
 }
 
 #[tokio::test]
 async fn a_watch_is_stale_without_a_leader_while_its_query_blocks() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     agent.respond("/v1/kv/", |request| match request.count {
         1 => ScriptedReply::index(5, json!([])),
         _ => ScriptedReply::never(),
@@ -198,8 +183,7 @@ async fn a_watch_is_stale_without_a_leader_while_its_query_blocks() {
 
 #[tokio::test]
 async fn compare_and_swap_reports_conflicts() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     agent.respond("/v1/txn", |request| match &request.json()[0]["KV"] {
         cas if cas["Verb"] == "cas" && cas["Value"] == "b25l" && cas["Index"] == 7 => ScriptedReply::json(json!({
             "Results": [{"KV": {"LockIndex": 0, "Key": "a", "Flags": 1, "Value": null, "Partition": "default", "Namespace": "default", "CreateIndex": 3, "ModifyIndex": 9}}],
@@ -211,26 +195,17 @@ async fn compare_and_swap_reports_conflicts() {
         }).to_string()),
     });
     let key = "a".parse().unwrap();
-    let revision = kv
-        .compare_and_swap(&key, Some(Revision(7)), "one".into())
-        .await;
-    assert_eq!(revision.unwrap(), Revision(9));
-    let conflict = kv
-        .compare_and_swap(&key, Some(Revision(8)), "one".into())
-        .await;
-    assert_eq!(conflict.unwrap_err().kind(), ErrorKind::Conflict);
+    let swap = |revision| kv.compare_and_swap(&key, Some(Revision(revision)), "one".into());
+    assert_eq!(swap(7).await.unwrap(), Revision(9));
+    assert_eq!(swap(8).await.unwrap_err().kind(), ErrorKind::Conflict);
     // No entry has revision 0, and Consul would interpret it as "no entry".
-    let no_revision = kv
-        .compare_and_swap(&key, Some(Revision(0)), "one".into())
-        .await;
-    assert_eq!(no_revision.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(swap(0).await.unwrap_err().kind(), ErrorKind::Conflict);
     assert_eq!(agent.requests("/v1/txn").len(), 2);
 }
 
 #[tokio::test]
 async fn retries_reads_but_not_writes() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     let key = "a".parse().unwrap();
     agent.respond("/v1/kv/a", |request| match request.count {
         1 => ScriptedReply::error(500, "rpc error making call: EOF"),
@@ -248,8 +223,8 @@ async fn retries_reads_but_not_writes() {
 
 #[tokio::test]
 async fn repeats_changes_that_the_agent_did_not_confirm() {
-    const ABOUT: &str = "/v1/agent/service/arpanet%3Aw1";
-    const OUT: &str = "/v1/agent/service/deregister/arpanet%3Aw1";
+    const READ: &str = "/v1/agent/service/arpanet%3Aw1";
+    const DEREGISTER: &str = "/v1/agent/service/deregister/arpanet%3Aw1";
     let agent = ScriptedAgent::start().await;
     let mut config = config(&agent);
     (config.sync_timeout_ms, config.heartbeat_ttl_ms) = (500, 1_000);
@@ -258,10 +233,10 @@ async fn repeats_changes_that_the_agent_did_not_confirm() {
     let is_silent = Arc::new(AtomicBool::new(true));
     for (path, response) in [
         (
-            ABOUT,
+            READ,
             ScriptedReply::error(404, "unknown service ID: arpanet:w1"),
         ),
-        (OUT, ScriptedReply::error(200, "")),
+        (DEREGISTER, ScriptedReply::error(200, "")),
         (
             "/v1/agent/check/update/service:arpanet:w1",
             ScriptedReply::error(200, ""),
@@ -275,33 +250,26 @@ async fn repeats_changes_that_the_agent_did_not_confirm() {
             response.clone()
         });
     }
-    let w1 = Instance::new(
-        "w1".parse().unwrap(),
-        "web".parse().unwrap(),
-        [10, 1, 0, 5].into(),
-        80,
-        "0.2".parse().unwrap(),
-    );
+    let w1 = instance(1, "w1", "web");
     let is_w1 = |request: &RecordedRequest| request.json()["ID"] == "arpanet:w1";
     let error = discovery.register(w1.clone()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     is_silent.store(false, Relaxed);
     agent
-        .wait_for_request("/v1/agent/service/register", is_w1)
+        .wait_until("/v1/agent/service/register", |all| all.iter().any(is_w1))
         .await;
 
     is_silent.store(true, Relaxed);
     let error = discovery.deregister(&w1.id).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let before = agent.requests(OUT).len();
+    let before = agent.requests(DEREGISTER).len();
     is_silent.store(false, Relaxed);
-    agent.wait_for_requests(OUT, before + 1).await;
+    agent.wait_for_requests(DEREGISTER, before + 1).await;
 }
 
 #[tokio::test]
 async fn releases_the_lock_of_a_cancelled_campaign() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     let pair = |session: &str| json!({"LockIndex": 1, "Key": "arpanet/locks/leader", "Flags": 0, "Value": null, "Session": session, "CreateIndex": 3, "ModifyIndex": 9});
     agent.respond(
         "/v1/kv/arpanet/locks/leader",
@@ -323,7 +291,7 @@ async fn releases_the_lock_of_a_cancelled_campaign() {
     let verbs = || -> Vec<_> {
         let all = agent.requests("/v1/txn");
         all.iter()
-            .map(|instance| instance.json()[0]["KV"]["Verb"].clone())
+            .map(|request| request.json()[0]["KV"]["Verb"].clone())
             .collect()
     };
     assert_eq!(verbs(), ["lock", "unlock"]);
@@ -341,8 +309,7 @@ async fn releases_the_lock_of_a_cancelled_campaign() {
 
 #[tokio::test]
 async fn rejects_inconsistent_responses() {
-    let agent = ScriptedAgent::start().await;
-    let kv = ConsulKeyValue::new(config(&agent)).unwrap();
+    let (agent, kv) = agent_and_store().await;
     let pair = |key: &str, revision: u64| json!({"LockIndex": u64::MAX, "Key": key, "Flags": 0, "Value": null, "Session": "other", "CreateIndex": 3, "ModifyIndex": revision});
     let (key, session) = ("a".parse().unwrap(), SessionId("mine".to_owned()));
     // The responses contain another entry, an entry without a revision, and a lock of another session.
@@ -384,11 +351,11 @@ async fn maps_errors_of_newer_versions() {
         ),
         (503, "Service Unavailable", ErrorKind::Unavailable),
         (500, "No cluster leader", ErrorKind::Unavailable),
+        (307, "a redirect is not followed", ErrorKind::Internal),
         (200, "<html>a proxy</html>", ErrorKind::Incompatible),
     ] {
-        let agent = ScriptedAgent::start().await;
+        let (agent, kv) = agent_and_store().await;
         agent.respond("/v1/kv/a", move |_| ScriptedReply::error(status, body));
-        let kv = ConsulKeyValue::new(config(&agent)).unwrap();
         let error = kv.get(&"a".parse().unwrap()).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
         assert_eq!(error.backend_name(), Some("consul"));
@@ -402,12 +369,11 @@ async fn reports_missing_responses_as_timeout_or_missing_leader() {
         ("10.253.0.1:8300", ErrorKind::Timeout),
         ("", ErrorKind::Unavailable),
     ] {
-        let agent = ScriptedAgent::start().await;
+        let (agent, kv) = agent_and_store().await;
         agent.respond("/v1/kv/a", |_| ScriptedReply::never());
         agent.respond("/v1/status/leader", move |_| {
             ScriptedReply::json(json!(leader))
         });
-        let kv = ConsulKeyValue::new(config(&agent)).unwrap();
         let key = "a".parse().unwrap();
         let request = kv.get(&key);
         let error = tokio::time::timeout(Duration::from_secs(30), request)

@@ -14,6 +14,7 @@ use std::time::Duration;
 use arpanet_consul::ConsulConfig;
 use arpanet_consul::agent::find_program;
 use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
+use arpanet_core::discovery::Instance;
 use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
 use arpanet_netlink::{Namespace, VethEnd};
 use arpanet_testkit::prerequisites;
@@ -49,35 +50,23 @@ macro_rules! require_consul {
     };
 }
 
-/// Waits for a condition that is checked asynchronously.
-pub(crate) async fn wait_for_async<T>(
-    condition: &str,
-    mut check: impl AsyncFnMut() -> Option<T>,
-) -> T {
+/// Waits until `check` returns a value.
+pub(crate) async fn wait_for<T>(condition: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(value) = check().await {
             return value;
         }
-        assert!(
-            Instant::now() < deadline,
-            "not within {TEST_TIMEOUT:?}: {condition}"
-        );
+        assert!(Instant::now() < deadline, "timed out: {condition}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits for a condition.
-pub(crate) async fn wait_for<T>(condition: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn wait_until(condition: &str, mut check: impl FnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(value) = check() {
-            return value;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "not within {TEST_TIMEOUT:?}: {condition}"
-        );
+    while !check() {
+        assert!(Instant::now() < deadline, "timed out: {condition}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -201,10 +190,23 @@ impl TestConsul {
         Some((status, body))
     }
 
-    /// Returns the header of a response.
-    pub(crate) fn header(&self, path: &str) -> Option<(u16, String)> {
-        let (status, head, _) = send_request(&self.socket(), &self.token, "GET", path, "")?;
-        Some((status, head))
+    /// Returns the index of a response's data.
+    pub(crate) fn index(&self, path: &str) -> u64 {
+        let (_, head, _) = send_request(&self.socket(), &self.token, "GET", path, "").unwrap();
+        let (_, rest) = head.split_once("X-Consul-Index: ").unwrap();
+        rest.lines().next().unwrap().parse().unwrap()
+    }
+
+    /// Sends a PUT request that must succeed.
+    pub(crate) fn put(&self, path: &str, body: &str) {
+        let (status, message) = self.request("PUT", path, body).unwrap();
+        assert_eq!(status, 200, "{path}: {message}");
+    }
+
+    async fn join(&self, other: &Self) {
+        let path = format!("/v1/agent/join/{}", other.ip);
+        let has_joined = || matches!(self.request("PUT", &path, ""), Some((200, _)));
+        wait_until("an agent joined", has_joined).await;
     }
 
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
@@ -238,8 +240,8 @@ impl Drop for TestConsul {
         }
         if std::thread::panicking() {
             let log = self.log();
-            let script: Vec<&str> = log.lines().collect();
-            let last = script[script.len().saturating_sub(30)..].join("\n");
+            let lines: Vec<&str> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(30)..].join("\n");
             eprintln!("=== {}\n{last}", self.name);
         }
     }
@@ -278,6 +280,14 @@ fn entry(number: u8, role: Role) -> RosterEntry {
         NodePublicKey::from_bytes([number; 32]),
         number.into(),
     )
+}
+
+/// Returns an instance on the node with this index: index 0 is node `0.1`.
+pub(crate) fn instance(node: usize, id: &str, service: &str) -> Instance {
+    let number = u8::try_from(node + 1).unwrap();
+    let (id, service) = (id.parse().unwrap(), service.parse().unwrap());
+    let node = format!("0.{number}").parse().unwrap();
+    Instance::new(id, service, [10, 1, 0, number].into(), 80, node)
 }
 
 /// Returns an agent's response to a GET request, if its status is 200.
@@ -321,21 +331,16 @@ pub(crate) async fn create_hosts(count: u8) -> (Namespace, Vec<Namespace>) {
     for number in 1..=count {
         let namespace = Namespace::create().unwrap();
         let name = format!("node{number}");
-        let veth_ends = [
-            VethEnd::new(&name, &switch),
-            VethEnd::new("eth0", &namespace),
-        ];
-        netlink
-            .add_veth(&veth_ends[0], &veth_ends[1])
-            .await
-            .unwrap();
+        let port = VethEnd::new(&name, &switch);
+        let host_end = VethEnd::new("eth0", &namespace);
+        netlink.add_veth(&port, &host_end).await.unwrap();
         netlink.set_master(&name, Some("switch")).await.unwrap();
         netlink.set_link_up(&name, true).await.unwrap();
-        let namespace_handle = namespace.netlink().unwrap();
-        namespace_handle.set_link_up("lo", true).await.unwrap();
+        let host = namespace.netlink().unwrap();
+        host.set_link_up("lo", true).await.unwrap();
         let net = ipnet::Ipv4Net::new(Ipv4Addr::new(10, 253, 0, number), 16).unwrap();
-        namespace_handle.add_address("eth0", net).await.unwrap();
-        namespace_handle.set_link_up("eth0", true).await.unwrap();
+        host.add_address("eth0", net).await.unwrap();
+        host.set_link_up("eth0", true).await.unwrap();
         hosts.push(namespace);
     }
     (switch, hosts)
@@ -408,66 +413,50 @@ impl ConsulCluster {
             switch,
             _directory: directory,
         };
-        for agent in &cluster.agents {
-            agent.start();
-        }
-        cluster.join().await;
-        cluster.wait_until_ready().await;
+        cluster.start_all().await;
         cluster
+    }
+
+    fn running(&self) -> Vec<&TestConsul> {
+        self.agents
+            .iter()
+            .filter(|agent| agent.is_running())
+            .collect()
+    }
+
+    /// Starts all agents that are not running, and waits until they know a leader.
+    pub(crate) async fn start_all(&self) {
+        self.agents.iter().for_each(TestConsul::start);
+        // Consul tries to join its former peers only once, and they may start later.
+        self.join().await;
+        self.wait_until_ready().await;
     }
 
     /// Makes all running agents join each other.
     pub(crate) async fn join(&self) {
-        for agent in self.agents.iter().filter(|agent| agent.is_running()) {
-            wait_for("an agent responds", || {
-                agent.get("/v1/agent/self").map(drop)
-            })
-            .await;
+        let running = self.running();
+        for agent in &running {
+            wait_until("a response", || agent.get("/v1/agent/self").is_some()).await;
         }
-        let mut running = self.agents.iter().filter(|agent| agent.is_running());
-        let Some(first) = running.next() else {
-            return;
-        };
-        for agent in running {
-            wait_for("an agent joined", || {
-                let path = format!("/v1/agent/join/{}", agent.ip);
-                let (status, _) = first.request("PUT", &path, "")?;
-                (status == 200).then_some(())
-            })
-            .await;
+        for agent in &running[1..] {
+            running[0].join(agent).await;
         }
     }
 
     /// Waits until every running agent knows a leader.
     pub(crate) async fn wait_until_ready(&self) {
-        for agent in self.agents.iter().filter(|agent| agent.is_running()) {
-            wait_for("the agent is ready", || agent.is_ready().then_some(())).await;
+        for agent in self.running() {
+            wait_until("the agent is ready", || agent.is_ready()).await;
         }
     }
 
-    /// Returns the index of the leader.
+    /// Returns the index of the leader, when all running agents agree.
     pub(crate) async fn leader(&self) -> usize {
-        wait_for("all agents know the same leader", || {
-            let leaders: Vec<String> = self
-                .agents
-                .iter()
-                .filter(|agent| agent.is_running())
-                .filter_map(TestConsul::leader)
-                .collect();
-            let running = self
-                .agents
-                .iter()
-                .filter(|agent| agent.is_running())
-                .count();
-            let first = leaders.first()?;
-            if leaders.len() < running || leaders.iter().any(|leader| leader != first) {
-                return None;
-            }
-            self.agents
-                .iter()
-                .position(|agent| agent.is_running() && *first == format!("{}:8300", agent.ip))
-        })
-        .await
+        let is_leader = |agent: &TestConsul| {
+            let address = Some(format!("{}:8300", agent.ip));
+            agent.is_running() && self.running().iter().all(|other| other.leader() == address)
+        };
+        wait_for("a leader", async || self.agents.iter().position(is_leader)).await
     }
 
     /// Disconnects an agent from the network.
@@ -479,24 +468,13 @@ impl ConsulCluster {
     pub(crate) async fn heal(&self, agent: usize) {
         self.set_link(agent, true).await;
         let healed = &self.agents[agent];
-        wait_for("the agent rejoined", || {
-            let mut joined = true;
-            for other in self.agents.iter().filter(|other| other.ip != healed.ip) {
-                let path = format!("/v1/agent/join/{}", other.ip);
-                joined &= healed
-                    .request("PUT", &path, "")
-                    .is_some_and(|(status, _)| status == 200);
-            }
-            joined.then_some(())
-        })
-        .await;
+        for other in self.agents.iter().filter(|other| other.ip != healed.ip) {
+            healed.join(other).await;
+        }
     }
 
-    async fn set_link(&self, agent: usize, running: bool) {
-        let netlink = self.switch.netlink().unwrap();
-        netlink
-            .set_link_up(&self.agents[agent].name, running)
-            .await
-            .unwrap();
+    async fn set_link(&self, agent: usize, is_up: bool) {
+        let (netlink, name) = (self.switch.netlink().unwrap(), &self.agents[agent].name);
+        netlink.set_link_up(name, is_up).await.unwrap();
     }
 }

@@ -1,6 +1,6 @@
 //! ACL tokens and TLS certificates.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use arpanet_consul::{AclToken, ConsulConfig, ConsulDiscovery, ConsulKeyValue, TlsConfig};
@@ -60,20 +60,13 @@ async fn rejects_unknown_and_unauthorized_tokens() {
 /// Creates an authority, a server certificate and a client certificate with Consul's own commands.
 fn create_certificates(directory: &Path) {
     std::fs::create_dir_all(directory).unwrap();
-    for args in [
-        &["tls", "ca", "create"][..],
-        &[
-            "tls",
-            "cert",
-            "create",
-            "-server",
-            "-additional-ipaddress",
-            "10.253.0.1",
-        ],
-        &["tls", "cert", "create", "-client"],
+    for line in [
+        "tls ca create",
+        "tls cert create -server -additional-ipaddress 10.253.0.1",
+        "tls cert create -client",
     ] {
         let output = Command::new(consul_program().unwrap())
-            .args(args)
+            .args(line.split(' '))
             .current_dir(directory)
             .output()
             .unwrap();
@@ -88,32 +81,20 @@ async fn both_sides_verify_certificates() {
     let (trusted, untrusted) = (directory.path().join("own"), directory.path().join("other"));
     create_certificates(&trusted);
     create_certificates(&untrusted);
-    let file = |directory: &Path, name: &str| -> PathBuf { directory.join(name) };
-    let (ca, server, client) = (
-        "consul-agent-ca.pem",
-        "dc1-server-consul-0",
-        "dc1-client-consul-0",
-    );
-    let cluster = ConsulCluster::with_config(
-        1,
-        0,
-        json!({
-            "ports": {"https": 8501, "dns": -1, "serf_wan": -1, "grpc": -1},
-            "client_addr": "10.253.0.1",
-            "ca_file": file(&trusted, ca),
-            "cert_file": file(&trusted, &format!("{server}.pem")),
-            "key_file": file(&trusted, &format!("{server}-key.pem")),
-            "verify_incoming_https": true,
-        }),
-    )
-    .await;
+    let config = json!({
+        "ports": {"https": 8501, "dns": -1, "serf_wan": -1, "grpc": -1},
+        "client_addr": "10.253.0.1",
+        "ca_file": trusted.join("consul-agent-ca.pem"),
+        "cert_file": trusted.join("dc1-server-consul-0.pem"),
+        "key_file": trusted.join("dc1-server-consul-0-key.pem"),
+        "verify_incoming_https": true,
+    });
+    let cluster = ConsulCluster::with_config(1, 0, config).await;
 
-    let with_ca = |directory: &Path| TlsConfig::default().ca(file(directory, ca));
+    let with_ca = |directory: &Path| TlsConfig::default().ca(directory.join("consul-agent-ca.pem"));
     let with_certificate = |tls: TlsConfig, directory: &Path| {
-        tls.certificate(
-            file(directory, &format!("{client}.pem")),
-            file(directory, &format!("{client}-key.pem")),
-        )
+        let key = directory.join("dc1-client-consul-0-key.pem");
+        tls.certificate(directory.join("dc1-client-consul-0.pem"), key)
     };
     let get = |address: &str, tls: TlsConfig| {
         let config = ConsulConfig::default().address(address).tls(tls);
@@ -125,49 +106,22 @@ async fn both_sides_verify_certificates() {
     let https = "https://10.253.0.1:8501";
     let valid = with_certificate(with_ca(&trusted), &trusted);
     assert_eq!(get(https, valid.clone()).unwrap(), None);
-    assert_eq!(
-        get(https, valid.clone().server_name("server.dc1.consul")).unwrap(),
-        None
-    );
-    for (description, tls) in [
-        (
-            "another authority",
-            with_certificate(with_ca(&untrusted), &trusted),
-        ),
-        (
-            "another name",
-            valid.clone().server_name("server.dc9.consul"),
-        ),
-        ("no client certificate", with_ca(&trusted)),
-        (
-            "a client certificate of another authority",
-            with_certificate(with_ca(&trusted), &untrusted),
-        ),
+    let with_name = |name| valid.clone().server_name(name);
+    assert_eq!(get(https, with_name("server.dc1.consul")).unwrap(), None);
+    for tls in [
+        with_certificate(with_ca(&untrusted), &trusted),
+        with_name("server.dc9.consul"),
+        with_ca(&trusted),
+        with_certificate(with_ca(&trusted), &untrusted),
     ] {
-        let error = get(https, tls).unwrap_err();
-        assert_eq!(
-            error.kind(),
-            ErrorKind::Unauthenticated,
-            "{description}: {}",
-            error.message_with_causes()
-        );
+        let error = get(https, tls.clone()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unauthenticated, "{tls:?} {error}");
         assert!(error.to_string().contains("certificate"), "{error}");
         assert!(error.hint().unwrap().contains("tls.ca"));
     }
     let error = get("http://10.253.0.1:8501", TlsConfig::default()).unwrap_err();
-    assert_eq!(
-        error.kind(),
-        ErrorKind::Incompatible,
-        "{}",
-        error.message_with_causes()
-    );
+    assert_eq!(error.kind(), ErrorKind::Incompatible, "{error:?}");
     let error = get("https://10.253.0.1:8300", valid).unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::Incompatible | ErrorKind::Unavailable
-        ),
-        "{}",
-        error.message_with_causes()
-    );
+    let kinds = [ErrorKind::Incompatible, ErrorKind::Unavailable];
+    assert!(kinds.contains(&error.kind()), "{error:?}");
 }

@@ -8,8 +8,10 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Discovery, ErrorKind, InstanceId};
 use serde_json::json;
 
-use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for, wait_for_async};
-use crate::{consul_cluster, instance, lookup_ids, require_consul, started};
+use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for, wait_until};
+use crate::{
+    consul_cluster, instance, lookup_ids, register_web, require_consul, started, wait_for_ids,
+};
 
 /// Waits for a change that matches, and skips others.
 async fn wait_for_change(
@@ -27,6 +29,14 @@ async fn wait_for_change(
     tokio::time::timeout(TEST_TIMEOUT, matching)
         .await
         .expect("the change arrives in time");
+}
+
+async fn wait_for_upsert(watch: &mut Watch<InstanceId, Instance>, expected: &str) {
+    wait_for_change(
+        watch,
+        |change| matches!(change, Change::Upsert(id, _) if id.as_str() == expected),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,31 +60,16 @@ async fn keeps_registrations_and_watches_when_the_leader_fails() {
         acknowledged.sort();
         acknowledged
     });
-    wait_for_change(
-        &mut watch,
-        |change| matches!(change, Change::Upsert(id, _) if id.as_str() == "w5"),
-    )
-    .await;
+    wait_for_upsert(&mut watch, "w5").await;
     cluster.agents[leader].kill();
     wait_for_change(&mut watch, |change| *change == Change::Stale).await;
     wait_for_change(&mut watch, |change| *change == Change::Fresh).await;
     let acknowledged = writing.await.unwrap();
-    wait_for_change(
-        &mut watch,
-        |change| matches!(change, Change::Upsert(id, _) if id.as_str() == "w59"),
-    )
-    .await;
+    wait_for_upsert(&mut watch, "w59").await;
     assert_ne!(cluster.leader().await, leader);
-    for (node, backend) in backends
-        .iter()
-        .enumerate()
-        .filter(|(node, _)| *node != leader)
-    {
-        assert_eq!(
-            lookup_ids(backend, "web").await.unwrap(),
-            acknowledged,
-            "node {node}"
-        );
+    for node in (0..4).filter(|node| *node != leader) {
+        let ids = lookup_ids(&backends[node], "web").await.unwrap();
+        assert_eq!(ids, acknowledged, "node {node}");
     }
 }
 
@@ -88,7 +83,7 @@ async fn without_a_quorum_lookups_work_and_registrations_are_deferred() {
     let mut watch = backends[0].watch(Selector::All).await.unwrap();
     watch.next().await;
     // Wait for replication: without a leader, the remaining server only returns what it knows to be committed.
-    wait_for("the remaining server has the entry", || {
+    wait_for("the remaining server has the entry", async || {
         let entries = cluster.agents[0].get("/v1/health/service/web?stale")?;
         (entries.as_array()?.len() == 1).then_some(())
     })
@@ -101,34 +96,18 @@ async fn without_a_quorum_lookups_work_and_registrations_are_deferred() {
     let error = backends[0].register(deferred.clone()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.hint().is_some(), "{error}");
-    assert!(
-        started.elapsed() >= Duration::from_millis(2_000),
-        "the registration must be retried until its timeout"
-    );
-    assert!(
-        started.elapsed() < Duration::from_secs(20),
-        "{:?}",
-        started.elapsed()
-    );
+    // The registration is retried until its timeout.
+    let elapsed = started.elapsed();
+    assert!((2..20).contains(&elapsed.as_secs()), "{elapsed:?}");
     assert_eq!(lookup_ids(&backends[0], "web").await.unwrap(), ["w1"]);
     let members = backends[0].members().await.unwrap();
     assert_eq!(members.len(), 3);
 
-    for agent in &cluster.agents[1..] {
-        agent.start();
-    }
-    cluster.join().await;
+    cluster.start_all().await;
     // The agent has stored the registration, and syncs it as soon as there is a leader.
-    wait_for_change(
-        &mut watch,
-        |change| matches!(change, Change::Upsert(id, _) if *id == deferred.id),
-    )
-    .await;
+    wait_for_upsert(&mut watch, "w2").await;
     for backend in &backends {
-        wait_for_async("both are found", async || {
-            (lookup_ids(backend, "web").await? == ["w1", "w2"]).then_some(())
-        })
-        .await;
+        wait_for_ids(backend, &["w1", "w2"]).await;
     }
 }
 
@@ -148,16 +127,11 @@ async fn keeps_the_catalog_when_all_servers_crash() {
     for agent in &cluster.agents {
         agent.kill();
     }
-    for agent in &cluster.agents {
-        agent.start();
-    }
-    // Consul tries to join its former peers only once, and they may start later.
-    cluster.join().await;
-    cluster.wait_until_ready().await;
+    cluster.start_all().await;
     cluster.leader().await;
     // The backends keep running, and register nothing again.
     for backend in &backends {
-        wait_for_async("the instances are unchanged", async || {
+        wait_for("the instances are unchanged", async || {
             (lookup_ids(backend, "web").await? == previous).then_some(())
         })
         .await;
@@ -172,36 +146,21 @@ async fn syncs_changes_of_an_isolated_node_after_the_partition() {
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |config| config.sync_timeout_ms = 2_000).await;
     for (node, backend) in backends.iter().enumerate() {
-        backend
-            .register(instance(node, &format!("w{node}"), "web"))
-            .await
-            .unwrap();
+        register_web(backend, node, &format!("w{node}")).await;
     }
     let mut watch = backends[0].watch(Selector::All).await.unwrap();
     watch.next().await;
     cluster.cut(0).await;
     wait_for_change(&mut watch, |change| *change == Change::Stale).await;
-    let wait_for_ids = async |node: usize, expected: &[&str]| {
-        wait_for_async(&format!("node {node} finds {expected:?}"), async || {
-            (lookup_ids(&backends[node], "web").await? == expected).then_some(())
-        })
-        .await;
-    };
-    wait_for_ids(0, &["w0"]).await;
-    wait_for_ids(1, &["w1", "w2"]).await;
-    let error = backends[0]
-        .register(instance(0, "w3", "web"))
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable);
-    let error = backends[0]
-        .deregister(&"w0".parse().unwrap())
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    wait_for_ids(&backends[0], &["w0"]).await;
+    wait_for_ids(&backends[1], &["w1", "w2"]).await;
+    let result = backends[0].register(instance(0, "w3", "web")).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
+    let result = backends[0].deregister(&"w0".parse().unwrap()).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
     cluster.heal(0).await;
-    for node in 0..3 {
-        wait_for_ids(node, &["w1", "w2", "w3"]).await;
+    for backend in &backends {
+        wait_for_ids(backend, &["w1", "w2", "w3"]).await;
     }
     wait_for_change(&mut watch, |change| *change == Change::Fresh).await;
 }
@@ -212,34 +171,25 @@ async fn heartbeats_write_nothing_to_the_raft_log() {
     // Network coordinates would also be written to the log.
     let config = json!({"disable_coordinates": true, "telemetry": {"disable_hostname": true}});
     let cluster = ConsulCluster::with_config(1, 0, config).await;
-    let [backend] = &started(&cluster, 1, |config| config.heartbeat_ttl_ms = 1_000).await[..]
-    else {
-        unreachable!()
-    };
-    backend.register(instance(0, "w1", "web")).await.unwrap();
+    let backend = &started(&cluster, 1, |config| config.heartbeat_ttl_ms = 1_000).await[0];
+    register_web(backend, 0, "w1").await;
     let agent = &cluster.agents[0];
-    let index = || {
-        let (_, head) = agent.header("/v1/health/state/any").unwrap();
-        head.lines()
-            .find_map(|line| line.strip_prefix("X-Consul-Index: "))
-            .map(|index| index.trim().parse::<u64>().unwrap())
-            .unwrap()
-    };
+    let index = || agent.index("/v1/health/state/any");
     let previous = index();
     // Several TTLs pass, and the check never fails.
     let started = Instant::now();
-    wait_for("several TTLs have passed", || {
+    wait_until("several TTLs have passed", || {
         let checks = agent.get("/v1/agent/checks").unwrap();
         assert_eq!(checks["arpanet"]["Status"], "passing");
-        (started.elapsed() > Duration::from_secs(4)).then_some(())
+        started.elapsed() > Duration::from_secs(4)
     })
     .await;
     assert_eq!(index(), previous);
     // Without heartbeats, the check fails.
     backend.stop().await.unwrap();
-    wait_for("the check fails", || {
+    wait_until("the check fails", || {
         let checks = agent.get("/v1/agent/checks").unwrap();
-        (checks["arpanet"]["Status"] == "critical").then_some(())
+        checks["arpanet"]["Status"] == "critical"
     })
     .await;
     assert!(index() > previous);
@@ -249,23 +199,16 @@ async fn heartbeats_write_nothing_to_the_raft_log() {
 async fn registers_everything_again_at_an_agent_that_lost_its_state() {
     require_consul!();
     let cluster = ConsulCluster::servers(1).await;
-    let [backend] = &started(&cluster, 1, |config| config.heartbeat_ttl_ms = 1_500).await[..]
-    else {
-        unreachable!()
-    };
+    let backend = &started(&cluster, 1, |config| config.heartbeat_ttl_ms = 1_500).await[0];
     let critical = instance(0, "w2", "web").health(Health::Critical);
-    backend.register(instance(0, "w1", "web")).await.unwrap();
+    register_web(backend, 0, "w1").await;
     backend.register(critical).await.unwrap();
     let agent = &cluster.agents[0];
     for id in ["arpanet:w1", "arpanet:w2", "arpanet-member"] {
-        agent
-            .request("PUT", &format!("/v1/agent/service/deregister/{id}"), "")
-            .unwrap();
+        agent.put(&format!("/v1/agent/service/deregister/{id}"), "");
     }
-    agent
-        .request("PUT", "/v1/agent/check/deregister/arpanet", "")
-        .unwrap();
-    wait_for_async("the instances are registered again", async || {
+    agent.put("/v1/agent/check/deregister/arpanet", "");
+    wait_for("the instances are registered again", async || {
         let services = backend.services().await.ok()?;
         let web = services
             .iter()
@@ -325,10 +268,10 @@ async fn watches_more_services_than_consul_allows_connections() {
         *change == Change::Removed(last.clone())
     })
     .await;
-    // Without a free connection, a watch of one service uses polling, too.
+    // A watch of one service needs no further connection.
     let service = name(SERVICES - 2).parse().unwrap();
-    let mut instance = backends[0].watch(Selector::Service(service)).await.unwrap();
-    assert!(matches!(instance.next().await, Some(Change::Snapshot(set)) if set.len() == 1));
+    let mut watch = backends[0].watch(Selector::Service(service)).await.unwrap();
+    assert!(matches!(watch.next().await, Some(Change::Snapshot(set)) if set.len() == 1));
     let services = backends[1].services().await.unwrap();
     let passing: usize = services.iter().map(|service| service.passing).sum();
     assert_eq!(passing, SERVICES - 1);

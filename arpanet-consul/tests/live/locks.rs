@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for_async};
+use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for};
 use crate::{consul_cluster, require_consul, store};
 
 fn key(text: &str) -> Key {
@@ -138,16 +138,12 @@ async fn keeps_entries_when_all_servers_crash() {
     }
     let error = kv.get(&key("paas/0")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    for agent in &cluster.agents {
-        agent.start();
-    }
-    cluster.join().await;
-    cluster.wait_until_ready().await;
+    cluster.start_all().await;
     cluster.leader().await;
     for node in 0..3 {
         let kv = store(&cluster, node);
         for (key, value, revision) in &written {
-            let entry = wait_for_async("the store responds", async || kv.get(key).await.ok()).await;
+            let entry = wait_for("the store responds", async || kv.get(key).await.ok()).await;
             let entry = entry.unwrap();
             assert_eq!((&entry.value, entry.revision), (value, *revision));
         }
@@ -155,7 +151,7 @@ async fn keeps_entries_when_all_servers_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revisions_and_fencing_numbers_always_grow() {
+async fn revisions_and_fencing_tokens_always_grow() {
     require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let kv = store(&cluster, 0);
@@ -177,12 +173,9 @@ async fn revisions_and_fencing_numbers_always_grow() {
     for _ in 0..3 {
         for _ in 0..4 {
             let held = kv.try_lock(&lock, &session).await.unwrap().unwrap();
-            assert!(
-                held.fencing_token > last_token,
-                "{} after {last_token}",
-                held.fencing_token
-            );
-            last_token = held.fencing_token;
+            let token = held.fencing_token;
+            assert!(token > last_token, "{token} after {last_token}");
+            last_token = token;
             kv.unlock(&lock, &session).await.unwrap();
         }
         cluster.agents[0]

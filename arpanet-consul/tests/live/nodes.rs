@@ -7,16 +7,17 @@ use arpanet_core::discovery::{Health, MemberState, Selector};
 use arpanet_core::watch::Change;
 use arpanet_core::{Discovery, ErrorKind};
 
-use crate::consul_cluster::{ConsulCluster, wait_for_async};
-use crate::{backend, consul_cluster, instance, lookup_ids, require_consul, started};
+use crate::consul_cluster::{ConsulCluster, wait_for};
+use crate::{
+    backend, consul_cluster, instance, lookup_ids, register_web, require_consul, started,
+    wait_for_ids,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applies_checks_that_consul_runs() {
     require_consul!();
     let cluster = ConsulCluster::servers(1).await;
-    let [backend] = &started(&cluster, 1, |_| {}).await[..] else {
-        unreachable!()
-    };
+    let backend = &started(&cluster, 1, |_| {}).await[0];
     let interval = Duration::from_millis(200);
     let tcp = |address: &str| ServiceCheck::Tcp {
         address: address.to_owned(),
@@ -47,25 +48,13 @@ async fn applies_checks_that_consul_runs() {
         .register_with_checks(instance(0, "w2", "web"), failing_checks)
         .await
         .unwrap();
-    let wait_for_ids = async |expected: &[&str]| {
-        wait_for_async(&format!("{expected:?} is found"), async || {
-            (lookup_ids(backend, "web").await? == expected).then_some(())
-        })
-        .await;
-    };
-    wait_for_ids(&[]).await;
+    wait_for_ids(backend, &[]).await;
     let agent = &cluster.agents[0];
-    assert_eq!(
-        agent
-            .request("PUT", "/v1/agent/check/pass/w1-report", "")
-            .unwrap()
-            .0,
-        200
-    );
-    wait_for_ids(&["w1"]).await;
+    agent.put("/v1/agent/check/pass/w1-report", "");
+    wait_for_ids(backend, &["w1"]).await;
     // Without checks, only the reported health counts.
-    backend.register(instance(0, "w2", "web")).await.unwrap();
-    wait_for_ids(&["w1", "w2"]).await;
+    register_web(backend, 0, "w2").await;
+    wait_for_ids(backend, &["w1", "w2"]).await;
     let checks = agent.get("/v1/agent/checks").unwrap();
     let remaining: Vec<&String> = checks.as_object().unwrap().keys().collect();
     assert_eq!(
@@ -84,15 +73,11 @@ async fn applies_checks_that_consul_runs() {
 async fn finds_services_that_others_registered() {
     require_consul!();
     let cluster = ConsulCluster::servers(1).await;
-    let [backend] = &started(&cluster, 1, |_| {}).await[..] else {
-        unreachable!()
-    };
+    let backend = &started(&cluster, 1, |_| {}).await[0];
     let mut watch = backend.watch(Selector::All).await.unwrap();
     assert!(matches!(watch.next().await, Some(Change::Snapshot(set)) if set.is_empty()));
     let db = r#"{"ID": "db1", "Name": "db", "Address": "10.2.0.7", "Port": 5432}"#;
-    cluster.agents[0]
-        .request("PUT", "/v1/agent/service/register", db)
-        .unwrap();
+    cluster.agents[0].put("/v1/agent/service/register", db);
     let Some(Change::Upsert(id, db)) = watch.next().await else {
         panic!("no change received");
     };
@@ -102,11 +87,8 @@ async fn finds_services_that_others_registered() {
     );
     assert_eq!(lookup_ids(backend, "db").await.unwrap(), ["0.1:db1"]);
     for reserved in ["consul", "arpanet-member"] {
-        let error = backend
-            .register(instance(0, "w1", reserved))
-            .await
-            .unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+        let result = backend.register(instance(0, "w1", reserved)).await;
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::InvalidInput);
     }
 }
 
@@ -116,14 +98,11 @@ async fn removes_a_failed_member() {
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |_| {}).await;
     let failed_node = "0.3".parse().unwrap();
-    backends[2]
-        .register(instance(2, "w1", "web"))
-        .await
-        .unwrap();
+    register_web(&backends[2], 2, "w1").await;
     let error = backends[0].remove_member(failed_node).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     cluster.agents[2].kill();
-    wait_for_async("the member is down", async || {
+    wait_for("the member is down", async || {
         let members = backends[0].members().await.ok()?;
         let member = members
             .into_iter()
@@ -132,12 +111,12 @@ async fn removes_a_failed_member() {
     })
     .await;
     // If the member was the leader, the next leader considers it alive until its failure is detected.
-    wait_for_async("the member is removed", async || {
+    wait_for("the member is removed", async || {
         backends[0].remove_member(failed_node).await.ok()
     })
     .await;
     backends[0].remove_member(failed_node).await.unwrap();
-    wait_for_async("no member list contains the node", async || {
+    wait_for("no member list contains the node", async || {
         let members = backends[1].members().await.ok()?;
         members
             .iter()
@@ -145,11 +124,8 @@ async fn removes_a_failed_member() {
             .then_some(())
     })
     .await;
-    let error = backends[0]
-        .remove_member("9.9".parse().unwrap())
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::NotFound);
+    let result = backends[0].remove_member("9.9".parse().unwrap()).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::NotFound);
     let services = backends[0].services().await.unwrap();
     assert!(services.is_empty(), "{services:?}");
 }
@@ -158,10 +134,8 @@ async fn removes_a_failed_member() {
 async fn a_watch_ends_when_the_backend_stops() {
     require_consul!();
     let cluster = ConsulCluster::servers(1).await;
-    let [backend] = &started(&cluster, 1, |_| {}).await[..] else {
-        unreachable!()
-    };
-    backend.register(instance(0, "w1", "web")).await.unwrap();
+    let backend = &started(&cluster, 1, |_| {}).await[0];
+    register_web(backend, 0, "w1").await;
     let mut watch = backend
         .watch(Selector::Service("web".parse().unwrap()))
         .await

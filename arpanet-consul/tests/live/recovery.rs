@@ -3,8 +3,8 @@
 use arpanet_core::kv::KeyValue;
 use arpanet_core::{Discovery, ErrorKind};
 
-use crate::consul_cluster::{ConsulCluster, wait_for, wait_for_async};
-use crate::{consul_cluster, instance, lookup_ids, require_consul, started, store};
+use crate::consul_cluster::{ConsulCluster, wait_for, wait_until};
+use crate::{consul_cluster, lookup_ids, register_web, require_consul, started, store};
 
 const PAGE: &str = include_str!("../../../RECOVERY.md");
 
@@ -26,22 +26,16 @@ async fn replaces_two_lost_servers_of_three() {
     let remaining_server = &cluster.agents[0];
     let kv = store(&cluster, 0);
     kv.put(&key, "kept".into()).await.unwrap();
-    backends[0]
-        .register(instance(0, "w1", "web"))
-        .await
-        .unwrap();
-    wait_for("the remaining server has the entry", || {
-        remaining_server.get("/v1/kv/paas/state?stale").map(drop)
+    register_web(&backends[0], 0, "w1").await;
+    wait_until("the remaining server has the entry", || {
+        remaining_server.get("/v1/kv/paas/state?stale").is_some()
     })
     .await;
     for lost_server in [1, 2] {
         backends[lost_server].stop().await.unwrap();
         cluster.agents[lost_server].wipe();
     }
-    wait_for("there is no leader", || {
-        remaining_server.leader().is_none().then_some(())
-    })
-    .await;
+    wait_until("there is no leader", || remaining_server.leader().is_none()).await;
 
     remaining_server.shell(block("last-state"));
     remaining_server.kill();
@@ -53,27 +47,23 @@ async fn replaces_two_lost_servers_of_three() {
         peers.contains("leader") && peers.lines().count() == 2,
         "{peers}"
     );
-    let entry = wait_for_async("the store responds", async || kv.get(&key).await.ok()).await;
+    let entry = wait_for("the store responds", async || kv.get(&key).await.ok()).await;
     assert_eq!(&entry.unwrap().value[..], b"kept");
     remaining_server.shell(block("forget"));
 
-    for new_server in [1, 2] {
-        cluster.agents[new_server].start();
-    }
-    cluster.join().await;
-    cluster.wait_until_ready().await;
-    wait_for("all three servers are voters", || {
+    cluster.start_all().await;
+    wait_until("all three servers are voters", || {
         // The command can fail while the leader changes.
         let peers = remaining_server.try_shell(block("whole")).stdout;
         let peers = String::from_utf8_lossy(&peers);
-        (peers.matches(" true ").count() == 3).then_some(())
+        peers.matches(" true ").count() == 3
     })
     .await;
     // The data survives, also on the new servers, and without the old one.
     assert_eq!(lookup_ids(&backends[0], "web").await.unwrap(), ["w1"]);
     remaining_server.kill();
     cluster.leader().await;
-    let entry = wait_for_async("the new servers respond", async || {
+    let entry = wait_for("the new servers respond", async || {
         store(&cluster, 1).get(&key).await.ok()
     })
     .await;
@@ -96,7 +86,7 @@ async fn restores_a_snapshot() {
 
     let started = std::time::Instant::now();
     cluster.agents[1].shell(block("restore"));
-    wait_for_async("the snapshot is restored", async || {
+    wait_for("the snapshot is restored", async || {
         let entry = kv.get(&existing).await.ok()??;
         (entry.value == "one" && kv.get(&added).await.ok()?.is_none()).then_some(())
     })
@@ -109,7 +99,7 @@ async fn restores_a_snapshot() {
         .await;
     assert_eq!(error.unwrap_err().kind(), ErrorKind::Conflict);
     let mut entries = std::collections::BTreeMap::new();
-    wait_for_async("the watch reports the restored state", async || {
+    wait_for("the watch reports the restored state", async || {
         while let Some(Some(change)) = watch.try_next() {
             match change {
                 arpanet_core::watch::Change::Upsert(key, entry) => {

@@ -10,6 +10,7 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Time limit of every condition.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,13 +79,7 @@ struct ScriptedState {
 pub(crate) struct ScriptedAgent {
     inner: Arc<ScriptedState>,
     address: String,
-    server: tokio::task::JoinHandle<()>,
-}
-
-impl Drop for ScriptedAgent {
-    fn drop(&mut self) {
-        self.server.abort();
-    }
+    _server: AbortOnDropHandle<()>,
 }
 
 /// Response of `/v1/agent/self` in version 1.20, shortened.
@@ -158,7 +153,7 @@ impl ScriptedAgent {
         let agent = Self {
             inner,
             address,
-            server,
+            _server: AbortOnDropHandle::new(server),
         };
         agent.respond("/v1/agent/self", |_| ScriptedReply::json(agent_self()));
         agent.respond("/v1/status/leader", |_| {
@@ -219,22 +214,22 @@ impl ScriptedAgent {
         recorded.get(path).cloned().unwrap_or_default()
     }
 
+    /// Returns the index of each request to a path.
+    pub(crate) fn indices(&self, path: &str) -> Vec<Option<u64>> {
+        let requests = self.requests(path);
+        requests.iter().map(RecordedRequest::index).collect()
+    }
+
     pub(crate) async fn wait_for_requests(&self, path: &str, times: usize) {
         self.wait_until(path, |requests| requests.len() >= times)
             .await;
     }
 
-    /// Waits for a request to this path that matches.
-    pub(crate) async fn wait_for_request(
+    pub(crate) async fn wait_until(
         &self,
         path: &str,
-        matches: impl Fn(&RecordedRequest) -> bool,
+        matches: impl Fn(&[RecordedRequest]) -> bool,
     ) {
-        self.wait_until(path, |requests| requests.iter().any(&matches))
-            .await;
-    }
-
-    async fn wait_until(&self, path: &str, matches: impl Fn(&[RecordedRequest]) -> bool) {
         let mut recorded = self.inner.requests.subscribe();
         let received = recorded
             .wait_for(|recorded| recorded.get(path).is_some_and(|requests| matches(requests)));
@@ -272,6 +267,8 @@ async fn handle_request(State(inner): State<Arc<ScriptedState>>, request: Reques
     };
     let mut response = Response::builder()
         .status(status)
+        // Has an effect with the status of a redirect only.
+        .header("Location", "/v1/status/leader")
         .header("X-Consul-Default-Acl-Policy", "allow")
         .header("X-Consul-Query-Backend", "blocking-query");
     if let Some(index) = index {

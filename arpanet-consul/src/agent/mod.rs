@@ -2,7 +2,6 @@
 
 mod access_control;
 mod config;
-mod election;
 mod files;
 mod gossip_key;
 mod process;
@@ -10,7 +9,7 @@ mod program;
 mod supervisor;
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -20,8 +19,8 @@ use arpanet_core::admission::Membership;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 pub use self::access_control::AgentTls;
 pub use self::config::ConsulAgentConfig;
@@ -47,9 +46,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Spawns a command in the network namespace that has the node's discovery address.
 pub type SpawnFn = Arc<dyn Fn(&mut Command) -> io::Result<Child> + Send + Sync>;
 
-/// Connects from the network namespace that has the node's discovery address. It must time out soon.
-pub type ConnectFn = Arc<dyn Fn(SocketAddr) -> io::Result<TcpStream> + Send + Sync>;
-
 /// The Consul process of a node, at 10.253.A.B.
 ///
 /// It starts the process, monitors it and restarts it when it exits. The process outlives ours; a later
@@ -61,7 +57,6 @@ pub type ConnectFn = Arc<dyn Fn(SocketAddr) -> io::Result<TcpStream> + Send + Sy
 pub struct ConsulAgent {
     config: ConsulAgentConfig,
     spawn: SpawnFn,
-    connect: Option<ConnectFn>,
     client: ConsulClient,
     /// Uses the cluster's token, if any. The token of `client` is valid at the local agent only.
     cluster_client: ConsulClient,
@@ -88,13 +83,7 @@ pub enum AgentState {
 #[derive(Debug)]
 struct RunningAgent {
     membership: Membership,
-    supervisor: JoinHandle<()>,
-}
-
-impl Drop for RunningAgent {
-    fn drop(&mut self) {
-        self.supervisor.abort();
-    }
+    _supervisor: AbortOnDropHandle<()>,
 }
 
 impl std::fmt::Debug for ConsulAgent {
@@ -122,18 +111,9 @@ impl ConsulAgent {
             cluster_client,
             config,
             spawn,
-            connect: None,
             running: Mutex::default(),
             state: watch::Sender::default(),
         })
-    }
-
-    /// Sets the function that connects to the process. It lets the first server become leader at once, which otherwise
-    /// takes a second or two.
-    #[must_use]
-    pub fn with_connect(mut self, connect: ConnectFn) -> Self {
-        self.connect = Some(connect);
-        self
     }
 
     /// Returns the node that the process runs for, if it is started.
@@ -162,10 +142,6 @@ impl ConsulAgent {
         let servers = config::other_servers(membership);
         let mut has_joined = servers.is_empty();
         let mut last_error = None;
-        // With certificates, Raft connections also need TLS.
-        let triggers_election =
-            self.config.bootstrap_marker().exists() && self.config.tls.is_none();
-        let mut connect = self.connect.clone().filter(|_| triggers_election);
         loop {
             if let AgentState::Restarting = *self.state.borrow() {
                 let error = consul_error(ErrorKind::Unavailable, "Consul exited unexpectedly");
@@ -181,12 +157,7 @@ impl ConsulAgent {
             }
             match self.client.has_leader().await {
                 Ok(true) if has_joined => break,
-                Ok(_) if has_joined => {
-                    last_error = None;
-                    if let Some(connect) = connect.take() {
-                        trigger_election(connect, membership.local_node.node).await;
-                    }
-                }
+                Ok(_) if has_joined => last_error = None,
                 Ok(_) => {}
                 Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => last_error = Some(error),
@@ -235,7 +206,7 @@ impl ConsulAgent {
                 }
                 files::write_config(&self.config.config_file(), &config).await?;
                 files::remove(&self.config.key_rotation_marker())?;
-                self.spawn_process()?
+                supervisor::spawn_consul(&self.config, &self.spawn)?
             }
         };
         self.state
@@ -249,13 +220,9 @@ impl ConsulAgent {
         };
         *running = Some(RunningAgent {
             membership: membership.clone(),
-            supervisor: tokio::spawn(supervisor.keep_running(process)),
+            _supervisor: AbortOnDropHandle::new(tokio::spawn(supervisor.keep_running(process))),
         });
         Ok(())
-    }
-
-    fn spawn_process(&self) -> Result<ConsulProcess> {
-        supervisor::spawn_consul(&self.config, &self.spawn)
     }
 
     /// Whether this start bootstraps Consul's cluster. That includes the repetition of an interrupted bootstrap.
@@ -326,15 +293,6 @@ impl ConsulAgent {
             }
             None => error,
         }
-    }
-}
-
-/// Makes the first server start an election at once. If that fails, the election starts later.
-async fn trigger_election(connect: ConnectFn, node: NodeAddr) {
-    let address = SocketAddr::from((node.discovery(), config::SERVER_PORT));
-    let task = tokio::task::spawn_blocking(move || election::trigger_election(&connect, address));
-    if let Ok(Err(error)) = task.await {
-        tracing::debug!(%error, "the election was not triggered, and starts after a timeout");
     }
 }
 

@@ -4,13 +4,12 @@ use std::net::IpAddr;
 
 use arpanet_core::Result;
 use ipnet::{IpNet, Ipv4Net};
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
 use crate::Netlink;
-use crate::error::system_error;
+use crate::error::IoContext;
 
 /// An IP address of a link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,12 +28,8 @@ impl Netlink {
     /// [`arpanet_core::ErrorKind::Unavailable`] if addresses change during every attempt to read them.
     pub async fn addresses(&self) -> Result<Vec<Address>> {
         let links = self.links().await?;
-        let entries = self
-            .dump(
-                RouteNetlinkMessage::GetAddress(AddressMessage::default()),
-                "addresses",
-            )
-            .await?;
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let entries = self.dump(request, "addresses").await?;
         let address = |entry| {
             let RouteNetlinkMessage::NewAddress(message) = entry else {
                 return None;
@@ -64,19 +59,11 @@ impl Netlink {
     /// [`arpanet_core::ErrorKind::NotFound`] if the link does not exist.
     pub async fn add_address(&self, link: &str, address: Ipv4Net) -> Result<()> {
         let message = self.address_message(link, address).await?;
-        let result = self
-            .send_request(
-                RouteNetlinkMessage::NewAddress(message),
-                NLM_F_CREATE | NLM_F_REPLACE,
-            )
-            .await;
-        result.map_err(|error| {
-            system_error(
-                "add an address",
-                format!("the address {address} can't be added to the link {link}"),
-                error,
-            )
-        })
+        let result = self.replace(RouteNetlinkMessage::NewAddress(message)).await;
+        result.context(
+            "add an address",
+            format!("the address {address} can't be added to the link {link}"),
+        )
     }
 
     /// Removes an address from a link. Succeeds if the address or the link does not exist.
@@ -88,24 +75,9 @@ impl Netlink {
             return Ok(());
         }
         let message = self.address_message(link, address).await?;
-        match self
-            .send_request(RouteNetlinkMessage::DelAddress(message), 0)
-            .await
-        {
-            Err(error)
-                if !matches!(
-                    error.raw_os_error(),
-                    Some(libc::EADDRNOTAVAIL | libc::ENODEV)
-                ) =>
-            {
-                Err(system_error(
-                    "delete an address",
-                    format!("the address {address} can't be removed from the link {link}"),
-                    error,
-                ))
-            }
-            _ => Ok(()),
-        }
+        let result = self.delete(RouteNetlinkMessage::DelAddress(message)).await;
+        let message = format!("the address {address} can't be removed from the link {link}");
+        result.context("delete an address", message)
     }
 
     async fn address_message(&self, link: &str, address: Ipv4Net) -> Result<AddressMessage> {

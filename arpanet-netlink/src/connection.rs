@@ -6,7 +6,8 @@ use std::time::Duration;
 use arpanet_core::{ErrorKind, Result};
 use futures_util::StreamExt;
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::proto::{self, ConnectionHandle};
@@ -14,7 +15,7 @@ use rtnetlink::sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_RO
 use tokio::time::{Instant, sleep};
 
 use crate::Namespace;
-use crate::error::{backend_error, system_error};
+use crate::error::{IoContext, backend_error, system_error};
 
 /// The kernel marks a dump as interrupted if the listed objects changed meanwhile. It is then repeated.
 const MAX_DUMP_ATTEMPTS: usize = 8;
@@ -78,6 +79,21 @@ impl Netlink {
         self.exchange(message, NLM_F_ACK | flags).await.map(drop)
     }
 
+    /// Creates an object, or replaces an existing one.
+    pub(crate) async fn replace(&self, message: RouteNetlinkMessage) -> io::Result<()> {
+        self.send_request(message, NLM_F_CREATE | NLM_F_REPLACE)
+            .await
+    }
+
+    /// Deletes an object. Succeeds if the kernel reports that the object or its link does not exist.
+    pub(crate) async fn delete(&self, message: RouteNetlinkMessage) -> io::Result<()> {
+        let result = self.send_request(message, 0).await;
+        result.or_else(|error| match error.raw_os_error() {
+            Some(libc::ENODEV | libc::ESRCH | libc::EADDRNOTAVAIL) => Ok(()),
+            _ => Err(error),
+        })
+    }
+
     /// Lists all objects of one kind. Repeats the request if the objects changed meanwhile.
     pub(crate) async fn dump(
         &self,
@@ -97,11 +113,8 @@ impl Netlink {
                     sleep(BUSY_RETRY_INTERVAL).await;
                 }
                 Err(error) => {
-                    return Err(system_error(
-                        "list",
-                        format!("can't list the {object_kind}"),
-                        error,
-                    ));
+                    let message = format!("can't list the {object_kind}");
+                    return Err(system_error("list", message, error));
                 }
             }
         }
@@ -118,9 +131,7 @@ impl Netlink {
         object_kind: &'static str,
     ) -> Result<Vec<RouteNetlinkMessage>> {
         let response = self.exchange(message, NLM_F_ACK).await;
-        let (entries, _) = response.map_err(|error| {
-            system_error("read", format!("can't read the {object_kind}"), error)
-        })?;
+        let (entries, _) = response.context("read", format!("can't read the {object_kind}"))?;
         Ok(entries)
     }
 

@@ -47,6 +47,18 @@ pub(crate) fn system_error(
     error.with_source(source)
 }
 
+/// Converts the results of system calls.
+pub(crate) trait IoContext<T> {
+    /// Converts an error with [`system_error`].
+    fn context(self, operation: &'static str, message: impl Into<String>) -> Result<T, Error>;
+}
+
+impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
+    fn context(self, operation: &'static str, message: impl Into<String>) -> Result<T, Error> {
+        self.map_err(|error| system_error(operation, message, error.into()))
+    }
+}
+
 /// Creates an error that was not caused by a system call.
 pub(crate) fn backend_error(
     operation: &'static str,

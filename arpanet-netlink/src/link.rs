@@ -1,18 +1,18 @@
 //! Network links: their state and settings, and the creation of veth pairs and bridges.
 
 use std::fmt;
-use std::io;
 use std::time::Duration;
 
 use arpanet_core::{ErrorKind, Result};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
+use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkWireguard};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{backend_error, system_error};
+use crate::error::{IoContext, backend_error};
 use crate::{Namespace, Netlink};
 
 /// `IFNAMSIZ` without the terminating zero.
@@ -125,20 +125,10 @@ impl VethEnd {
     }
 
     fn message(&self) -> LinkMessage {
-        let mut message = LinkMessage::default();
-        if !self.arp {
-            message.header.flags = LinkFlags::Noarp;
-            message.header.change_mask = LinkFlags::Noarp;
-        }
-        message
-            .attributes
-            .push(LinkAttribute::IfName(self.name.clone()));
-        message
-            .attributes
-            .push(LinkAttribute::NetNsFd(self.namespace.raw_fd()));
-        message
-            .attributes
-            .extend(self.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+        let link = LinkUnspec::new_with_name(&self.name).arp(self.arp);
+        let mut message = link.setns_by_fd(self.namespace.raw_fd()).build();
+        let mac = self.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec()));
+        message.attributes.extend(mac);
         message.attributes.extend(self.mtu.map(LinkAttribute::Mtu));
         message
     }
@@ -150,12 +140,8 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if links change during every attempt to list them.
     pub async fn links(&self) -> Result<Vec<Link>> {
-        let entries = self
-            .dump(
-                RouteNetlinkMessage::GetLink(LinkMessage::default()),
-                "links",
-            )
-            .await?;
+        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        let entries = self.dump(request, "links").await?;
         Ok(entries.into_iter().filter_map(parse_link).collect())
     }
 
@@ -164,11 +150,8 @@ impl Netlink {
     /// # Errors
     /// Same as [`links`](Self::links).
     pub async fn link(&self, name: &str) -> Result<Option<Link>> {
-        Ok(self
-            .links()
-            .await?
-            .into_iter()
-            .find(|link| link.name == name))
+        let links = self.links().await?;
+        Ok(links.into_iter().find(|link| link.name == name))
     }
 
     /// Returns the link with this name.
@@ -200,19 +183,8 @@ impl Netlink {
             LinkInfo::Kind(InfoKind::Veth),
             LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(far.message()))),
         ]));
-        let result = self
-            .send_request(
-                RouteNetlinkMessage::NewLink(message),
-                NLM_F_CREATE | NLM_F_EXCL,
-            )
-            .await;
-        result.map_err(|error| {
-            system_error(
-                "add a link",
-                format!("can't create the veth pair {} and {}", near.name, far.name),
-                error,
-            )
-        })
+        let description = format!("veth pair {} and {}", near.name, far.name);
+        self.add_link(message, &description).await
     }
 
     /// Creates a disabled bridge. Does not change an existing bridge.
@@ -233,28 +205,27 @@ impl Netlink {
             }
             None => {}
         }
-        let mut message = LinkMessage::default();
-        message
-            .attributes
-            .push(LinkAttribute::IfName(name.to_owned()));
-        message
-            .attributes
-            .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(
-                InfoKind::Bridge,
-            )]));
-        let result = self
-            .send_request(
-                RouteNetlinkMessage::NewLink(message),
-                NLM_F_CREATE | NLM_F_EXCL,
-            )
-            .await;
-        result.map_err(|error| {
-            system_error(
-                "add a link",
-                format!("can't create the bridge {name}"),
-                error,
-            )
-        })
+        let message = LinkBridge::new(name).down().build();
+        self.add_link(message, &format!("bridge {name}")).await
+    }
+
+    /// Creates a disabled WireGuard device in `namespace`, without key or peers. Its UDP socket always stays in the namespace
+    /// of this connection. Not idempotent.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] if the kernel does not have WireGuard, [`ErrorKind::AlreadyExists`] if the name exists there,
+    /// [`ErrorKind::InvalidInput`] if the kernel does not accept the name.
+    pub async fn add_wireguard(&self, name: &str, namespace: &Namespace) -> Result<()> {
+        check_link_name(name)?;
+        let link = LinkWireguard::new(name).setns_by_fd(namespace.raw_fd());
+        self.add_link(link.build(), &format!("WireGuard device {name}"))
+            .await
+    }
+
+    async fn add_link(&self, message: LinkMessage, description: &str) -> Result<()> {
+        let request = RouteNetlinkMessage::NewLink(message);
+        let result = self.send_request(request, NLM_F_CREATE | NLM_F_EXCL).await;
+        result.context("add a link", format!("can't create the {description}"))
     }
 
     /// Deletes a link, including the other end of a veth pair. Succeeds if the link does not exist.
@@ -265,22 +236,9 @@ impl Netlink {
         let Some(link) = self.link(name).await? else {
             return Ok(());
         };
-        let mut message = LinkMessage::default();
-        message.header = LinkHeader {
-            index: link.index,
-            ..LinkHeader::default()
-        };
-        match self
-            .send_request(RouteNetlinkMessage::DelLink(message), 0)
-            .await
-        {
-            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(system_error(
-                "delete a link",
-                format!("can't delete the link {name}"),
-                error,
-            )),
-            _ => Ok(()),
-        }
+        let message = LinkUnspec::new_with_index(link.index).build();
+        let result = self.delete(RouteNetlinkMessage::DelLink(message)).await;
+        result.context("delete a link", format!("can't delete the link {name}"))
     }
 
     /// Enables or disables a link.
@@ -288,15 +246,8 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the link does not exist.
     pub async fn set_link_up(&self, name: &str, up: bool) -> Result<()> {
-        self.set_link(name, |message| {
-            message.header.flags = if up {
-                LinkFlags::Up
-            } else {
-                LinkFlags::empty()
-            };
-            message.header.change_mask = LinkFlags::Up;
-        })
-        .await
+        self.set_link(name, |link| if up { link.up() } else { link.down() })
+            .await
     }
 
     /// Waits until an enabled link can transmit packets. The kernel activates a veth end asynchronously after the other end is
@@ -352,10 +303,7 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the link does not exist, [`ErrorKind::InvalidInput`] if it does not support this MTU.
     pub async fn set_mtu(&self, name: &str, mtu: u32) -> Result<()> {
-        self.set_link(name, |message| {
-            message.attributes.push(LinkAttribute::Mtu(mtu))
-        })
-        .await
+        self.set_link(name, |link| link.mtu(mtu)).await
     }
 
     /// Sets the Ethernet address.
@@ -363,12 +311,8 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the link does not exist.
     pub async fn set_mac(&self, name: &str, mac: MacAddr) -> Result<()> {
-        self.set_link(name, |message| {
-            message
-                .attributes
-                .push(LinkAttribute::Address(mac.0.to_vec()))
-        })
-        .await
+        self.set_link(name, |link| link.address(mac.0.to_vec()))
+            .await
     }
 
     /// Sets the interface alias, a free text of at most 255 bytes.
@@ -376,12 +320,7 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the link does not exist.
     pub async fn set_alias(&self, name: &str, alias: &str) -> Result<()> {
-        self.set_link(name, |message| {
-            message
-                .attributes
-                .push(LinkAttribute::IfAlias(alias.to_owned()))
-        })
-        .await
+        self.set_link(name, |link| link.alias(alias)).await
     }
 
     /// Adds a link to a bridge, or removes it from its bridge (`None`).
@@ -393,10 +332,7 @@ impl Netlink {
             Some(bridge) => self.require_link(bridge).await?.index,
             None => 0,
         };
-        self.set_link(name, |message| {
-            message.attributes.push(LinkAttribute::Controller(index))
-        })
-        .await
+        self.set_link(name, |link| link.controller(index)).await
     }
 
     /// Renames a link. Kernels before 6.2 require that it is disabled.
@@ -405,12 +341,7 @@ impl Netlink {
     /// [`ErrorKind::NotFound`] if the link does not exist, [`ErrorKind::AlreadyExists`] if the new name exists.
     pub async fn rename_link(&self, name: &str, new: &str) -> Result<()> {
         check_link_name(new)?;
-        self.set_link(name, |message| {
-            message
-                .attributes
-                .push(LinkAttribute::IfName(new.to_owned()))
-        })
-        .await
+        self.set_link(name, |link| link.name(new)).await
     }
 
     /// Moves a link to another namespace. The kernel disables it and removes its addresses.
@@ -418,32 +349,23 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the link does not exist, [`ErrorKind::AlreadyExists`] if its name exists there.
     pub async fn move_link(&self, name: &str, namespace: &Namespace) -> Result<()> {
-        self.set_link(name, |message| {
-            message
-                .attributes
-                .push(LinkAttribute::NetNsFd(namespace.raw_fd()))
-        })
-        .await
+        self.set_link(name, |link| link.setns_by_fd(namespace.raw_fd()))
+            .await
     }
 
-    async fn set_link(&self, name: &str, set: impl FnOnce(&mut LinkMessage)) -> Result<()> {
-        let mut message = LinkMessage::default();
-        message.header.index = self.require_link(name).await?.index;
-        set(&mut message);
-        let failed = |error: io::Error| {
-            system_error(
-                "change a link",
-                format!("can't change the link {name}"),
-                error,
-            )
-        };
-        self.send_request(RouteNetlinkMessage::SetLink(message), 0)
-            .await
-            .map_err(failed)
+    async fn set_link(
+        &self,
+        name: &str,
+        set: impl FnOnce(LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec>,
+    ) -> Result<()> {
+        let index = self.require_link(name).await?.index;
+        let request = RouteNetlinkMessage::SetLink(set(LinkUnspec::new_with_index(index)).build());
+        let result = self.send_request(request, 0).await;
+        result.context("change a link", format!("can't change the link {name}"))
     }
 }
 
-pub(crate) fn check_link_name(name: &str) -> Result<()> {
+fn check_link_name(name: &str) -> Result<()> {
     let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len())
         && name != "."
         && name != ".."

@@ -7,7 +7,7 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_ROUTE};
 
 use crate::Namespace;
-use crate::error::system_error;
+use crate::error::{IoContext, system_error};
 
 /// The rtnetlink(7) groups whose notifications are received.
 const GROUPS: [MulticastGroup; 4] = [
@@ -33,7 +33,7 @@ impl Namespace {
     /// Outside of a Tokio runtime.
     pub fn monitor(&self) -> Result<ChangeMonitor> {
         let runtime = tokio::runtime::Handle::current();
-        let subscribe = || {
+        let subscribe = || -> std::io::Result<_> {
             let _context = runtime.enter();
             let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
             // The kernel sends notifications only to bound sockets.
@@ -43,9 +43,9 @@ impl Namespace {
             }
             Ok(socket)
         };
-        let socket = self.run(subscribe)?.map_err(|error| {
-            system_error("monitor", "can't subscribe to network changes", error)
-        })?;
+        let socket = self
+            .run(subscribe)?
+            .context("monitor", "can't subscribe to network changes")?;
         Ok(ChangeMonitor {
             namespace: self.clone(),
             socket,
@@ -65,11 +65,8 @@ impl ChangeMonitor {
         match received {
             // `ENOBUFS`: the socket's buffer was full, and notifications were lost.
             Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => {
-                return Err(system_error(
-                    "monitor",
-                    "can't receive network changes",
-                    error,
-                ));
+                let message = "can't receive network changes";
+                return Err(system_error("monitor", message, error));
             }
             _ => {}
         }

@@ -14,7 +14,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::fstat;
 
-use crate::error::{backend_error, system_error};
+use crate::error::{IoContext, backend_error, system_error};
 
 /// `/proc/self` would be the namespace of the process's main thread.
 const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
@@ -52,13 +52,10 @@ impl Namespace {
     /// [`ErrorKind::NotFound`] if the path does not exist, [`ErrorKind::InvalidInput`] if it is not a network namespace.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        let file = File::open(path).map_err(|error| {
-            system_error(
-                "open",
-                format!("can't open the namespace {}", path.display()),
-                error,
-            )
-        })?;
+        let file = File::open(path).context(
+            "open",
+            format!("can't open the namespace {}", path.display()),
+        )?;
         Self::from_fd(file.into()).map_err(|error| {
             error.context(format!("{} is not a network namespace", path.display()))
         })
@@ -78,13 +75,7 @@ impl Namespace {
                 "the file does not belong to the kernel's namespace file system",
             ));
         }
-        let stat = fstat(&fd).map_err(|error| {
-            system_error(
-                "open",
-                "can't read the identity of the namespace",
-                error.into(),
-            )
-        })?;
+        let stat = fstat(&fd).context("open", "can't read the identity of the namespace")?;
         Ok(Self {
             fd: Arc::new(fd),
             id: (stat.st_dev, stat.st_ino),
@@ -98,9 +89,8 @@ impl Namespace {
     /// [`ErrorKind::PermissionDenied`] without CAP_SYS_ADMIN.
     pub fn create() -> Result<Self> {
         run_in_thread(|| {
-            unshare(CloneFlags::CLONE_NEWNET).map_err(|error| {
-                system_error("create", "can't create a network namespace", error.into())
-            })?;
+            unshare(CloneFlags::CLONE_NEWNET)
+                .context("create", "can't create a network namespace")?;
             Self::current()
         })?
     }
@@ -112,9 +102,8 @@ impl Namespace {
     /// [`ErrorKind::PermissionDenied`] without CAP_SYS_ADMIN in the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         run_in_thread(|| {
-            setns(self.as_fd(), CloneFlags::CLONE_NEWNET).map_err(|error| {
-                system_error("enter", "can't enter the network namespace", error.into())
-            })?;
+            setns(self.as_fd(), CloneFlags::CLONE_NEWNET)
+                .context("enter", "can't enter the network namespace")?;
             Ok(work())
         })?
     }
@@ -135,11 +124,8 @@ impl Namespace {
             Err(_) => {}
         }
         let failed = |error: io::Error| {
-            system_error(
-                "pin",
-                format!("can't pin the namespace at {}", path.display()),
-                error,
-            )
+            let message = format!("can't pin the namespace at {}", path.display());
+            system_error("pin", message, error)
         };
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory).map_err(failed)?;
@@ -179,11 +165,8 @@ impl Namespace {
     pub fn unpin(path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         let failed = |error: io::Error| {
-            system_error(
-                "unpin",
-                format!("can't unpin the namespace {}", path.display()),
-                error,
-            )
+            let message = format!("can't unpin the namespace {}", path.display());
+            system_error("unpin", message, error)
         };
         // Two processes that pin at the same time can create several mounts.
         while Self::open(path).is_ok() {
@@ -226,9 +209,7 @@ fn run_in_thread<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T> {
         let thread = thread::Builder::new()
             .name("arpanet-netns".to_owned())
             .spawn_scoped(scope, work)
-            .map_err(|error| {
-                system_error("enter", "can't start a thread for the namespace", error)
-            })?;
+            .context("enter", "can't start a thread for the namespace")?;
         thread
             .join()
             .or_else(|panic_payload| panic::resume_unwind(panic_payload))

@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 
 use arpanet_core::Result;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
@@ -34,9 +33,7 @@ impl Netlink {
                 NeighbourAttribute::LinkLayerAddress(mac.bytes().to_vec()),
             ];
             let message = RouteNetlinkMessage::NewNeighbour(message);
-            let result = self
-                .send_request(message, NLM_F_CREATE | NLM_F_REPLACE)
-                .await;
+            let result = self.replace(message).await;
             result.map_err(|error| {
                 let failure = format!("can't set the neighbour {ip} on the link {link}");
                 system_error("set a neighbour", failure, error)

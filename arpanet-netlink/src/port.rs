@@ -62,25 +62,19 @@ fn find_socket(
 ) -> Option<String> {
     ["", "6"].iter().find_map(|version| {
         let table = format!("/proc/thread-self/net/{transport}{version}");
-        parse_socket_inode(
-            &std::fs::read_to_string(table).ok()?,
-            transport,
-            port,
-            &matches_address,
-        )
+        let table = std::fs::read_to_string(table).ok()?;
+        parse_socket_inode(&table, transport, port, &matches_address)
     })
 }
 
 fn describe_socket_owner(inode: String) -> Option<String> {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let numbered = processes.filter_map(|process| {
+    let mut processes = processes.filter_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
         Some((pid, process.path()))
     });
-    let owner = numbered
-        .into_iter()
-        .find(|(_, process)| has_socket_open(process, &socket));
+    let owner = processes.find(|(_, process)| has_socket_open(process, &socket));
     Some(owner.map_or_else(
         || "a process that is not visible from here".to_owned(),
         |(pid, process)| {
@@ -102,10 +96,8 @@ fn parse_socket_inode(
         let (address, local) = fields.get(1)?.rsplit_once(':')?;
         let is_bound = transport != TransportProtocol::Tcp || *fields.get(3)? == TCP_LISTEN;
         let is_match = u16::from_str_radix(local, 16).ok()? == port && matches_address(address);
-        (is_bound && is_match)
-            .then(|| fields.get(9))
-            .flatten()
-            .map(|inode| (*inode).to_owned())
+        let inode = *fields.get(9)?;
+        (is_bound && is_match).then(|| inode.to_owned())
     })
 }
 

@@ -72,8 +72,8 @@ impl fmt::Display for AddressConflict {
 }
 
 impl From<AddressConflict> for Error {
-    fn from(clash: AddressConflict) -> Self {
-        let hint = match (&clash.resource, clash.is_system_subnet) {
+    fn from(conflict: AddressConflict) -> Self {
+        let hint = match (&conflict.resource, conflict.is_system_subnet) {
             (ConflictingResource::Resolver(_), _) => {
                 "configure another DNS server for the host, in /etc/resolv.conf"
             }
@@ -82,7 +82,7 @@ impl From<AddressConflict> for Error {
             }
             (_, false) => "choose another application network between 10.0.0.0 and 10.240.255.255",
         };
-        Self::new(ErrorKind::Conflict, clash.to_string())
+        Self::new(ErrorKind::Conflict, conflict.to_string())
             .operation("preflight")
             .with_hint(hint)
     }
@@ -107,12 +107,12 @@ pub fn find_conflicts(
         reserved.iter().find(|(other, _)| overlaps(other)).copied()
     };
     let mut conflicts = Vec::new();
-    let mut add = |held, net| {
-        if let Some((with, is_plane)) = find(net) {
+    let mut add = |resource, net| {
+        if let Some((subnet, is_system_subnet)) = find(net) {
             conflicts.push(AddressConflict {
-                resource: held,
-                subnet: with,
-                is_system_subnet: is_plane,
+                resource,
+                subnet,
+                is_system_subnet,
             });
         }
     };
@@ -122,11 +122,11 @@ pub fn find_conflicts(
         .filter(|address| !own_links.contains(&address.link.as_str()))
     {
         if let IpNet::V4(net) = address.address {
-            let held = ConflictingResource::Address {
+            let resource = ConflictingResource::Address {
                 link: address.link.clone(),
                 address: address.address,
             };
-            add(held, Ipv4Net::from(net.addr()));
+            add(resource, Ipv4Net::from(net.addr()));
         }
     }
     for route in &host.routes {
@@ -277,14 +277,14 @@ mod tests {
 
     #[test]
     fn reports_a_resolver_in_a_system_subnet_with_a_hint() {
-        let clash = find_conflicts(
+        let conflict = find_conflicts(
             &host("192.168.8.120/24"),
             &[],
             &["10.255.0.53".parse().unwrap()],
             &[],
         )
         .remove(0);
-        let error = Error::from(clash);
+        let error = Error::from(conflict);
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(
             error.to_string().contains("10.255.0.53")

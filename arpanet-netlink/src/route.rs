@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 
 use arpanet_core::Result;
 use ipnet::Ipv4Net;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol,
     RouteScope as KernelScope, RouteType,
@@ -13,7 +12,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::error::system_error;
+use crate::error::{IoContext, system_error};
 use crate::{Link, Netlink};
 
 /// The routing table of local addresses, which the kernel maintains.
@@ -338,9 +337,8 @@ impl Netlink {
         let links = self.links().await?;
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
-        let entries = self
-            .dump(RouteNetlinkMessage::GetRoute(message), "routes")
-            .await?;
+        let request = RouteNetlinkMessage::GetRoute(message);
+        let entries = self.dump(request, "routes").await?;
         Ok(entries
             .into_iter()
             .filter_map(|entry| Route::from_message(entry, &links))
@@ -367,19 +365,11 @@ impl Netlink {
         let links = self.links().await?;
         for route in routes {
             let failed = |error| {
-                system_error(
-                    "add a route",
-                    format!("can't add the route \"{route}\""),
-                    error,
-                )
+                let message = format!("can't add the route \"{route}\"");
+                system_error("add a route", message, error)
             };
             let message = route.to_message(&links).map_err(failed)?;
-            let result = self
-                .send_request(
-                    RouteNetlinkMessage::NewRoute(message),
-                    NLM_F_CREATE | NLM_F_REPLACE,
-                )
-                .await;
+            let result = self.replace(RouteNetlinkMessage::NewRoute(message)).await;
             result.map_err(failed)?;
         }
         Ok(())
@@ -406,19 +396,9 @@ impl Netlink {
             let Ok(message) = route.to_message(&links) else {
                 continue;
             };
-            match self
-                .send_request(RouteNetlinkMessage::DelRoute(message), 0)
-                .await
-            {
-                Err(error) if !matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENODEV)) => {
-                    return Err(system_error(
-                        "delete a route",
-                        format!("can't delete the route \"{route}\""),
-                        error,
-                    ));
-                }
-                _ => {}
-            }
+            let result = self.delete(RouteNetlinkMessage::DelRoute(message)).await;
+            let message = format!("can't delete the route \"{route}\"");
+            result.context("delete a route", message)?;
         }
         Ok(())
     }

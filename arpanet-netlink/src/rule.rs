@@ -13,7 +13,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
 use crate::Netlink;
-use crate::error::system_error;
+use crate::error::{IoContext, system_error};
 
 /// An IPv4 routing rule. A packet must match all conditions.
 ///
@@ -327,9 +327,8 @@ impl Netlink {
     pub async fn rules(&self) -> Result<Vec<Rule>> {
         let mut message = RuleMessage::default();
         message.header.family = AddressFamily::Inet;
-        let entries = self
-            .dump(RouteNetlinkMessage::GetRule(message), "rules")
-            .await?;
+        let request = RouteNetlinkMessage::GetRule(message);
+        let entries = self.dump(request, "rules").await?;
         Ok(entries.into_iter().filter_map(Rule::from_message).collect())
     }
 
@@ -349,13 +348,7 @@ impl Netlink {
                 NLM_F_CREATE,
             )
             .await;
-        result.map_err(|error| {
-            system_error(
-                "add a rule",
-                format!("can't add the rule \"{rule}\""),
-                error,
-            )
-        })
+        result.context("add a rule", format!("can't add the rule \"{rule}\""))
     }
 
     /// Deletes a rule. Succeeds if the rule does not exist.
@@ -368,11 +361,8 @@ impl Netlink {
             return Ok(());
         }
         let failed = |error| {
-            system_error(
-                "delete a rule",
-                format!("can't delete the rule \"{rule}\""),
-                error,
-            )
+            let message = format!("can't delete the rule \"{rule}\"");
+            system_error("delete a rule", message, error)
         };
         match self
             .send_request(RouteNetlinkMessage::DelRule(rule.to_message()), 0)

@@ -79,8 +79,8 @@ mod tests {
         let own_uid = Some(nix::unistd::geteuid().as_raw());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
-        let is_ipv6_table = format!("[::ffff:127.0.0.1]:{}", server.port());
-        for address in [server.to_string(), is_ipv6_table] {
+        let mapped = format!("[::ffff:127.0.0.1]:{}", server.port());
+        for address in [server.to_string(), mapped] {
             let Ok(client) = TcpStream::connect(&address) else {
                 continue;
             };

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use arpanet_core::{ErrorKind, Result};
 
 use crate::Namespace;
-use crate::error::{backend_error, system_error};
+use crate::error::{IoContext, backend_error, system_error};
 
 impl Namespace {
     /// Reads a parameter, such as `net.ipv4.ip_forward`. Slashes can replace the dots, for names of links that contain dots.
@@ -37,13 +37,8 @@ impl Namespace {
     pub fn set_sysctls(&self, settings: &[(&str, &str)]) -> Result<()> {
         self.run(|| {
             for (name, value) in settings {
-                fs::write(sysctl_path(name)?, value).map_err(|error| {
-                    system_error(
-                        "write a sysctl",
-                        format!("can't set {name} to {value}"),
-                        error,
-                    )
-                })?;
+                fs::write(sysctl_path(name)?, value)
+                    .context("write a sysctl", format!("can't set {name} to {value}"))?;
             }
             Ok(())
         })?

@@ -11,6 +11,8 @@ use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, Rule, RuleAction, TABL
 use arpanet_testkit::prerequisites;
 use ipnet::Ipv4Net;
 
+const TTL: &str = "net.ipv4.ip_default_ttl";
+
 /// Creates a namespace. Returns `None` if this process lacks the permission, and the test is skipped.
 fn new_namespace() -> Option<Namespace> {
     prerequisites::available_or_skip("root", Namespace::create())
@@ -60,16 +62,9 @@ async fn carries_packets_over_a_noarp_veth_pair() {
         link.peer,
         Some(right.require_link("b").await.unwrap().index)
     );
-    let server = right
-        .namespace()
-        .run(|| UdpSocket::bind("10.7.0.2:0"))
-        .unwrap()
-        .unwrap();
-    let client = left
-        .namespace()
-        .run(|| UdpSocket::bind("10.7.0.1:0"))
-        .unwrap()
-        .unwrap();
+    let bind = |net: &Netlink, at| net.namespace().run(|| UdpSocket::bind(at)).unwrap();
+    let server = bind(&right, "10.7.0.2:0").unwrap();
+    let client = bind(&left, "10.7.0.1:0").unwrap();
     server
         .set_read_timeout(Some(Duration::from_secs(5)))
         .unwrap();
@@ -260,21 +255,10 @@ async fn sets_sysctls_of_one_namespace_only() {
     let Some(namespace) = new_namespace() else {
         return;
     };
-    let before = Namespace::current()
-        .unwrap()
-        .sysctl("net.ipv4.ip_default_ttl")
-        .unwrap();
-    namespace
-        .set_sysctl("net.ipv4.ip_default_ttl", "77")
-        .unwrap();
-    assert_eq!(namespace.sysctl("net.ipv4.ip_default_ttl").unwrap(), "77");
-    assert_eq!(
-        Namespace::current()
-            .unwrap()
-            .sysctl("net.ipv4.ip_default_ttl")
-            .unwrap(),
-        before
-    );
+    let before = Namespace::current().unwrap().sysctl(TTL).unwrap();
+    namespace.set_sysctl(TTL, "77").unwrap();
+    assert_eq!(namespace.sysctl(TTL).unwrap(), "77");
+    assert_eq!(Namespace::current().unwrap().sysctl(TTL).unwrap(), before);
     assert_eq!(
         namespace.sysctl("net.ipv4.nothing").unwrap_err().kind(),
         ErrorKind::NotFound
@@ -295,9 +279,7 @@ async fn keeps_a_pinned_namespace_until_it_is_unpinned() {
         }
     }
     let _guard = Unpin(&path);
-    namespace
-        .set_sysctl("net.ipv4.ip_default_ttl", "78")
-        .unwrap();
+    namespace.set_sysctl(TTL, "78").unwrap();
     for _ in 0..2 {
         namespace.pin(&path).unwrap();
     }
@@ -308,7 +290,7 @@ async fn keeps_a_pinned_namespace_until_it_is_unpinned() {
     );
     drop(namespace);
     let found = Namespace::open(&path).unwrap();
-    assert_eq!(found.sysctl("net.ipv4.ip_default_ttl").unwrap(), "78");
+    assert_eq!(found.sysctl(TTL).unwrap(), "78");
     for _ in 0..2 {
         Namespace::unpin(&path).unwrap();
         assert!(!path.exists());

@@ -3,12 +3,11 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use arpanet_core::ErrorKind;
 use arpanet_netlink::{
-    MacAddr, Namespace, Netlink, RecordedChange, Route, Rule, RuleAction, TABLE_LOCAL, UndoLog,
+    HostSnapshot, MacAddr, Namespace, Netlink, RecordedChange, Route, Rule, RuleAction, UndoLog,
     VethPair,
 };
 use arpanet_testkit::prerequisites;
@@ -39,18 +38,8 @@ impl Fixture {
         self.directory.path().join("router")
     }
 
-    fn file(&self) -> PathBuf {
-        self.directory.path().join("resolv.conf")
-    }
-
     /// Returns one change of every kind, similar to those at a node's start.
     fn changes(&self) -> Vec<RecordedChange> {
-        let local = |priority| {
-            let mut rule = Rule::new(priority, RuleAction::Lookup(TABLE_LOCAL));
-            // The kernel's own rule has the protocol 2, its replacement has none.
-            rule.protocol = if priority == 0 { 2 } else { 0 };
-            rule
-        };
         let mac = MacAddr::new([2, 0, 0, 0, 0, 9]);
         vec![
             RecordedChange::PinNamespace { path: self.pin() },
@@ -59,10 +48,6 @@ impl Fixture {
                 link: "arpanet0".to_owned(),
                 address: "10.255.0.1/32".parse().unwrap(),
             },
-            RecordedChange::SetSysctl {
-                name: "net.ipv4.ip_default_ttl".to_owned(),
-                value: "65".to_owned(),
-            },
             RecordedChange::AddRule(
                 Rule::new(1010, RuleAction::Lookup(1010))
                     .iif("lo")
@@ -70,15 +55,6 @@ impl Fixture {
             ),
             RecordedChange::AddRoute(Route::prohibit("10.0.0.0/8".parse().unwrap()).table(1010)),
             RecordedChange::DeclareRulesWithin(prohibit_rule("10.0.0.0/8")),
-            RecordedChange::MoveRule {
-                from: local(0),
-                to: local(1020),
-            },
-            RecordedChange::WriteFile {
-                path: self.file(),
-                contents: "nameserver 169.254.1.1\n".to_owned(),
-                mode: 0o644,
-            },
         ]
     }
 }
@@ -94,12 +70,9 @@ fn prohibit_rule(to: &str) -> Rule {
     Rule::new(1016, RuleAction::Prohibit).to(to.parse().unwrap())
 }
 
-fn ttl(host: &Netlink) -> String {
-    host.namespace().sysctl("net.ipv4.ip_default_ttl").unwrap()
-}
-
-fn mode(path: &Path) -> u32 {
-    fs::metadata(path).unwrap().permissions().mode() & 0o777
+async fn assert_state(host: &Netlink, expected: &HostSnapshot) {
+    let differences = expected.difference(&host.snapshot().await.unwrap());
+    assert!(differences.is_empty(), "{differences:?}");
 }
 
 #[tokio::test]
@@ -107,39 +80,28 @@ async fn undo_all_restores_the_host_after_a_restart() {
     let Some(fixture) = Fixture::new().await else {
         return;
     };
-    fs::write(fixture.file(), "nameserver 8.8.8.8\n").unwrap();
-    fs::set_permissions(fixture.file(), fs::Permissions::from_mode(0o640)).unwrap();
-    let (before, ttl_before) = (fixture.host.snapshot().await.unwrap(), ttl(&fixture.host));
+    let before = fixture.host.snapshot().await.unwrap();
 
     let log = fixture.open_log();
     log.apply_all(fixture.changes()).await.unwrap();
     let after = fixture.host.snapshot().await.unwrap();
     assert!(
-        after.difference(&before).len() >= 6,
+        after.difference(&before).len() >= 4,
         "{:?}",
         before.difference(&after)
     );
-    assert_eq!(ttl(&fixture.host), "65");
 
     // Simulates a crash and a restart: all changes are still in effect.
     drop(log);
     let log = fixture.open_log();
     assert_eq!(log.active_changes().await.len(), fixture.changes().len());
     log.apply_all(fixture.changes()).await.unwrap();
-    let repeated = fixture.host.snapshot().await.unwrap();
-    assert_eq!(after.difference(&repeated), Vec::<String>::new());
+    assert_state(&fixture.host, &after).await;
     assert_eq!(log.active_changes().await.len(), fixture.changes().len());
 
     for _ in 0..2 {
         log.undo_all().await.unwrap();
-        let reset = fixture.host.snapshot().await.unwrap();
-        assert_eq!(before.difference(&reset), Vec::<String>::new());
-        assert_eq!(ttl(&fixture.host), ttl_before);
-        assert_eq!(
-            fs::read_to_string(fixture.file()).unwrap(),
-            "nameserver 8.8.8.8\n"
-        );
-        assert_eq!(mode(&fixture.file()), 0o640);
+        assert_state(&fixture.host, &before).await;
         assert!(!fixture.pin().exists());
     }
 }
@@ -151,7 +113,7 @@ async fn undo_all_restores_the_host_after_a_crash_at_any_point() {
         return;
     };
     let path = fixture.directory.path().join("undo-log");
-    let (before, ttl_before) = (fixture.host.snapshot().await.unwrap(), ttl(&fixture.host));
+    let before = fixture.host.snapshot().await.unwrap();
     let log = fixture.open_log();
     log.apply_all(fixture.changes()).await.unwrap();
     let written = fs::read_to_string(&path).unwrap();
@@ -176,8 +138,7 @@ async fn undo_all_restores_the_host_after_a_crash_at_any_point() {
             fixture.open_log().undo_all().await.unwrap();
             let reset = fixture.host.snapshot().await.unwrap();
             assert_eq!(before.difference(&reset), Vec::<String>::new(), "{applied}");
-            assert_eq!(ttl(&fixture.host), ttl_before);
-            assert!(!fixture.file().exists() && !fixture.pin().exists());
+            assert!(!fixture.pin().exists());
             assert_eq!(fs::read_to_string(&path).unwrap(), "");
         }
     }
@@ -203,10 +164,7 @@ async fn repairs_changes_that_others_have_undone() {
         .await
         .unwrap();
     log.apply_all(fixture.changes()).await.unwrap();
-    assert_eq!(
-        after.difference(&fixture.host.snapshot().await.unwrap()),
-        Vec::<String>::new()
-    );
+    assert_state(&fixture.host, &after).await;
     log.undo_all().await.unwrap();
 }
 
@@ -224,12 +182,9 @@ async fn undoes_earlier_changes_when_one_fails() {
     });
     let error = log.apply_all(changes).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    assert_eq!(
-        before.difference(&fixture.host.snapshot().await.unwrap()),
-        Vec::<String>::new()
-    );
+    assert_state(&fixture.host, &before).await;
     assert_eq!(log.active_changes().await, []);
-    assert!(!fixture.file().exists() && !fixture.pin().exists());
+    assert!(!fixture.pin().exists());
 }
 
 #[tokio::test]
@@ -250,25 +205,7 @@ async fn leaves_existing_rules_and_links_alone() {
     assert_eq!(error.kind(), ErrorKind::AlreadyExists);
     assert!(error.hint().unwrap().contains("ip link del arpanet0"));
     log.undo_all().await.unwrap();
-    assert_eq!(
-        before.difference(&fixture.host.snapshot().await.unwrap()),
-        Vec::<String>::new()
-    );
-}
-
-#[tokio::test]
-async fn keeps_a_file_that_others_have_changed() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
-    let log = fixture.open_log();
-    log.apply_all(fixture.changes()).await.unwrap();
-    fs::write(fixture.file(), "nameserver 9.9.9.9\n").unwrap();
-    log.undo_all().await.unwrap();
-    assert_eq!(
-        fs::read_to_string(fixture.file()).unwrap(),
-        "nameserver 9.9.9.9\n"
-    );
+    assert_state(&fixture.host, &before).await;
 }
 
 #[tokio::test]
@@ -287,10 +224,7 @@ async fn undo_succeeds_in_a_new_namespace() {
     let before = fresh.snapshot().await.unwrap();
     let log = UndoLog::open(fixture.directory.path().join("undo-log"), fresh.clone()).unwrap();
     log.undo_all().await.unwrap();
-    assert_eq!(
-        before.difference(&fresh.snapshot().await.unwrap()),
-        Vec::<String>::new()
-    );
+    assert_state(&fresh, &before).await;
 }
 
 #[tokio::test]
@@ -323,6 +257,5 @@ async fn adds_and_removes_declared_rules_without_writing_the_log() {
 
     drop(log);
     fixture.open_log().undo_all().await.unwrap();
-    let after = fixture.host.snapshot().await.unwrap();
-    assert_eq!(before.difference(&after), Vec::<String>::new());
+    assert_state(&fixture.host, &before).await;
 }

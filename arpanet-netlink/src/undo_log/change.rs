@@ -1,4 +1,4 @@
-//! The changes that an undo log can apply, and the state that is needed to undo them.
+//! The changes that an undo log can apply.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{MacAddr, Route, Rule};
 
-/// A change to the host.
+/// A change to the host's network. A reboot reverts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[non_exhaustive]
@@ -18,13 +18,6 @@ pub enum RecordedChange {
     /// Declares that the log covers all rules that equal this one except for a narrower destination. Each of them can then be
     /// [added](Self::AddRule) without writing to disk. Undone by deleting all such rules.
     DeclareRulesWithin(Rule),
-    /// Adds one rule and then deletes another. Undone in reverse order.
-    MoveRule {
-        /// The deleted rule.
-        from: Rule,
-        /// The added rule.
-        to: Rule,
-    },
     /// Adds a route. Fails if it would replace another one. Undone by deleting it.
     AddRoute(Route),
     /// Creates a NOARP veth pair between the host and a pinned namespace. Undone by deleting it.
@@ -36,27 +29,10 @@ pub enum RecordedChange {
         /// The address.
         address: Ipv4Net,
     },
-    /// Sets a kernel parameter of the network namespace. Undone by restoring the previous value, unless others have changed it
-    /// since.
-    SetSysctl {
-        /// The parameter's name, such as `net.ipv4.ip_forward`.
-        name: String,
-        /// The new value.
-        value: String,
-    },
     /// Creates a network namespace and pins it. Undone by deleting its links and unpinning it.
     PinNamespace {
         /// The path at which it is pinned.
         path: PathBuf,
-    },
-    /// Writes a file. Undone by restoring the previous content or deleting the file, unless others have changed it since.
-    WriteFile {
-        /// The file's path.
-        path: PathBuf,
-        /// The new content.
-        contents: String,
-        /// The permissions, such as `0o644`.
-        mode: u32,
     },
 }
 
@@ -82,33 +58,19 @@ impl VethPair {
     #[must_use]
     pub fn new(
         name: impl Into<String>,
-        far_name: impl Into<String>,
-        far_namespace: impl Into<PathBuf>,
+        peer_name: impl Into<String>,
+        peer_namespace: impl Into<PathBuf>,
         mac: MacAddr,
         mtu: u32,
     ) -> Self {
         Self {
             name: name.into(),
-            peer_name: far_name.into(),
-            peer_namespace: far_namespace.into(),
+            peer_name: peer_name.into(),
+            peer_namespace: peer_namespace.into(),
             mac,
             mtu,
         }
     }
-}
-
-/// The state before a change, as far as it is needed to undo the change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum PreviousState {
-    /// There was nothing that must be restored.
-    Absent,
-    /// Which of the two rules of a [`RecordedChange::MoveRule`] existed.
-    Rules { from: bool, to: bool },
-    /// The value of the parameter.
-    Value(String),
-    /// The content and permissions of the file.
-    File { contents: Vec<u8>, mode: u32 },
 }
 
 impl RecordedChange {
@@ -119,11 +81,6 @@ impl RecordedChange {
             _ => self == other,
         }
     }
-
-    /// Whether a reboot undoes the change.
-    pub(crate) const fn is_lost_on_reboot(&self) -> bool {
-        !matches!(self, Self::WriteFile { .. })
-    }
 }
 
 impl fmt::Display for RecordedChange {
@@ -131,18 +88,15 @@ impl fmt::Display for RecordedChange {
         match self {
             Self::AddRule(rule) => write!(f, "the rule \"{rule}\""),
             Self::DeclareRulesWithin(rule) => write!(f, "the rules within \"{rule}\""),
-            Self::MoveRule { from, to } => write!(f, "the move of the rule \"{from}\" to \"{to}\""),
             Self::AddRoute(route) => write!(f, "the route \"{route}\""),
             Self::AddVeth(pair) => write!(f, "the link {}", pair.name),
             Self::AddAddress { link, address } => write!(f, "the address {address} on {link}"),
-            Self::SetSysctl { name, value } => write!(f, "the parameter {name} = {value}"),
             Self::PinNamespace { path } => write!(f, "the namespace at {}", path.display()),
-            Self::WriteFile { path, .. } => write!(f, "the file {}", path.display()),
         }
     }
 }
 
-/// Whether a [`RecordedChange::DeclareRulesWithin`] with the rule `all` covers this rule.
+/// Whether a [`RecordedChange::DeclareRulesWithin`] with the rule `declared` covers this rule.
 pub(super) fn is_within(declared: &Rule, rule: &Rule) -> bool {
     let (Some(range), Some(to)) = (declared.to, rule.to) else {
         return false;

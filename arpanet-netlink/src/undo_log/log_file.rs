@@ -12,7 +12,7 @@ use arpanet_core::{ErrorKind, Result};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use serde::{Deserialize, Serialize};
 
-use super::change::{PreviousState, RecordedChange};
+use super::change::RecordedChange;
 use crate::error::{backend_error, system_error};
 
 /// Allocated disk space, in bytes. A node with a full disk needs it to start: it applies about 30 changes with lines of some
@@ -28,7 +28,6 @@ pub(crate) struct UndoRecord {
     /// The boot of the kernel in which the change was applied.
     pub(crate) boot_id: String,
     pub(crate) change: RecordedChange,
-    pub(crate) previous_state: PreviousState,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,20 +54,13 @@ impl LogFile {
     /// Opens or creates the file, and returns the records that are not undone.
     pub(crate) fn open(path: &Path) -> Result<(Self, Vec<UndoRecord>)> {
         let failed = |error| {
-            system_error(
-                "open the undo log",
-                format!("can't open the undo log {}", path.display()),
-                error,
-            )
+            let message = format!("can't open the undo log {}", path.display());
+            system_error("open the undo log", message, error)
         };
-        let directory = path
-            .parent()
-            .filter(|directory| !directory.as_os_str().is_empty())
-            .unwrap_or(Path::new("."));
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(directory)
+            .create(parent_directory(path))
             .map_err(failed)?;
         let file = OpenOptions::new()
             .read(true)
@@ -97,7 +89,7 @@ impl LogFile {
                 )
                 .with_source(error)
         })?;
-        let mut journal = Self {
+        let mut log = Self {
             path: path.to_owned(),
             file,
             length: complete_bytes as u64,
@@ -105,17 +97,16 @@ impl LogFile {
             #[cfg(test)]
             sync_count: 0,
         };
-        journal.reserve_space();
+        log.reserve_space();
         if complete_bytes < bytes.len() {
             tracing::warn!(path = %path.display(), "ignoring an incomplete last line of the undo log; its change was not applied");
-            journal.truncate().map_err(failed)?;
+            log.truncate().map_err(failed)?;
         }
-        Ok((journal, records))
+        Ok((log, records))
     }
 
     /// Marks records as undone by their numbers, and appends new ones. Syncs once if there are new records. If it fails,
     /// nothing is written.
-    ///
     pub(crate) fn append(&mut self, undone: &[u64], records: &[UndoRecord]) -> Result<()> {
         let undone = undone.iter().map(|number| LogLine::Undone(*number));
         let changes = records.iter().cloned();
@@ -152,9 +143,7 @@ impl LogFile {
     fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         if !self.is_directory_synced {
-            let directory = self.path.parent();
-            let directory = directory.filter(|directory| !directory.as_os_str().is_empty());
-            File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+            File::open(parent_directory(&self.path))?.sync_all()?;
             self.is_directory_synced = true;
         }
         #[cfg(test)]
@@ -184,12 +173,14 @@ impl LogFile {
     }
 
     fn write_error(&self, error: io::Error) -> arpanet_core::Error {
-        system_error(
-            "write the undo log",
-            format!("can't write the undo log {}", self.path.display()),
-            error,
-        )
+        let message = format!("can't write the undo log {}", self.path.display());
+        system_error("write the undo log", message, error)
     }
+}
+
+fn parent_directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|parent| *parent != Path::new(""));
+    parent.unwrap_or(Path::new("."))
 }
 
 /// Returns the records that are not undone, and the length of all complete lines.
@@ -226,78 +217,70 @@ mod tests {
         UndoRecord {
             number,
             boot_id: "boot".to_owned(),
-            change: RecordedChange::SetSysctl {
-                name: "net.ipv4.ip_forward".to_owned(),
-                value: number.to_string(),
+            change: RecordedChange::PinNamespace {
+                path: format!("/run/netns/{number}").into(),
             },
-            previous_state: PreviousState::Value("0".to_owned()),
         }
     }
 
-    fn log_path(directory: &tempfile::TempDir) -> PathBuf {
-        directory.path().join("state/undo-log")
+    /// Writes a log with this number of records to a temporary directory.
+    fn write_log(count: u64) -> (tempfile::TempDir, PathBuf) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state/undo-log");
+        let (mut log, _) = LogFile::open(&path).unwrap();
+        for number in 1..=count {
+            log.append(&[], &[record(number)]).unwrap();
+        }
+        (directory, path)
     }
 
     #[test]
     fn rejects_a_second_process() {
-        let directory = tempfile::tempdir().unwrap();
-        let (_held, _) = LogFile::open(&log_path(&directory)).unwrap();
+        let (_directory, path) = write_log(0);
+        let (_held, _) = LogFile::open(&path).unwrap();
         assert_eq!(
-            LogFile::open(&log_path(&directory)).unwrap_err().kind(),
+            LogFile::open(&path).unwrap_err().kind(),
             ErrorKind::Conflict
         );
     }
 
     #[test]
     fn omits_undone_records() {
-        let directory = tempfile::tempdir().unwrap();
-        let (mut journal, _) = LogFile::open(&log_path(&directory)).unwrap();
-        journal.append(&[], &[record(1), record(2)]).unwrap();
-        journal.append(&[1], &[]).unwrap();
-        drop(journal);
-        assert_eq!(LogFile::open(&log_path(&directory)).unwrap().1, [record(2)]);
+        let (_directory, path) = write_log(2);
+        let (mut log, _) = LogFile::open(&path).unwrap();
+        log.append(&[1], &[]).unwrap();
+        drop(log);
+        assert_eq!(LogFile::open(&path).unwrap().1, [record(2)]);
     }
 
     #[test]
     fn reports_a_damaged_line_and_keeps_the_file() {
-        let directory = tempfile::tempdir().unwrap();
-        let (mut journal, _) = LogFile::open(&log_path(&directory)).unwrap();
-        journal.append(&[], &[record(1), record(2)]).unwrap();
-        drop(journal);
-        let damaged = fs::read_to_string(log_path(&directory))
+        let (_directory, path) = write_log(2);
+        let damaged = fs::read_to_string(&path)
             .unwrap()
             .replacen("change", "chance", 1);
-        fs::write(log_path(&directory), &damaged).unwrap();
-        let error = LogFile::open(&log_path(&directory)).unwrap_err();
+        fs::write(&path, &damaged).unwrap();
+        let error = LogFile::open(&path).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
-        assert!(
-            error
-                .to_string()
-                .contains(log_path(&directory).to_str().unwrap())
-        );
-        assert_eq!(fs::read_to_string(log_path(&directory)).unwrap(), damaged);
+        assert!(error.to_string().contains(path.to_str().unwrap()));
+        assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn keeps_all_complete_lines_of_a_truncated_file(count in 1_u64..6, cut in 0_usize..400) {
-            let directory = tempfile::tempdir().unwrap();
-            let (mut journal, _) = LogFile::open(&log_path(&directory)).unwrap();
-            for number in 1..=count {
-                journal.append(&[], &[record(number)]).unwrap();
-            }
-            drop(journal);
-            let bytes = fs::read(log_path(&directory)).unwrap();
+            let (_directory, path) = write_log(count);
+            let bytes = fs::read(&path).unwrap();
             let kept = &bytes[..bytes.len().saturating_sub(cut)];
-            fs::write(log_path(&directory), kept).unwrap();
+            fs::write(&path, kept).unwrap();
             let lines = kept.iter().filter(|byte| **byte == b'\n').count() as u64;
-            let (mut journal, records) = LogFile::open(&log_path(&directory)).unwrap();
+            let (mut log, records) = LogFile::open(&path).unwrap();
             prop_assert_eq!(records, (1..=lines).map(record).collect::<Vec<_>>());
             // New records start on a line of their own.
-            journal.append(&[], &[record(99)]).unwrap();
-            drop(journal);
-            let (_, records) = LogFile::open(&log_path(&directory)).unwrap();
+            log.append(&[], &[record(99)]).unwrap();
+            drop(log);
+            let (_, records) = LogFile::open(&path).unwrap();
             prop_assert_eq!(records, (1..=lines).chain([99]).map(record).collect::<Vec<_>>());
         }
     }

@@ -21,7 +21,6 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use self::change::PreviousState;
 pub use self::change::{RecordedChange, VethPair};
 use self::change_target::ChangeTarget;
 use self::log_file::{LogFile, UndoRecord, parse_log};
@@ -44,8 +43,7 @@ pub struct Savepoint(u64);
 /// A reset, the rollback of a failed step, and the cleanup after a crash all undo these changes in reverse order.
 ///
 /// The log is a file of JSON lines. Each change is synced to disk before it is applied, so every applied change is in the log.
-/// Undoing a change that was not applied has no effect. After a reboot, only changes of files are undone, because the kernel
-/// has lost all others.
+/// Undoing a change that was not applied has no effect. Changes of earlier boots are ignored, because the kernel has lost them.
 #[derive(Debug)]
 pub struct UndoLog {
     host: Box<dyn ChangeTarget>,
@@ -108,7 +106,7 @@ impl UndoLog {
             .map(|record| record.number)
             .max()
             .map_or(1, |last| last + 1);
-        active.retain(|record| record.boot_id == boot_id || !record.change.is_lost_on_reboot());
+        active.retain(|record| record.boot_id == boot_id);
         if active.is_empty() {
             file.clear()?;
         }
@@ -160,7 +158,7 @@ impl UndoLog {
     }
 
     /// Applies several changes in order, with a single disk sync. If one fails, the earlier ones are undone, except rules that
-    /// a [`DeclareRulesWithin`](Change::DeclareRulesWithin) covers.
+    /// a [`DeclareRulesWithin`](RecordedChange::DeclareRulesWithin) covers.
     ///
     /// # Errors
     /// Same as [`apply`](Self::apply).
@@ -169,22 +167,16 @@ impl UndoLog {
         let (mut pending, mut records) = (Vec::new(), Vec::new());
         let first = state.next_number;
         for change in changes {
-            let is_recorded = state
-                .active
-                .iter()
-                .chain(&records)
-                .any(|record| record.change.covers(&change));
             if self.host.is_in_effect(&change).await? {
                 continue;
             }
-            if !is_recorded {
-                let previous_state = self.host.read_previous_state(&change).await?;
+            if !is_covered(&state.active, &change) && !is_covered(&records, &change) {
+                self.host.check_conflicts(&change).await?;
                 let number = first + records.len() as u64;
                 records.push(UndoRecord {
                     number,
                     boot_id: self.boot_id.clone(),
                     change: change.clone(),
-                    previous_state,
                 });
             }
             pending.push(change);
@@ -240,12 +232,8 @@ impl UndoLog {
             .iter()
             .position(|record| record.change == *change)
         else {
-            let is_covered = state
-                .active
-                .iter()
-                .any(|record| record.change.covers(change));
-            return match is_covered {
-                true => self.host.undo(change, &PreviousState::Absent).await,
+            return match is_covered(&state.active, change) {
+                true => self.host.undo(change).await,
                 false => Ok(()),
             };
         };
@@ -254,7 +242,7 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Returns the applied changes in order, without rules that a [`DeclareRulesWithin`](Change::DeclareRulesWithin) covers.
+    /// Returns the applied changes in order, without rules that a [`DeclareRulesWithin`](RecordedChange::DeclareRulesWithin) covers.
     pub async fn active_changes(&self) -> Vec<RecordedChange> {
         self.state
             .lock()
@@ -297,9 +285,7 @@ impl UndoLog {
     async fn undo_at(&self, state: &mut UndoLogState, index: usize) -> Result<()> {
         let record = &state.active[index];
         tracing::debug!(change = %record.change, "undoing a change");
-        self.host
-            .undo(&record.change, &record.previous_state)
-            .await?;
+        self.host.undo(&record.change).await?;
         let number = state.active.remove(index).number;
         state.unwritten_undone.push(number);
         Ok(())
@@ -312,4 +298,9 @@ async fn write_undone(state: OwnedMutexGuard<UndoLogState>) {
     if let Err(error) = write(state, Vec::new()).await {
         tracing::warn!(%error, "the undo log still lists changes that are undone");
     }
+}
+
+/// Whether undoing the records also undoes the change.
+fn is_covered(records: &[UndoRecord], change: &RecordedChange) -> bool {
+    records.iter().any(|record| record.change.covers(change))
 }

@@ -1,20 +1,19 @@
 //! Blocking requests to a generic netlink family. The kernel completes a request before `send` returns, so reading the response
 //! does not wait.
+//!
+//! Messages can contain keys. The crate `genetlink` is not used, because it does not zero its buffers.
 
 use std::io;
-use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST};
+use rtnetlink::packet_core::{
+    DefaultNla, Emitable, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR,
+    NetlinkBuffer, NlaBuffer, NlasIterator, parse_u16,
+};
 use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 use zeroize::Zeroizing;
 
-use super::attributes::{AttributeWriter, parse_attributes, read_array};
-
-/// `NLMSG_ERROR` also reports success, with the code 0.
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
 /// Size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 /// The control family resolves the names of other families (linux/genetlink.h).
@@ -23,9 +22,38 @@ const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 /// A safeguard only: the kernel always responds.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: TimeVal = TimeVal::new(10, 0);
+
+/// An encoded command with its attributes. It is zeroed when dropped.
+pub(super) struct GenericRequest(Zeroizing<Vec<u8>>);
+
+impl GenericRequest {
+    pub(super) fn new(command: u8) -> Self {
+        // The capacity is never exceeded: growing would leave copies of keys in freed memory.
+        let mut bytes = Vec::with_capacity(2 * super::message::MAX_PART_BYTES);
+        // `struct genlmsghdr`, with version 1.
+        bytes.extend([command, 1, 0, 0]);
+        Self(Zeroizing::new(bytes))
+    }
+
+    pub(super) fn push(&mut self, attribute: &impl Emitable) {
+        let start = self.0.len();
+        self.0.resize(start + attribute.buffer_len(), 0);
+        attribute.emit(&mut self.0[start..]);
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Returns the attributes after the `struct genlmsghdr` of a message. Stops at the first malformed attribute.
+pub(super) fn attributes(message: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {
+    NlasIterator::new(message.get(4..).unwrap_or_default()).map_while(Result::ok)
+}
 
 /// A connection to one generic netlink family.
+#[derive(Debug)]
 pub(super) struct GenericNetlink {
     socket: Socket,
     family: u16,
@@ -38,65 +66,43 @@ impl GenericNetlink {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        setsockopt(
-            &socket,
-            sockopt::ReceiveTimeout,
-            &TimeVal::from(libc::timeval {
-                tv_sec: RESPONSE_TIMEOUT.as_secs() as _,
-                tv_usec: 0,
-            }),
-        )?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &RESPONSE_TIMEOUT)?;
         let mut connection = Self {
             socket,
             family: GENL_ID_CTRL,
             sequence: 0,
         };
-        let mut query = AttributeWriter::new();
-        query.put_raw(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
-        query.put_string(CTRL_ATTR_FAMILY_NAME, family);
+        let mut query = GenericRequest::new(CTRL_CMD_GETFAMILY);
+        let name = format!("{family}\0").into_bytes();
+        query.push(&DefaultNla::new(CTRL_ATTR_FAMILY_NAME, name));
         let mut family_id = None;
         connection.exchange(query, NLM_F_ACK, |response| {
-            family_id = parse_attributes(response.get(4..).unwrap_or_default())
-                .find(|(kind, _)| *kind == CTRL_ATTR_FAMILY_ID)
-                .and_then(|(_, id)| read_array(id))
-                .map(u16::from_ne_bytes);
+            family_id = attributes(response)
+                .find(|attribute| attribute.kind() == CTRL_ATTR_FAMILY_ID)
+                .and_then(|id| parse_u16(id.value()).ok());
         })?;
         connection.family =
             family_id.ok_or_else(|| io::Error::other("the response contains no family id"))?;
         Ok(connection)
     }
 
-    /// Sends a request and waits for its acknowledgement.
-    pub(super) fn send_request(&mut self, request: AttributeWriter) -> io::Result<()> {
-        self.exchange(request, NLM_F_ACK, |_| {})
-    }
-
-    /// Sends a request with several response messages and passes each to `handle`. Fails with [`io::ErrorKind::Interrupted`] if
-    /// the data changed meanwhile.
-    pub(super) fn dump(
+    /// Sends a request and passes each message of the response to `handle`. Fails with [`io::ErrorKind::Interrupted`] if the
+    /// data of a dump changed meanwhile.
+    pub(super) fn exchange(
         &mut self,
-        request: AttributeWriter,
-        handle: impl FnMut(&[u8]),
-    ) -> io::Result<()> {
-        self.exchange(request, NLM_F_DUMP, handle)
-    }
-
-    fn exchange(
-        &mut self,
-        request: AttributeWriter,
+        request: GenericRequest,
         flags: u16,
         mut handle: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
-        let mut message = AttributeWriter::new();
-        let length = u32::try_from(HEADER_BYTES + request.len()).map_err(io::Error::other)?;
-        message.put_raw(&length.to_ne_bytes());
-        message.put_raw(&self.family.to_ne_bytes());
-        message.put_raw(&(NLM_F_REQUEST | flags).to_ne_bytes());
-        message.put_raw(&self.sequence.to_ne_bytes());
-        message.put_raw(&[0; 4]);
-        message.put_raw(request.as_bytes());
-        self.socket.send(message.as_bytes(), 0)?;
+        let mut message = Zeroizing::new([&[0; HEADER_BYTES], request.as_bytes()].concat());
+        let length = u32::try_from(message.len()).map_err(io::Error::other)?;
+        let mut header = NetlinkBuffer::new(&mut message[..]);
+        header.set_length(length);
+        header.set_message_type(self.family);
+        header.set_flags(NLM_F_REQUEST | flags);
+        header.set_sequence_number(self.sequence);
+        self.socket.send(&message, 0)?;
         let mut reader = ResponseReader {
             sequence: self.sequence,
             interrupted: false,
@@ -122,16 +128,17 @@ struct ResponseReader {
 impl ResponseReader {
     /// Handles the messages of one datagram. Returns the result after the last message of the response.
     fn read(&mut self, mut bytes: &[u8], handle: &mut impl FnMut(&[u8])) -> Option<io::Result<()>> {
-        while let Some(message) = take_message(&mut bytes) {
-            if message.sequence != self.sequence {
+        while let Ok(message) = NetlinkBuffer::new_checked(bytes) {
+            let padded_length = (message.length() as usize).next_multiple_of(4);
+            bytes = bytes.get(padded_length..).unwrap_or_default();
+            if message.sequence_number() != self.sequence {
                 // A late response to an earlier request.
                 continue;
             }
-            self.interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
-            let code = read_array(message.body)
-                .map(i32::from_ne_bytes)
-                .unwrap_or_default();
-            match message.kind {
+            self.interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
+            let code = message.payload().first_chunk().copied();
+            let code = code.map_or(0, i32::from_ne_bytes);
+            match message.message_type() {
                 NLMSG_ERROR | NLMSG_DONE if code != 0 => {
                     return Some(Err(io::Error::from_raw_os_error(code.saturating_abs())));
                 }
@@ -139,31 +146,11 @@ impl ResponseReader {
                     return Some(Err(io::ErrorKind::Interrupted.into()));
                 }
                 NLMSG_ERROR | NLMSG_DONE => return Some(Ok(())),
-                _ => handle(message.body),
+                _ => handle(message.payload()),
             }
         }
         None
     }
-}
-
-struct RawMessage<'a> {
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    body: &'a [u8],
-}
-
-/// Removes the first message from the bytes and returns it.
-fn take_message<'a>(bytes: &mut &'a [u8]) -> Option<RawMessage<'a>> {
-    let length = usize::try_from(u32::from_ne_bytes(read_array(bytes)?)).ok()?;
-    let message = RawMessage {
-        kind: u16::from_ne_bytes(read_array(bytes.get(4..)?)?),
-        flags: u16::from_ne_bytes(read_array(bytes.get(6..)?)?),
-        sequence: u32::from_ne_bytes(read_array(bytes.get(8..)?)?),
-        body: bytes.get(HEADER_BYTES..length)?,
-    };
-    *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some(message)
 }
 
 #[cfg(test)]

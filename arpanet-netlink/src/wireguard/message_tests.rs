@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 
 use proptest::prelude::*;
 
@@ -12,14 +13,9 @@ fn net(text: &str) -> IpNet {
 
 /// Decodes hexadecimal digits and ignores whitespace.
 fn hex(text: &str) -> Vec<u8> {
-    let digits: Vec<char> = text
-        .chars()
-        .filter(|letter| !letter.is_whitespace())
-        .collect();
-    let bytes = digits.chunks(2).map(|two| two.iter().collect::<String>());
-    bytes
-        .map(|two| u8::from_str_radix(&two, 16).unwrap())
-        .collect()
+    let digits: String = text.split_whitespace().collect();
+    let byte = |start| u8::from_str_radix(&digits[start..start + 2], 16).unwrap();
+    (0..digits.len()).step_by(2).map(byte).collect()
 }
 
 /// Written according to include/uapi/linux/wireguard.h and include/linux/netlink.h, for little-endian hosts.
@@ -146,9 +142,13 @@ fn decodes_a_response_of_the_kernel() {
 
 #[test]
 fn decodes_a_missing_handshake_as_none() {
-    assert_eq!(read_timestamp(&[0; 16]), None);
-    assert_eq!(read_timestamp(&[0xFF; 16]), None);
-    assert_eq!(read_timestamp(&[0; 3]), None);
+    for value in [0, -1] {
+        let time = WireguardTimeSpec {
+            seconds: value,
+            nano_seconds: value,
+        };
+        assert_eq!(decode_timestamp(time), None);
+    }
 }
 
 fn change(peers: &[usize]) -> DeviceChange {
@@ -170,13 +170,13 @@ proptest! {
         let change = change(&peers);
         let mut encoded: BTreeMap<[u8; 32], Vec<IpNet>> = BTreeMap::new();
         for (number, part) in set_device_requests("wg0", &change).iter().enumerate() {
-            prop_assert!(part.len() <= 2 * MAX_PART_BYTES);
-            let has_port = parse_attributes(&part.as_bytes()[4..]).any(|(kind, _)| kind == device::LISTEN_PORT);
+            prop_assert!(part.as_bytes().len() <= 2 * MAX_PART_BYTES);
+            let has_port = device_attributes(part.as_bytes()).any(|attribute| attribute == WireguardAttribute::ListenPort(1));
             prop_assert_eq!(has_port, number == 0);
-            let list = parse_attributes(&part.as_bytes()[4..]).find(|(kind, _)| *kind == device::PEERS);
-            for (_, bytes) in list.into_iter().flat_map(|(_, list)| parse_attributes(list)) {
-                let peer = read_peer(bytes).unwrap();
-                let replaces = parse_attributes(bytes).any(|(kind, _)| kind == peer::FLAGS);
+            let Some(WireguardAttribute::Peers(peers)) = device_attributes(part.as_bytes()).last() else { continue };
+            for attributes in peers {
+                let replaces = attributes.contains(&PeerAttribute::Flags(PeerFlags::ReplaceAllowedIps));
+                let peer = decode_peer(attributes);
                 prop_assert_eq!(replaces, !encoded.contains_key(&peer.public_key));
                 encoded.entry(peer.public_key).or_default().extend(peer.allowed_ips);
             }

@@ -1,26 +1,22 @@
 //! Reads and configures devices of the kernel's WireGuard.
 
-mod attributes;
 mod generic_netlink;
 mod message;
 
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use arpanet_core::{ErrorKind, Result};
 use ipnet::IpNet;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use zeroize::Zeroizing;
 
 use self::generic_netlink::GenericNetlink;
+use crate::Namespace;
 use crate::error::{backend_error, system_error};
-use crate::link::check_link_name;
-use crate::{Namespace, Netlink};
 
 /// Reads are repeated if the device changes meanwhile.
 const MAX_READS: usize = 8;
@@ -45,7 +41,7 @@ impl WireGuardPrivateKey {
 
 impl fmt::Debug for WireGuardPrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WireGuardSecret(secret)")
+        f.write_str("WireGuardPrivateKey(secret)")
     }
 }
 
@@ -250,6 +246,7 @@ impl PeerChange {
 }
 
 /// A connection to the kernel's WireGuard in one namespace. Calls block for a short time.
+#[derive(Debug)]
 pub struct WireGuard {
     connection: Mutex<GenericNetlink>,
 }
@@ -289,12 +286,9 @@ impl WireGuard {
         };
         for _ in 0..MAX_READS {
             let mut device = WireGuardDevice::default();
-            let result = self.with_connection(|connection| {
-                connection.dump(message::get_device_request(link), |part| {
-                    message::merge_response(part, &mut device)
-                })
-            });
-            match result {
+            let request = message::get_device_request(link);
+            let merge = |part: &[u8]| message::merge_response(part, &mut device);
+            match self.connection().exchange(request, NLM_F_DUMP, merge) {
                 Ok(()) => return Ok(device),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(failed(error)),
@@ -317,7 +311,8 @@ impl WireGuard {
     /// [`ErrorKind::Conflict`] if the port is in use.
     pub fn change(&self, link: &str, change: &DeviceChange) -> Result<()> {
         for request in message::set_device_requests(link, change) {
-            self.with_connection(|connection| connection.send_request(request))
+            self.connection()
+                .exchange(request, NLM_F_ACK, |_| {})
                 .map_err(|error| {
                     let message = format!("can't change the WireGuard device {link}");
                     system_error("change a device", message, error)
@@ -326,43 +321,9 @@ impl WireGuard {
         Ok(())
     }
 
-    fn with_connection<T>(&self, operation: impl FnOnce(&mut GenericNetlink) -> T) -> T {
-        let mut connection = self
-            .connection
+    fn connection(&self) -> MutexGuard<'_, GenericNetlink> {
+        self.connection
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        operation(&mut connection)
-    }
-}
-
-impl fmt::Debug for WireGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WireGuard").finish_non_exhaustive()
-    }
-}
-
-impl Netlink {
-    /// Creates a disabled WireGuard device in `namespace`, without key or peers. Its UDP socket always stays in the namespace
-    /// of this connection. Not idempotent.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unsupported`] if the kernel does not have WireGuard, [`ErrorKind::AlreadyExists`] if the name exists there,
-    /// [`ErrorKind::InvalidInput`] if the kernel does not accept the name.
-    pub async fn add_wireguard(&self, name: &str, namespace: &Namespace) -> Result<()> {
-        check_link_name(name)?;
-        let mut message = LinkMessage::default();
-        message.attributes = vec![
-            LinkAttribute::IfName(name.to_owned()),
-            LinkAttribute::NetNsFd(namespace.raw_fd()),
-            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
-        ];
-        let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let result = self
-            .send_request(RouteNetlinkMessage::NewLink(message), flags)
-            .await;
-        result.map_err(|error| {
-            let message = format!("can't create the WireGuard device {name}");
-            system_error("add a link", message, error)
-        })
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -13,11 +13,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(300);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [kernel, modules, command @ ..] = arguments.as_slice() else {
-        eprintln!("usage: vm KERNEL MODULE,… PROGRAM ARGS");
-        return ExitCode::from(2);
-    };
-    let Some(program) = command.first() else {
+    let [kernel, modules, program, ..] = arguments.as_slice() else {
         eprintln!("usage: vm KERNEL MODULE,… PROGRAM ARGS");
         return ExitCode::from(2);
     };
@@ -26,7 +22,7 @@ async fn main() -> ExitCode {
         .modules(modules)
         .program("/usr/sbin/ip")
         .program(program);
-    match vm.run(command, TIME_LIMIT).await {
+    match vm.run(&arguments[2..], TIME_LIMIT).await {
         Ok(result) => {
             print!("{}", result.output);
             eprint!("{}", result.console);

@@ -1,17 +1,17 @@
 //! Starts Docker engines in separate namespaces, and removes their control groups.
 
-use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::process::ProcessIdentity;
 
 use crate::image::{self, IMAGE};
-use crate::process::ProcessId;
+use crate::process;
 
 /// Search path of the engine. Debian's packages install it there.
 pub(crate) const SEARCH_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -29,30 +29,17 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The command line of an engine that uses this control group for its containers.
-pub(crate) fn command_line(cgroup: &str, data_dir: &Path) -> Vec<OsString> {
-    let mut arguments: Vec<OsString> = [
-        "env",
-        &format!("PATH={SEARCH_PATH}"),
-        "dockerd",
-        "--data-root",
+pub(crate) fn command_line(cgroup: &str, data_dir: &Path) -> Vec<String> {
+    vec![
+        "env".to_owned(),
+        format!("PATH={SEARCH_PATH}"),
+        "dockerd".to_owned(),
+        format!("--data-root={}", data_dir.display()),
+        "--exec-root=/run/docker".to_owned(),
+        format!("--pidfile={PID_FILE}"),
+        format!("--host=unix://{SOCKET}"),
+        format!("--cgroup-parent=/{cgroup}"),
     ]
-    .map(OsString::from)
-    .to_vec();
-    arguments.push(data_dir.into());
-    arguments.extend(
-        [
-            "--exec-root",
-            "/run/docker",
-            "--pidfile",
-            PID_FILE,
-            "--host",
-            &format!("unix://{SOCKET}"),
-            "--cgroup-parent",
-            &format!("/{cgroup}"),
-        ]
-        .map(OsString::from),
-    );
-    arguments
 }
 
 /// Returns a name for a control group. It is unique on this machine, because it depends on the lab's directory.
@@ -89,40 +76,41 @@ fn remove_cgroup_tree(directory: &Path) -> std::io::Result<()> {
 }
 
 /// Converts a path in the namespaces of a process to one that is valid here.
-fn path_in_namespace(init: ProcessId, path: &str) -> PathBuf {
-    PathBuf::from(format!("/proc/{}/root{path}", init.pid()))
+fn path_in_namespace(init: &ProcessIdentity, path: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/{}/root{path}", init.pid))
 }
 
 /// The engine's socket, for a process in its namespaces.
-pub(crate) fn socket_path(init: ProcessId) -> PathBuf {
+pub(crate) fn socket_path(init: &ProcessIdentity) -> PathBuf {
     path_in_namespace(init, SOCKET)
 }
 
 /// The running engine in the namespaces of a process.
-pub(crate) fn engine_process(init: ProcessId) -> Option<ProcessId> {
+pub(crate) fn engine_process(init: &ProcessIdentity) -> Option<ProcessIdentity> {
     let file = std::fs::read_to_string(path_in_namespace(init, PID_FILE)).ok()?;
     // The file has the id inside the namespace. Another process can have it by now, so the name is checked.
-    let engine = init.find_in_namespace(file.trim().parse().ok()?)?;
-    ["dockerd", "podman"]
-        .contains(&engine.program_name()?.as_str())
-        .then_some(engine)
+    let engine = process::find_in_namespace(init, file.trim().parse().ok()?)?;
+    let name = std::fs::read_to_string(format!("/proc/{}/comm", engine.pid)).ok()?;
+    matches!(name.trim(), "dockerd" | "podman").then_some(engine)
 }
 
-/// The last line of an engine's log.
-pub(crate) fn last_log_line(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    text.lines().last().unwrap_or("its log is empty").to_owned()
-}
-
-/// Waits until the engine in the namespaces of a process responds. `exit_reason` returns a message if the engine has exited.
-pub(crate) async fn wait_until_ready(
-    init: ProcessId,
-    mut exit_reason: impl FnMut() -> Option<String>,
-) -> Result<()> {
+/// Runs a command that starts an engine in the namespaces of `init`, and waits until the engine responds.
+pub(crate) async fn start_engine(
+    command: &mut Command,
+    init: &ProcessIdentity,
+    log_path: &Path,
+) -> Result<Child> {
+    let failed =
+        |source| Error::new(ErrorKind::Internal, "cannot start the engine").with_source(source);
+    let log = std::fs::File::create(log_path).map_err(failed)?;
+    command.stdout(log.try_clone().map_err(failed)?).stderr(log);
+    let mut child = command.stdin(Stdio::null()).spawn().map_err(failed)?;
     let start = tokio::time::Instant::now();
     let mut interval = tokio::time::interval(Duration::from_millis(10));
     while !responds_to_ping(init) {
-        if let Some(reason) = exit_reason() {
+        if let Ok(Some(_)) = child.try_wait() {
+            let log = std::fs::read_to_string(log_path).unwrap_or_default();
+            let reason = log.lines().last().unwrap_or("its log is empty");
             let message = format!("the engine does not start: {reason}");
             return Err(Error::new(ErrorKind::Unavailable, message).with_hint(
                 "run as root, and install Debian's package docker.io, or podman for Podman",
@@ -134,11 +122,11 @@ pub(crate) async fn wait_until_ready(
         }
         interval.tick().await;
     }
-    Ok(())
+    Ok(child)
 }
 
 /// Whether the engine responds to a ping of its API.
-fn responds_to_ping(init: ProcessId) -> bool {
+fn responds_to_ping(init: &ProcessIdentity) -> bool {
     let ping = || -> std::io::Result<bool> {
         let mut engine = UnixStream::connect(socket_path(init))?;
         engine.set_read_timeout(Some(Duration::from_secs(1)))?;
@@ -151,7 +139,7 @@ fn responds_to_ping(init: ProcessId) -> bool {
 }
 
 /// Imports the lab's image into the engine in the namespaces of a process.
-pub(crate) fn import_image(init: ProcessId) -> Result<()> {
+pub(crate) fn import_image(init: &ProcessIdentity) -> Result<()> {
     let failed = |source: std::io::Error| {
         Error::new(ErrorKind::Unavailable, "cannot run docker import").with_source(source)
     };

@@ -5,11 +5,13 @@ use std::process::{Child, Command, Stdio};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
+use arpanet_util::process::ProcessIdentity;
 use tempfile::TempDir;
 
 use crate::docker;
+use crate::error::file_error;
 use crate::podman;
-use crate::process::{ProcessId, StopMode};
+use crate::process::{self, StopMode};
 use crate::switch;
 
 /// Sets up the namespaces of the engine. While the script waits, it also reaps processes.
@@ -29,7 +31,7 @@ pub struct Engine {
     kind: EngineKind,
     /// Keeps the namespaces open. When it exits, all processes in them are killed.
     namespace_holder: Child,
-    init: ProcessId,
+    init: ProcessIdentity,
     process: Option<Child>,
     cgroup: String,
     directory: TempDir,
@@ -63,22 +65,10 @@ impl Engine {
         };
         let directory = TempDir::with_prefix("arpanet2-engine-").map_err(failed)?;
         let mut namespace_holder = Command::new("unshare")
-            .args([
-                "--mount",
-                "--net",
-                "--pid",
-                "--uts",
-                "--fork",
-                "--kill-child",
-            ])
-            .args([
-                "--mount-proc",
-                "--propagation",
-                "private",
-                "sh",
-                "-c",
-                INIT_SCRIPT,
-            ])
+            .args(["--mount", "--net", "--pid", "--uts"])
+            .args(["--fork", "--kill-child"])
+            .args(["--mount-proc", "--propagation=private"])
+            .args(["sh", "-c", INIT_SCRIPT])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -97,7 +87,7 @@ impl Engine {
             directory,
         };
         engine.start_again().await?;
-        docker::import_image(engine.init)?;
+        docker::import_image(&engine.init)?;
         Ok(engine)
     }
 
@@ -109,32 +99,17 @@ impl Engine {
         if self.process.is_some() {
             return Ok(());
         }
-        let log_path = self.log_path();
-        let failed =
-            |source| Error::new(ErrorKind::Internal, "cannot start the engine").with_source(source);
-        let log = std::fs::File::create(&log_path).map_err(failed)?;
         let data_dir = self.data_dir();
         let arguments = match self.kind {
             EngineKind::Docker => docker::command_line(&self.cgroup, &data_dir),
-            EngineKind::Podman => podman::command_line(&data_dir).map_err(failed)?,
+            EngineKind::Podman => {
+                podman::command_line(&data_dir).map_err(file_error("create", &data_dir))?
+            }
         };
-        let mut child = Command::new("nsenter")
-            .args(["--all", "--target", &self.init.pid().to_string()])
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
-            .spawn()
-            .map_err(failed)?;
-        docker::wait_until_ready(self.init, || {
-            child
-                .try_wait()
-                .ok()
-                .flatten()
-                .map(|_| docker::last_log_line(&log_path))
-        })
-        .await?;
-        self.process = Some(child);
+        let mut command = self.command(&arguments[0]);
+        command.args(&arguments[1..]);
+        self.process =
+            Some(docker::start_engine(&mut command, &self.init, &self.log_path()).await?);
         Ok(())
     }
 
@@ -143,8 +118,8 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Timeout`] if the engine does not exit.
     pub async fn stop(&mut self, mode: StopMode) -> Result<()> {
-        if let Some(engine) = docker::engine_process(self.init) {
-            engine.stop(mode).await?;
+        if let Some(engine) = docker::engine_process(&self.init) {
+            process::stop(&engine, mode).await?;
         }
         if let Some(mut process) = self.process.take() {
             let _ = process.wait();
@@ -159,7 +134,7 @@ impl Engine {
     /// The engine's socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
-        docker::socket_path(self.init)
+        docker::socket_path(&self.init)
     }
 
     /// The engine's network namespace.
@@ -167,7 +142,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if the namespace does not exist any more.
     pub fn namespace(&self) -> Result<Namespace> {
-        switch::namespace_of(self.init)
+        switch::namespace_of(&self.init)
     }
 
     /// Prepares a command that runs in the engine's namespaces.
@@ -175,7 +150,7 @@ impl Engine {
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command
-            .args(["--all", "--target", &self.init.pid().to_string()])
+            .args(["--all", "--target", &self.init.pid.to_string()])
             .arg(program);
         command
     }
@@ -205,7 +180,7 @@ impl Drop for Engine {
 }
 
 /// Waits until the first process in the namespaces is ready.
-fn wait_for_init(namespace_holder: &mut Child) -> Option<ProcessId> {
+fn wait_for_init(namespace_holder: &mut Child) -> Option<ProcessIdentity> {
     use std::io::BufRead;
     let mut line = String::new();
     std::io::BufReader::new(namespace_holder.stdout.take()?)
@@ -214,5 +189,5 @@ fn wait_for_init(namespace_holder: &mut Child) -> Option<ProcessId> {
     let children = format!("/proc/{0}/task/{0}/children", namespace_holder.id());
     let pid = std::fs::read_to_string(children).ok()?.trim().parse();
     (line == "ready\n").then_some(())?;
-    ProcessId::from_pid(pid.ok()?).ok()
+    ProcessIdentity::from_pid(pid.ok()?)
 }

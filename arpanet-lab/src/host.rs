@@ -5,9 +5,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::process::ProcessIdentity;
 
 use crate::config::LabConfig;
-use crate::process::ProcessId;
+use crate::error::file_error;
 
 /// Prepares the command line of a host supervisor.
 pub(crate) fn supervisor_command(config: &LabConfig, mode: &str) -> Command {
@@ -17,7 +18,7 @@ pub(crate) fn supervisor_command(config: &LabConfig, mode: &str) -> Command {
 }
 
 /// Starts a host supervisor, waits until it is ready, and returns the process that keeps the namespaces open.
-pub(crate) fn start_supervisor(mut command: Command) -> Result<ProcessId> {
+pub(crate) fn start_supervisor(mut command: Command) -> Result<ProcessIdentity> {
     let failed = |message: String| Error::new(ErrorKind::Internal, message).operation("lab");
     let mut child = command
         .stdin(Stdio::null())
@@ -52,24 +53,18 @@ pub(crate) fn start_supervisor(mut command: Command) -> Result<ProcessId> {
 }
 
 /// Reads the process id that the supervisor prints, and the line `ready` of that process. They can arrive in any order.
-fn wait_until_ready(child: &mut Child) -> Option<ProcessId> {
+fn wait_until_ready(child: &mut Child) -> Option<ProcessIdentity> {
     let mut lines = BufReader::new(child.stdout.take()?).lines();
     let output = [lines.next()?.ok()?, lines.next()?.ok()?];
     let pid = output.iter().find_map(|line| line.trim().parse().ok())?;
     output.iter().find(|line| line.trim() == "ready")?;
-    ProcessId::from_pid(pid).ok()
+    ProcessIdentity::from_pid(pid)
 }
 
 /// Creates the directories of a host's disk.
 pub(crate) fn create_disk_dirs(disk: &Path) -> Result<()> {
     for part in ["etc", "etc-work", "lib", "lib-work", "docker"] {
-        std::fs::create_dir_all(disk.join(part)).map_err(|source| {
-            Error::new(
-                ErrorKind::Internal,
-                format!("cannot create {}", disk.display()),
-            )
-            .with_source(source)
-        })?;
+        std::fs::create_dir_all(disk.join(part)).map_err(file_error("create", disk))?;
     }
     Ok(())
 }

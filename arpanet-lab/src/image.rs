@@ -8,7 +8,12 @@ use arpanet_core::{Error, ErrorKind, Result};
 use tar::{Builder, EntryType, Header};
 
 /// The program of Debian's package `busybox-static`.
-const BUSYBOX: &str = "/bin/busybox";
+pub(crate) const BUSYBOX: &str = "/bin/busybox";
+/// The content of `/etc/passwd`.
+pub(crate) const USERS: &str =
+    "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
+/// The content of `/etc/group`.
+pub(crate) const GROUPS: &str = "root:x:0:\nnogroup:x:65534:\n";
 
 /// Name of the image in the lab's engines.
 pub const IMAGE: &str = "arpanet2-lab";
@@ -33,16 +38,17 @@ fn write_files(out: impl Write) -> io::Result<()> {
     let mut image = Builder::new(out);
     for directory in ["bin/", "etc/", "root/", "tmp/", "var/"] {
         let mode = if directory == "tmp/" { 0o1777 } else { 0o755 };
-        append(&mut image, directory, EntryType::Directory, mode, b"")?;
+        let mut header = header(EntryType::Directory, mode, 0);
+        image.append_data(&mut header, directory, io::empty())?;
     }
-    let busybox = std::fs::read(BUSYBOX)?;
-    append(
-        &mut image,
-        "bin/busybox",
-        EntryType::Regular,
-        0o755,
-        &busybox,
-    )?;
+    for (path, mode, content) in [
+        ("bin/busybox", 0o755, &std::fs::read(BUSYBOX)?[..]),
+        ("etc/passwd", 0o644, USERS.as_bytes()),
+        ("etc/group", 0o644, GROUPS.as_bytes()),
+    ] {
+        let mut header = header(EntryType::Regular, mode, content.len() as u64);
+        image.append_data(&mut header, path, content)?;
+    }
     let output = Command::new(BUSYBOX).arg("--list").output()?;
     for applet in String::from_utf8_lossy(&output.stdout)
         .lines()
@@ -51,22 +57,7 @@ fn write_files(out: impl Write) -> io::Result<()> {
         let mut header = header(EntryType::Symlink, 0o777, 0);
         image.append_link(&mut header, format!("bin/{applet}"), "busybox")?;
     }
-    let users = b"root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
-    append(&mut image, "etc/passwd", EntryType::Regular, 0o644, users)?;
-    let groups = b"root:x:0:\nnogroup:x:65534:\n";
-    append(&mut image, "etc/group", EntryType::Regular, 0o644, groups)?;
     image.finish()
-}
-
-fn append(
-    image: &mut Builder<impl Write>,
-    path: &str,
-    kind: EntryType,
-    mode: u32,
-    content: &[u8],
-) -> io::Result<()> {
-    let mut header = header(kind, mode, content.len() as u64);
-    image.append_data(&mut header, path, content)
 }
 
 fn header(kind: EntryType, mode: u32, size: u64) -> Header {

@@ -3,16 +3,18 @@
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
+use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
 use crate::config::LabConfig;
 use crate::docker;
+use crate::error::file_error;
 use crate::host;
-use crate::process::{ProcessId, StopMode};
+use crate::process::{self, StopMode};
 use crate::state::{HostState, LabState};
 use crate::switch;
 
@@ -75,13 +77,8 @@ impl Lab {
             )
             .with_hint("remove it with lab down"));
         }
-        std::fs::create_dir_all(&config.directory).map_err(|source| {
-            Error::new(
-                ErrorKind::Internal,
-                format!("cannot create {}", config.directory.display()),
-            )
-            .with_source(source)
-        })?;
+        std::fs::create_dir_all(&config.directory)
+            .map_err(file_error("create", &config.directory))?;
         let lab = Self { config };
         match lab.start_hosts(hosts).await {
             Ok(()) => Ok(lab),
@@ -128,7 +125,7 @@ impl Lab {
         }
         if self.config.docker {
             for host in state.hosts.values() {
-                docker::import_image(host.init.ok_or_else(|| powered_off("a host"))?)?;
+                docker::import_image(host.init.as_ref().ok_or_else(|| powered_off("a host"))?)?;
             }
         }
         Ok(())
@@ -141,29 +138,15 @@ impl Lab {
     /// - [`ErrorKind::Unavailable`] if the host is powered off, or with the reason if the engine does not start.
     pub async fn start_docker(&self, name: &str) -> Result<()> {
         let init = self.init_process(name)?;
-        if docker::engine_process(init).is_some() {
+        if docker::engine_process(&init).is_some() {
             return Ok(());
         }
         let arguments = docker::command_line(&self.cgroup_name(name), Path::new("/var/lib/docker"));
         let log_path = self.config.directory.join(name).join("docker.log");
-        let failed = |source| {
-            Error::new(ErrorKind::Internal, "cannot start the docker engine").with_source(source)
-        };
-        let log = std::fs::File::create(&log_path).map_err(failed)?;
+        let mut command = self.command(name, 0, &arguments)?;
         // In a separate process group, signals of this process's terminal do not reach the engine.
-        let mut child = self
-            .command(name, 0, &arguments)?
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
-            .spawn()
-            .map_err(failed)?;
-        docker::wait_until_ready(init, || {
-            let status = child.try_wait().ok().flatten();
-            status.map(|_| docker::last_log_line(&log_path))
-        })
-        .await
+        docker::start_engine(command.process_group(0), &init, &log_path).await?;
+        Ok(())
     }
 
     /// Stops a host's Docker engine, but not its containers, which the engine may stop itself. Does nothing if it does not run.
@@ -173,8 +156,8 @@ impl Lab {
     /// - [`ErrorKind::Unavailable`] if the host is powered off.
     /// - [`ErrorKind::Timeout`] if the engine does not exit.
     pub async fn stop_docker(&self, name: &str, mode: StopMode) -> Result<()> {
-        match docker::engine_process(self.init_process(name)?) {
-            Some(engine) => engine.stop(mode).await,
+        match docker::engine_process(&self.init_process(name)?) {
+            Some(engine) => process::stop(&engine, mode).await,
             None => Ok(()),
         }
     }
@@ -190,13 +173,11 @@ impl Lab {
         let mut command = host::supervisor_command(&self.config, "host");
         command.arg(name).arg(&disk);
         let init = host::start_supervisor(command)?;
-        if let Some(host) = state.hosts.get_mut(name) {
-            host.init = Some(init);
-        }
+        host_mut(state, name)?.init = Some(init.clone());
         // Saved before anything else can fail, so that `down` finds the process.
         state.write(&self.config.directory)?;
         let switch = self.switch(state)?;
-        switch::connect_host(&switch, name, ip, &switch::namespace_of(init)?).await?;
+        switch::connect_host(&switch, name, ip, &switch::namespace_of(&init)?).await?;
         switch::apply_rules(&switch, state).await?;
         if state.docker {
             self.start_docker(name).await?;
@@ -209,25 +190,17 @@ impl Lab {
             Error::new(ErrorKind::Unavailable, "the lab's switch does not run")
                 .with_hint("remove the lab with lab down")
         };
-        switch::namespace_of(
-            state
-                .switch
-                .filter(|switch| switch.is_alive())
-                .ok_or_else(missing)?,
-        )
+        let process = state.switch.as_ref().filter(|switch| switch.is_alive());
+        switch::namespace_of(process.ok_or_else(missing)?)
     }
 
     fn state(&self) -> Result<LabState> {
         LabState::read(&self.config.directory)
     }
 
-    fn init_process(&self, name: &str) -> Result<ProcessId> {
-        let state = self.state()?;
-        state
-            .host(name)?
-            .init
-            .filter(|init| init.is_alive())
-            .ok_or_else(|| powered_off(name))
+    fn init_process(&self, name: &str) -> Result<ProcessIdentity> {
+        let init = self.state()?.host(name)?.running_init().cloned();
+        init.ok_or_else(|| powered_off(name))
     }
 
     /// Opens the network namespace of a host.
@@ -235,7 +208,7 @@ impl Lab {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the host does not exist, [`ErrorKind::Unavailable`] if it is powered off.
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
-        switch::namespace_of(self.init_process(name)?)
+        switch::namespace_of(&self.init_process(name)?)
     }
 
     /// Opens the network namespace of the switch, which forwards all packets between hosts.
@@ -258,7 +231,7 @@ impl Lab {
     ) -> Result<Command> {
         let mut command = host::supervisor_command(&self.config, "exec");
         command
-            .arg(self.init_process(name)?.pid().to_string())
+            .arg(self.init_process(name)?.pid.to_string())
             .arg(user.to_string())
             .args(argv);
         Ok(command)
@@ -352,7 +325,7 @@ impl Lab {
         let mut state = self.state()?;
         let host = host_mut(&mut state, name)?;
         if let Some(init) = host.init.take() {
-            init.kill().await?;
+            process::stop(&init, StopMode::Kill).await?;
             docker::remove_cgroup(&self.cgroup_name(name));
             self.switch(&state)?.netlink()?.delete_link(name).await?;
             state.write(&self.config.directory)?;
@@ -366,7 +339,7 @@ impl Lab {
     /// [`ErrorKind::NotFound`] if the host does not exist.
     pub async fn start(&self, name: &str) -> Result<()> {
         let mut state = self.state()?;
-        if state.host(name)?.init.is_some_and(ProcessId::is_alive) {
+        if state.host(name)?.running_init().is_some() {
             return Ok(());
         }
         self.power_on(&mut state, name).await
@@ -390,11 +363,7 @@ impl Lab {
         }
         let host = host_mut(&mut state, name)?;
         let old = std::mem::replace(&mut host.ip, ip);
-        let namespace = host
-            .init
-            .filter(|init| init.is_alive())
-            .map(switch::namespace_of)
-            .transpose()?;
+        let namespace = host.running_init().map(switch::namespace_of).transpose()?;
         switch::readdress(&self.switch(&state)?, name, old, ip, namespace.as_ref()).await?;
         state.write(&self.config.directory)
     }
@@ -408,7 +377,7 @@ impl Lab {
         let status = |(name, host): (&String, &HostState)| HostStatus {
             name: name.clone(),
             ip: host.ip,
-            running: host.init.is_some_and(ProcessId::is_alive),
+            running: host.running_init().is_some(),
             unplugged: host.unplugged,
             cut_from: state
                 .cuts
@@ -432,9 +401,9 @@ impl Lab {
         let mut result = Ok(());
         match self.state() {
             Ok(state) => {
-                let hosts = state.hosts.values().filter_map(|host| host.init);
-                for process in hosts.chain(state.switch) {
-                    result = result.and(process.kill().await);
+                let hosts = state.hosts.values().filter_map(|host| host.init.as_ref());
+                for process in hosts.chain(&state.switch) {
+                    result = result.and(process::stop(process, StopMode::Kill).await);
                 }
                 for name in state.hosts.keys().filter(|_| state.docker) {
                     docker::remove_cgroup(&self.cgroup_name(name));
@@ -445,12 +414,8 @@ impl Lab {
         }
         result?;
         match std::fs::remove_dir_all(&self.config.directory) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Error::new(
-                ErrorKind::Internal,
-                format!("cannot remove {}", self.config.directory.display()),
-            )
-            .with_source(error)),
-            _ => Ok(()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            result => result.map_err(file_error("remove", &self.config.directory)),
         }
     }
 }

@@ -4,6 +4,7 @@
 mod config;
 mod docker;
 mod engine;
+mod error;
 mod host;
 pub mod host_supervisor;
 mod image;

@@ -1,6 +1,5 @@
 //! Starts Podman's service with Docker's API in separate namespaces.
 
-use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
@@ -25,32 +24,26 @@ const START_SCRIPT: &str = r#"echo $$ >"$0"; mkdir -p /run/lock; exec "$@""#;
 const CONTAINERS: &str = "overlay-containers";
 
 /// The command line of the service. Also writes its settings next to its data.
-pub(crate) fn command_line(data_dir: &Path) -> io::Result<Vec<OsString>> {
+pub(crate) fn command_line(data_dir: &Path) -> io::Result<Vec<String>> {
     std::fs::create_dir_all(data_dir)?;
     let containers_conf = data_dir.with_extension("conf");
     std::fs::write(&containers_conf, CONTAINERS_CONF)?;
     let registries_conf = data_dir.with_extension("registries");
     std::fs::write(&registries_conf, REGISTRIES_CONF)?;
-    let mut arguments: Vec<OsString> = vec!["env".into(), format!("PATH={SEARCH_PATH}").into()];
-    arguments.push(format!("CONTAINERS_CONF={}", containers_conf.display()).into());
-    arguments.push(format!("CONTAINERS_REGISTRIES_CONF={}", registries_conf.display()).into());
-    arguments.extend(["sh", "-c", START_SCRIPT, PID_FILE, "podman", "--root"].map(OsString::from));
-    arguments.push(data_dir.into());
+    let mut arguments = vec![
+        "env".to_owned(),
+        format!("PATH={SEARCH_PATH}"),
+        format!("CONTAINERS_CONF={}", containers_conf.display()),
+        format!("CONTAINERS_REGISTRIES_CONF={}", registries_conf.display()),
+    ];
+    arguments.extend(["sh", "-c", START_SCRIPT, PID_FILE, "podman"].map(String::from));
+    arguments.push(format!("--root={}", data_dir.display()));
     // The lab accesses these files from outside of the engine's namespaces.
-    arguments.extend(["--runroot".into(), data_dir.with_extension("run").into()]);
+    arguments.push(format!("--runroot={}.run", data_dir.display()));
     // Podman's default depends on the file system of the temporary directory.
-    arguments.extend(
-        [
-            "--storage-driver",
-            "overlay",
-            "system",
-            "service",
-            "--time",
-            "0",
-            &format!("unix://{SOCKET}"),
-        ]
-        .map(OsString::from),
-    );
+    arguments.push("--storage-driver=overlay".to_owned());
+    arguments.extend(["system", "service", "--time=0"].map(String::from));
+    arguments.push(format!("unix://{SOCKET}"));
     Ok(arguments)
 }
 

@@ -6,10 +6,11 @@ use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::file::replace_file_unsynced;
+use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
+use crate::error::file_error;
 use crate::lab::Protocol;
-use crate::process::ProcessId;
 
 const FILE: &str = "lab.json";
 
@@ -17,7 +18,7 @@ const FILE: &str = "lab.json";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LabState {
     /// The process that keeps the switch's network namespace open.
-    pub(crate) switch: Option<ProcessId>,
+    pub(crate) switch: Option<ProcessIdentity>,
     pub(crate) hosts: BTreeMap<String, HostState>,
     /// Whether each host has a Docker engine.
     #[serde(default)]
@@ -31,10 +32,17 @@ pub(crate) struct LabState {
 pub(crate) struct HostState {
     pub(crate) ip: Ipv4Addr,
     /// The host's init process. `None` while the host is powered off.
-    pub(crate) init: Option<ProcessId>,
+    pub(crate) init: Option<ProcessIdentity>,
     /// Whether the host is disconnected from all others.
     pub(crate) unplugged: bool,
     pub(crate) blocked: BTreeSet<Protocol>,
+}
+
+impl HostState {
+    /// Returns the init process if the host runs.
+    pub(crate) fn running_init(&self) -> Option<&ProcessIdentity> {
+        self.init.as_ref().filter(|init| init.is_alive())
+    }
 }
 
 impl LabState {
@@ -43,7 +51,6 @@ impl LabState {
     pub(crate) fn read(directory: &Path) -> Result<Self> {
         let path = directory.join(FILE);
         let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(Error::new(
                     ErrorKind::NotFound,
@@ -51,13 +58,7 @@ impl LabState {
                 )
                 .with_hint("create one with lab up"));
             }
-            Err(error) => {
-                return Err(Error::new(
-                    ErrorKind::Internal,
-                    format!("cannot read {}", path.display()),
-                )
-                .with_source(error));
-            }
+            result => result.map_err(file_error("read", &path))?,
         };
         serde_json::from_slice(&bytes).map_err(|source| {
             Error::new(
@@ -72,16 +73,7 @@ impl LabState {
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         let save =
             || replace_file_unsynced(&directory.join(FILE), &serde_json::to_vec(self)?, 0o600);
-        save().map_err(|source| {
-            Error::new(
-                ErrorKind::Internal,
-                format!(
-                    "cannot save the state of the lab in {}",
-                    directory.display()
-                ),
-            )
-            .with_source(source)
-        })
+        save().map_err(file_error("save the state of the lab in", directory))
     }
 
     pub(crate) fn host(&self, name: &str) -> Result<&HostState> {

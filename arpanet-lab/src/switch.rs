@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::Result;
 use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, Rule, RuleAction, VethEnd};
+use arpanet_util::process::ProcessIdentity;
 use ipnet::Ipv4Net;
 
 use crate::lab::Protocol;
-use crate::process::ProcessId;
 use crate::state::LabState;
 
 /// Priority of the lab's routing rules, before the main table.
@@ -24,14 +24,8 @@ pub(crate) const HOST_LINK: &str = "eth0";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 8, 1);
 
 /// Opens the network namespace of a process.
-pub(crate) fn namespace_of(process: ProcessId) -> Result<Namespace> {
-    Namespace::open(format!("/proc/{}/ns/net", process.pid()))
-}
-
-fn to_subnet(ip: Ipv4Addr, prefix: u8) -> Result<Ipv4Net> {
-    Ipv4Net::new(ip, prefix).map_err(|source| {
-        Error::new(ErrorKind::Internal, "the prefix length is invalid").with_source(source)
-    })
+pub(crate) fn namespace_of(process: &ProcessIdentity) -> Result<Namespace> {
+    Namespace::open(format!("/proc/{}/ns/net", process.pid))
 }
 
 /// Configures a new namespace as a switch.
@@ -42,7 +36,7 @@ pub(crate) async fn configure(switch: &Namespace) -> Result<()> {
     ])?;
     let netlink = switch.netlink()?;
     netlink.set_link_up("lo", true).await?;
-    netlink.add_address("lo", to_subnet(GATEWAY, 32)?).await
+    netlink.add_address("lo", GATEWAY.into()).await
 }
 
 /// Connects a host that was just started to the switch.
@@ -70,25 +64,12 @@ pub(crate) async fn connect_host(
     set_address(&netlink, &host_netlink, name, ip).await
 }
 
-async fn set_address(
-    netlink: &Netlink,
-    host_netlink: &Netlink,
-    name: &str,
-    ip: Ipv4Addr,
-) -> Result<()> {
-    host_netlink
-        .add_address(HOST_LINK, to_subnet(ip, 24)?)
+async fn set_address(switch: &Netlink, host: &Netlink, name: &str, ip: Ipv4Addr) -> Result<()> {
+    host.add_address(HOST_LINK, Ipv4Net::new_assert(ip, 24))
         .await?;
-    host_netlink
-        .set_route(
-            &Route::new(to_subnet(Ipv4Addr::UNSPECIFIED, 0)?)
-                .link(HOST_LINK)
-                .via(GATEWAY),
-        )
-        .await?;
-    netlink
-        .set_route(&Route::new(to_subnet(ip, 32)?).link(name))
-        .await
+    let default_route = Route::new(Ipv4Net::default()).link(HOST_LINK).via(GATEWAY);
+    host.set_route(&default_route).await?;
+    switch.set_route(&Route::new(ip.into()).link(name)).await
 }
 
 /// Changes the address of a host.
@@ -101,13 +82,13 @@ pub(crate) async fn readdress(
 ) -> Result<()> {
     let netlink = switch.netlink()?;
     netlink
-        .delete_route(&Route::new(to_subnet(old, 32)?).link(name))
+        .delete_route(&Route::new(old.into()).link(name))
         .await?;
     let Some(host) = host else { return Ok(()) };
     let host_netlink = host.netlink()?;
     set_address(&netlink, &host_netlink, name, new).await?;
     host_netlink
-        .delete_address(HOST_LINK, to_subnet(old, 24)?)
+        .delete_address(HOST_LINK, Ipv4Net::new_assert(old, 24))
         .await
 }
 
@@ -120,19 +101,14 @@ pub(crate) async fn apply_rules(switch: &Namespace, state: &LabState) -> Result<
             if !host.unplugged {
                 // The kernel deletes the route when the link goes down.
                 netlink
-                    .set_route(&Route::new(to_subnet(host.ip, 32)?).link(name))
+                    .set_route(&Route::new(host.ip.into()).link(name))
                     .await?;
             }
         }
     }
-    let rules = drop_rules(state)?;
-    for rule in netlink
-        .rules()
-        .await?
-        .iter()
-        .filter(|rule| rule.priority == RULE_PRIORITY)
-    {
-        if !rules.contains(rule) {
+    let rules = drop_rules(state);
+    for rule in &netlink.rules().await? {
+        if rule.priority == RULE_PRIORITY && !rules.contains(rule) {
             netlink.delete_rule(rule).await?;
         }
     }
@@ -143,17 +119,13 @@ pub(crate) async fn apply_rules(switch: &Namespace, state: &LabState) -> Result<
 }
 
 /// The rules that drop packets without a response, like a disconnected cable.
-fn drop_rules(state: &LabState) -> Result<BTreeSet<Rule>> {
+fn drop_rules(state: &LabState) -> BTreeSet<Rule> {
     let drop_packets = || Rule::new(RULE_PRIORITY, RuleAction::Blackhole);
     let mut rules = BTreeSet::new();
     for (a, b) in &state.cuts {
         for (from, to) in [(a, b), (b, a)] {
             if let Some(host) = state.hosts.get(to) {
-                rules.insert(
-                    drop_packets()
-                        .iif(from.as_str())
-                        .to(to_subnet(host.ip, 32)?),
-                );
+                rules.insert(drop_packets().iif(from.as_str()).to(host.ip.into()));
             }
         }
     }
@@ -164,12 +136,8 @@ fn drop_rules(state: &LabState) -> Result<BTreeSet<Rule>> {
                 Protocol::Udp => 17,
             };
             rules.insert(drop_packets().iif(name.as_str()).ip_protocol(number));
-            rules.insert(
-                drop_packets()
-                    .to(to_subnet(host.ip, 32)?)
-                    .ip_protocol(number),
-            );
+            rules.insert(drop_packets().to(host.ip.into()).ip_protocol(number));
         }
     }
-    Ok(rules)
+    rules
 }

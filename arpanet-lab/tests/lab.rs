@@ -47,18 +47,17 @@ impl TemporaryLab {
         self.lab.output(host, &["sh", "-c", command]).unwrap()
     }
 
+    fn succeeds(&self, host: &str, command: &str) -> bool {
+        self.run(host, command).status.success()
+    }
+
     /// Whether the host reaches an address within ten seconds, which allows for a busy machine.
     fn reaches(&self, host: &str, ip: &str) -> bool {
-        self.run(host, &format!("ping -c1 -w10 {ip}"))
-            .status
-            .success()
+        self.succeeds(host, &format!("ping -c1 -w10 {ip}"))
     }
 
     fn is_cut_off(&self, host: &str, ip: &str) -> bool {
-        !self
-            .run(host, &format!("ping -c1 -W1 {ip}"))
-            .status
-            .success()
+        !self.succeeds(host, &format!("ping -c1 -W1 {ip}"))
     }
 }
 
@@ -135,7 +134,7 @@ async fn a_killed_host_keeps_its_disk_only() {
         lab.run("node2", "cat /var/lib/arpanet2/disk").stdout,
         b"kept\n"
     );
-    assert!(!lab.run("node2", "test -e /run/memory").status.success());
+    assert!(!lab.succeeds("node2", "test -e /run/memory"));
 }
 
 #[tokio::test]
@@ -144,11 +143,7 @@ async fn hosts_are_isolated_and_leave_nothing() {
     let is_installed = || std::path::Path::new("/etc/arpanet2").exists();
     let before = is_installed();
     let lab = TemporaryLab::up("clean", 1).await;
-    assert!(
-        !lab.run("node1", "grep -q ^nameserver /etc/resolv.conf")
-            .status
-            .success()
-    );
+    assert!(!lab.succeeds("node1", "grep -q ^nameserver /etc/resolv.conf"));
     assert_eq!(lab.run("node1", "cat /proc/1/comm").stdout, b"exe\n");
     assert_eq!(
         lab.lab
@@ -196,7 +191,7 @@ async fn engines_restart_with_their_hosts() {
     // Restarts the engine only.
     lab.lab.stop_docker("node1", StopMode::Kill).await.unwrap();
     lab.lab.stop_docker("node1", StopMode::Kill).await.unwrap();
-    assert!(!lab.run("node1", "/usr/bin/docker ps").status.success());
+    assert!(!lab.succeeds("node1", "/usr/bin/docker ps"));
     lab.lab.start_docker("node1").await.unwrap();
     lab.lab.start_docker("node1").await.unwrap();
     assert_eq!(docker("node1", "ps -q --no-trunc"), id);

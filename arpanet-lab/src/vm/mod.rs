@@ -15,13 +15,11 @@ use std::time::{Duration, Instant};
 use arpanet_core::{Error, ErrorKind, Result};
 use tempfile::TempDir;
 
-use self::archive::CpioArchive;
-use self::modules::KernelModules;
+use self::archive::{Files, write_archive};
+use crate::image::{BUSYBOX, GROUPS, USERS};
 
 /// The emulator of Debian's package `qemu-system-x86`.
 const EMULATOR: &str = "qemu-system-x86_64";
-/// The program of Debian's package `busybox-static`.
-const BUSYBOX: &str = "/bin/busybox";
 /// The init process of the virtual machine.
 const INIT: &[u8] = include_bytes!("init.sh");
 /// Maximum time to boot and shut down, in addition to the command's time.
@@ -42,7 +40,7 @@ pub struct TestVm {
     memory: u32,
     modules: Vec<String>,
     programs: Vec<PathBuf>,
-    files: BTreeMap<PathBuf, (u32, Vec<u8>)>,
+    files: Files,
     environment: BTreeMap<String, String>,
 }
 
@@ -80,7 +78,6 @@ impl TestVm {
     /// Creates a virtual machine with the kernel in this directory, and 1,024 MiB of memory.
     #[must_use]
     pub fn new(kernel: impl Into<PathBuf>) -> Self {
-        let users = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
         let vm = Self {
             kernel: kernel.into(),
             memory: 1024,
@@ -89,8 +86,8 @@ impl TestVm {
             files: BTreeMap::new(),
             environment: BTreeMap::new(),
         };
-        vm.file("/etc/passwd", 0o644, users)
-            .file("/etc/group", 0o644, "root:x:0:\nnogroup:x:65534:\n")
+        vm.file("/etc/passwd", 0o644, USERS)
+            .file("/etc/group", 0o644, GROUPS)
             .file("/etc/hosts", 0o644, "127.0.0.1 localhost\n")
             .file("/etc/hostname", 0o644, "vm\n")
     }
@@ -215,52 +212,31 @@ impl TestVm {
     }
 
     fn write_initramfs(&self, path: &Path, script: &str) -> io::Result<()> {
-        let mut archive = CpioArchive::new(BufWriter::new(File::create(path)?));
-        archive.add_directory(Path::new("/tmp"), 0o1777)?;
-        archive.add_device(Path::new("/dev/console"), 0o600, (5, 1))?;
-        archive.add_file(Path::new("/init"), 0o755, INIT)?;
-        archive.add_file(Path::new("/vm/command"), 0o755, script.as_bytes())?;
         let busybox = fs::read(BUSYBOX).map_err(|_| {
             not_found(format!(
                 "{BUSYBOX} is missing: install Debian's package busybox-static"
             ))
         })?;
-        archive.add_file(Path::new(BUSYBOX), 0o755, &busybox)?;
-        let modules = match self.modules.is_empty() {
-            true => Vec::new(),
-            false => {
-                KernelModules::find(&self.kernel.join("lib/modules"))?.load_order(&self.modules)?
-            }
-        };
+        let mut files = Files::from([
+            ("/init".into(), (0o755, INIT.to_vec())),
+            ("/vm/command".into(), (0o755, script.into())),
+            (BUSYBOX.into(), (0o755, busybox)),
+        ]);
         let mut module_list = String::new();
-        for path in modules {
-            let name = path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned();
-            let module = format!("/vm/{name}");
-            archive.add_file(Path::new(&module), 0o644, &fs::read(&path)?)?;
-            module_list.push_str(&module);
-            module_list.push('\n');
+        for path in modules::load_order(&self.kernel.join("lib/modules"), &self.modules)? {
+            let module = Path::new("/vm").join(path.file_name().unwrap_or_default());
+            module_list += &format!("{}\n", module.display());
+            files.insert(module, (0o644, fs::read(path)?));
         }
-        archive.add_file(Path::new("/vm/modules"), 0o644, module_list.as_bytes())?;
-        let mut libraries = BTreeMap::new();
+        files.insert("/vm/modules".into(), (0o644, module_list.into()));
         for program in &self.programs {
-            archive.add_file(program, 0o755, &read_stripped(program)?)?;
+            files.insert(program.clone(), (0o755, read_stripped(program)?));
             for library in libraries::shared_libraries(program)? {
-                libraries
-                    .entry(library.clone())
-                    .or_insert(fs::read(&library)?);
+                files.insert(library.clone(), (0o755, fs::read(library)?));
             }
         }
-        for (path, content) in &libraries {
-            archive.add_file(path, 0o755, content)?;
-        }
-        for (path, (mode, content)) in &self.files {
-            archive.add_file(path, *mode, content)?;
-        }
-        archive.finish()
+        files.extend(self.files.clone());
+        write_archive(&files, BufWriter::new(File::create(path)?))
     }
 }
 

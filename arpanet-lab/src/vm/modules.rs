@@ -5,76 +5,41 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The modules of a kernel by name. Names have underscores instead of hyphens.
-pub(super) struct KernelModules(BTreeMap<String, PathBuf>);
+use walkdir::WalkDir;
 
-impl KernelModules {
-    /// Finds all modules in a directory and its subdirectories.
-    pub(super) fn find(directory: &Path) -> io::Result<Self> {
-        let (mut modules, mut directories) = (BTreeMap::new(), vec![directory.to_owned()]);
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(&directory)? {
-                let (path, kind) = {
-                    let entry = entry?;
-                    (entry.path(), entry.file_type()?)
-                };
-                if kind.is_dir() {
-                    directories.push(path);
-                } else if path.extension().is_some_and(|extension| extension == "ko") {
-                    let name = path.file_stem().unwrap_or_default().to_string_lossy();
-                    modules.insert(normalize(&name), path);
-                }
-            }
-        }
-        Ok(Self(modules))
-    }
+/// Finds modules and their dependencies in a directory tree. Returns their files in load order.
+pub(super) fn load_order(directory: &Path, names: &[String]) -> io::Result<Vec<PathBuf>> {
+    let files = WalkDir::new(directory).into_iter().flatten();
+    let modules = files.filter_map(|file| {
+        let name = normalize(file.file_name().to_str()?.strip_suffix(".ko")?);
+        Some((name, file.into_path()))
+    });
+    let mut order = Vec::new();
+    add_after_dependencies(names, &modules.collect(), &mut order)?;
+    Ok(order)
+}
 
-    /// Returns the files of these modules and their dependencies, in load order.
-    pub(super) fn load_order(&self, requested: &[String]) -> io::Result<Vec<PathBuf>> {
-        let names = sort_by_dependency(requested, &mut |name| {
-            let path = self.path(name)?;
-            Ok(parse_dependencies(&fs::read(path)?))
-        })?;
-        names.iter().map(|name| self.path(name).cloned()).collect()
-    }
-
-    fn path(&self, name: &str) -> io::Result<&PathBuf> {
-        self.0.get(name).ok_or_else(|| {
+fn add_after_dependencies(
+    names: &[String],
+    modules: &BTreeMap<String, PathBuf>,
+    order: &mut Vec<PathBuf>,
+) -> io::Result<()> {
+    for name in names {
+        let Some(path) = modules.get(&normalize(name)) else {
             let message = format!("the kernel of the virtual machine has no module {name}");
-            io::Error::new(io::ErrorKind::NotFound, message)
-        })
+            return Err(io::Error::new(io::ErrorKind::NotFound, message));
+        };
+        if !order.contains(path) {
+            add_after_dependencies(&parse_dependencies(&fs::read(path)?), modules, order)?;
+            order.push(path.clone());
+        }
     }
+    Ok(())
 }
 
 /// Replaces hyphens, because the kernel treats them as underscores.
 fn normalize(name: &str) -> String {
     name.replace('-', "_")
-}
-
-/// Returns the names with all dependencies, each of them after its own dependencies.
-fn sort_by_dependency(
-    requested: &[String],
-    dependencies_of: &mut impl FnMut(&str) -> io::Result<Vec<String>>,
-) -> io::Result<Vec<String>> {
-    fn add(
-        name: String,
-        dependencies_of: &mut impl FnMut(&str) -> io::Result<Vec<String>>,
-        sorted: &mut Vec<String>,
-    ) -> io::Result<()> {
-        if sorted.contains(&name) {
-            return Ok(());
-        }
-        for dependency in dependencies_of(&name)? {
-            add(dependency, dependencies_of, sorted)?;
-        }
-        sorted.push(name);
-        Ok(())
-    }
-    let mut sorted = Vec::new();
-    for name in requested {
-        add(normalize(name), dependencies_of, &mut sorted)?;
-    }
-    Ok(sorted)
 }
 
 /// Parses the entry `depends=` in a module's section `.modinfo`. Its strings are terminated by zero bytes.
@@ -107,15 +72,18 @@ mod tests {
 
     #[test]
     fn orders_modules_after_their_dependencies() {
-        let mut dependencies_of = |name: &str| {
-            Ok(match name {
-                "bridge" => vec!["stp".to_owned(), "llc".to_owned()],
-                "stp" => vec!["llc".to_owned()],
-                _ => Vec::new(),
-            })
-        };
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(format!("{name}.ko"));
+        for (name, dependencies) in [
+            ("bridge", "stp,llc"),
+            ("stp", "llc"),
+            ("llc", ""),
+            ("veth", ""),
+        ] {
+            fs::write(path(name), format!("\0depends={dependencies}\0")).unwrap();
+        }
         let requested = ["veth", "bridge", "llc"].map(str::to_owned);
-        let sorted = sort_by_dependency(&requested, &mut dependencies_of).unwrap();
-        assert_eq!(sorted, ["veth", "llc", "stp", "bridge"]);
+        let order = load_order(directory.path(), &requested).unwrap();
+        assert_eq!(order, ["veth", "llc", "stp", "bridge"].map(path));
     }
 }

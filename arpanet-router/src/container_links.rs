@@ -45,6 +45,7 @@ fn is_veth_pair(router_end: &Link, container_end: &Link) -> bool {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AttachedLinks {
     pub(crate) attached: BTreeMap<AttachAddr, ContainerName>,
+    /// Endpoints created for a container runtime, including those whose containers are attached.
     pub(crate) endpoints: BTreeMap<EndpointId, AppAddr>,
 }
 
@@ -136,7 +137,7 @@ impl Router {
         } = attachment;
         let address = container_address(self.node, *addr)?;
         let mut state = self.state.lock().await;
-        if let Some((_, owner)) = state.attached.iter().find(|(other, owner)| {
+        if let Some((_, owner)) = state.links.attached.iter().find(|(other, owner)| {
             *owner != container
                 && container_address(self.node, **other)
                     .is_ok_and(|other| other.addr() == address.addr())
@@ -167,11 +168,11 @@ impl Router {
         }
         self.configure_link(attachment, address, (&container_net, &links), state.mtu)
             .await?;
-        state.attached.insert(*addr, container.clone());
+        state.links.attached.insert(*addr, container.clone());
         if let AttachAddr::Application(own) = addr {
             // An address with another prefix length replaces the previous attachment.
             let own = *own;
-            state.attached.retain(|other, _| {
+            state.links.attached.retain(|other, _| {
                 !matches!(other, AttachAddr::Application(other) if other.ip() == own.ip() && *other != own)
             });
         }
@@ -313,7 +314,11 @@ impl Router {
         let is_same = |other: &AttachAddr| {
             container_address(self.node, *other).is_ok_and(|other| other.addr() == ip)
         };
-        let owner = state.attached.iter().find(|(other, _)| is_same(other));
+        let owner = state
+            .links
+            .attached
+            .iter()
+            .find(|(other, _)| is_same(other));
         if owner.is_some_and(|owner| owner != (&addr, container)) {
             return Ok(());
         }
@@ -335,11 +340,11 @@ impl Router {
             alias => {
                 self.router_net.delete_link(&name).await?;
                 if let Some(endpoint) = alias.and_then(|alias| alias.endpoint) {
-                    state.endpoints.remove(&endpoint);
+                    state.links.endpoints.remove(&endpoint);
                 }
             }
         }
-        state.attached.remove(&addr);
+        state.links.attached.remove(&addr);
         self.sync_kernel(&mut state).await
     }
 
@@ -350,22 +355,15 @@ impl Router {
     pub async fn attached(&self) -> Result<Vec<(ContainerName, AttachAddr)>> {
         let mut state = self.state.lock().await;
         self.refresh_attached_links(&mut state).await?;
-        Ok(state
-            .attached
-            .iter()
-            .map(|(addr, container)| (container.clone(), *addr))
-            .collect())
+        let attached = state.links.attached.clone().into_iter();
+        Ok(attached.map(|(addr, name)| (name, addr)).collect())
     }
 
     /// Updates `state` from the links that exist.
     pub(crate) async fn refresh_attached_links(&self, state: &mut RoutingState) -> Result<()> {
-        let AttachedLinks {
-            attached,
-            endpoints,
-        } = read_attached_links(&self.router_net.links().await?);
-        if attached != state.attached || endpoints != state.endpoints {
-            state.attached = attached;
-            state.endpoints = endpoints;
+        let links = read_attached_links(&self.router_net.links().await?);
+        if links != state.links {
+            state.links = links;
             self.sync_kernel(state).await?;
         }
         Ok(())

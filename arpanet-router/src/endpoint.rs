@@ -58,7 +58,8 @@ impl Router {
         self.router_net
             .set_alias(&name, &LinkAlias::for_endpoint(endpoint).encode())
             .await?;
-        state.endpoints.insert(endpoint.id.clone(), endpoint.addr);
+        let endpoints = &mut state.links.endpoints;
+        endpoints.insert(endpoint.id.clone(), endpoint.addr);
         self.sync_kernel(&mut state).await?;
         Ok(EndpointLink::new(name, mac.bytes()))
     }
@@ -78,7 +79,7 @@ impl Router {
         state: &mut RoutingState,
         endpoint: &EndpointId,
     ) -> Result<()> {
-        let Some(addr) = state.endpoints.get(endpoint) else {
+        let Some(addr) = state.links.endpoints.get(endpoint) else {
             return Ok(());
         };
         self.router_net.delete_link(&link_name(addr.ip())).await?;
@@ -92,10 +93,6 @@ impl Router {
     pub async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>> {
         let mut state = self.state.lock().await;
         self.refresh_attached_links(&mut state).await?;
-        Ok(state
-            .endpoints
-            .iter()
-            .map(|(endpoint, addr)| (endpoint.clone(), *addr))
-            .collect())
+        Ok(state.links.endpoints.clone().into_iter().collect())
     }
 }

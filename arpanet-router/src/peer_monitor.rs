@@ -110,15 +110,10 @@ impl<P: Clone> PeerMonitor<P> {
 
     /// Adds or updates a peer and returns its previous data. Ping results are kept.
     pub fn set(&self, node: NodeAddr, peer: P) -> Option<P> {
-        match self.peers().entry(node) {
-            std::collections::btree_map::Entry::Occupied(mut known) => {
-                Some(std::mem::replace(&mut known.get_mut().0, peer))
-            }
-            std::collections::btree_map::Entry::Vacant(entry) => {
-                entry.insert((peer, PingStatus::default()));
-                None
-            }
-        }
+        let mut peers = self.peers();
+        let (previous, status) = peers.remove(&node).unzip();
+        peers.insert(node, (peer, status.unwrap_or_default()));
+        previous
     }
 
     /// Removes a peer and returns its data.
@@ -197,7 +192,7 @@ mod tests {
         let unanswered =
             |status: PingStatus, times| (0..times).fold(status, |now, _| now.with_result(None));
         let up = unknown.with_result(reply_time);
-        for (status, is_up, is_lost, is_newly_silent) in [
+        for (status, is_up, is_unreachable, should_reconnect) in [
             (up, true, false, false),
             (unanswered(up, 1), true, false, true),
             (unanswered(up, 2), true, false, true),
@@ -212,8 +207,8 @@ mod tests {
             ),
         ] {
             assert_eq!(status.is_up(), is_up, "{status:?}");
-            assert_eq!(status.is_unreachable(), is_lost, "{status:?}");
-            assert_eq!(status.should_reconnect(), is_newly_silent, "{status:?}");
+            assert_eq!(status.is_unreachable(), is_unreachable, "{status:?}");
+            assert_eq!(status.should_reconnect(), should_reconnect, "{status:?}");
             assert_eq!(
                 status.round_trip(),
                 (status != unknown && status.round_trip.is_some())

@@ -154,7 +154,7 @@ mod tests {
     /// Sends a request to a test server with a fixed response. Returns the result and the request.
     async fn http_get_from_test_server(
         path: &str,
-        response: &'static [u8],
+        response: &[u8],
         closes: bool,
     ) -> (Result<HttpResponse>, String) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -201,17 +201,8 @@ mod tests {
 
     #[tokio::test]
     async fn limits_size_and_duration_of_the_body() {
-        static ENDLESS: [u8; 100_000] = {
-            let mut bytes = [b'x'; 100_000];
-            let head = b"HTTP/1.1 200 OK\r\n\r\n";
-            let mut at = 0;
-            while at < head.len() {
-                bytes[at] = head[at];
-                at += 1;
-            }
-            bytes
-        };
-        let (response, _) = http_get_from_test_server("/", &ENDLESS, false).await;
+        let endless = [&b"HTTP/1.1 200 OK\r\n\r\n"[..], &[b'x'; 100_000]].concat();
+        let (response, _) = http_get_from_test_server("/", &endless, false).await;
         let response = response.unwrap();
         assert_eq!(
             (response.status, response.body.len()),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{AppAddr, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
-use arpanet_netlink::{Namespace, Netlink, RecordedChange, Route, Rule, UndoLog};
+use arpanet_netlink::{Namespace, Netlink, RecordedChange, Route, UndoLog};
 use tokio::sync::Mutex;
 
 use crate::config::RouterConfig;
@@ -99,13 +99,7 @@ impl Router {
     async fn missing_changes(&self, state: &RoutingState) -> Result<Vec<RecordedChange>> {
         let mut changes = self.undo_log.active_changes().await;
         changes.extend(host_route_changes(&self.config, self.node));
-        changes.extend(
-            state
-                .prohibited_nets
-                .iter()
-                .copied()
-                .map(routing_policy::prohibit_forwarding),
-        );
+        changes.extend(state.prohibit_changes());
         let host = self.host_net.snapshot().await?;
         changes.retain(|change| host.lacks(change));
         Ok(changes)
@@ -135,12 +129,7 @@ impl Router {
         self.set_neighbours(state.peer_allowed_ips.keys().copied())
             .await?;
         self.router_net.set_routes(&routes).await?;
-        let prohibited = state
-            .prohibited_nets
-            .iter()
-            .copied()
-            .map(routing_policy::prohibit_forwarding);
-        self.undo_log.apply_all(prohibited).await?;
+        self.undo_log.apply_all(state.prohibit_changes()).await?;
         self.sync_kernel(state).await
     }
 
@@ -161,24 +150,16 @@ impl Router {
             .filter(|route| routing_policy::is_peer_route(uplink, route))
             .map(|route| (route.destination.addr(), route.clone()))
             .collect();
-        let rules: Vec<Rule> = router_net.rules().await?;
-        let rules: Vec<Rule> = rules
-            .into_iter()
-            .filter(routing_policy::is_dynamic_rule)
-            .collect();
+        let mut rules = router_net.rules().await?;
+        rules.retain(routing_policy::is_dynamic_rule);
         let flat_addresses = rules
             .iter()
             .filter(|rule| rule.priority == routing_policy::PRIORITY_FLAT)
             .filter_map(|rule| Some(rule.from?.addr()))
             .collect();
         let host_rules = host.rules().await?;
-        let container_links::AttachedLinks {
-            attached,
-            endpoints,
-        } = container_links::read_attached_links(&router_net.links().await?);
         Ok(RoutingState {
-            attached,
-            endpoints,
+            links: container_links::read_attached_links(&router_net.links().await?),
             flat_addresses,
             stale_routes,
             installed_rules: rules,

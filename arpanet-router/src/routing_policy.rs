@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use arpanet_core::addr::{OVERLAY, PluginBlock, ROUTER_ADDRESS, application_range, system_range};
+use arpanet_core::addr::{OVERLAY, ROUTER_ADDRESS, application_range, system_range};
 use arpanet_core::{AppAddr, AppNet, NodeAddr, SystemSubnet};
 use arpanet_netlink::{
     MacAddr, PROTOCOL_KERNEL, RecordedChange, Route, RouteKind, RouteScope, Rule, RuleAction,
@@ -292,17 +292,7 @@ pub(crate) const fn is_dynamic_rule(rule: &Rule) -> bool {
 
 /// Returns the addresses that a node always has.
 pub(crate) fn node_addresses(node: NodeAddr) -> impl Iterator<Item = Ipv4Addr> {
-    let plugins = (241..=252)
-        .filter_map(PluginBlock::new)
-        .map(SystemSubnet::Plugin);
-    [
-        SystemSubnet::Overlay,
-        SystemSubnet::Docker,
-        SystemSubnet::Discovery,
-    ]
-    .into_iter()
-    .chain(plugins)
-    .map(move |subnet| node.in_subnet(subnet))
+    SystemSubnet::all().map(move |subnet| node.in_subnet(subnet))
 }
 
 /// Returns the addresses that are routed to a peer, and that it may use as sources.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use arpanet_core::overlay::AttachAddr;
-use arpanet_core::{AppAddr, AppNet, ContainerName, EndpointId, NodeAddr, SystemSubnet};
-use arpanet_netlink::{Route, Rule};
+use arpanet_core::{AppAddr, AppNet, NodeAddr, SystemSubnet};
+use arpanet_netlink::{RecordedChange, Route, Rule};
 use ipnet::Ipv4Net;
 
+use crate::container_links::AttachedLinks;
 use crate::uplink::Uplink;
 use crate::{container_links, routing_policy};
 
@@ -17,9 +18,7 @@ pub(crate) struct RoutingState {
     /// MTU of all links, in bytes.
     pub(crate) mtu: u16,
     pub(crate) enabled_subnets: BTreeSet<SystemSubnet>,
-    pub(crate) attached: BTreeMap<AttachAddr, ContainerName>,
-    /// Endpoints created for a container runtime, including those whose containers are attached.
-    pub(crate) endpoints: BTreeMap<EndpointId, AppAddr>,
+    pub(crate) links: AttachedLinks,
     /// Flat addresses (prefix /8) of the whole cluster.
     pub(crate) flat_addresses: BTreeSet<Ipv4Addr>,
     pub(crate) peer_allowed_ips: BTreeMap<NodeAddr, Vec<AppAddr>>,
@@ -35,11 +34,11 @@ pub(crate) struct RoutingState {
 
 impl RoutingState {
     pub(crate) fn local_app_addrs(&self) -> impl Iterator<Item = &AppAddr> {
-        let attached = self.attached.keys().filter_map(|addr| match addr {
+        let attached = self.links.attached.keys().filter_map(|addr| match addr {
             AttachAddr::Application(addr) => Some(addr),
             _ => None,
         });
-        attached.chain(self.endpoints.values())
+        attached.chain(self.links.endpoints.values())
     }
 
     /// Returns the cluster's flat addresses, and local ones that the cluster does not know yet.
@@ -77,6 +76,12 @@ impl RoutingState {
             })
             .map(routing_policy::in_flat_table)
             .collect()
+    }
+
+    /// Returns the host's rules for `prohibited_nets`.
+    pub(crate) fn prohibit_changes(&self) -> Vec<RecordedChange> {
+        let nets = self.prohibited_nets.iter().copied();
+        nets.map(routing_policy::prohibit_forwarding).collect()
     }
 
     /// Returns the networks and flat addresses that are in use, as far as this node knows.

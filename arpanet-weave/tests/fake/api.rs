@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Response {
         }
     }
 
-    fn nothing(status: &'static str) -> Self {
+    fn empty(status: &'static str) -> Self {
         Self {
             status,
             kind: "",
@@ -38,58 +38,43 @@ impl Response {
 struct Request {
     method: String,
     path: String,
-    wants_json: bool,
+    accepts_json: bool,
     body: String,
 }
 
-trait Stream: Read + Write + Send {}
-impl<T: Read + Write + Send> Stream for T {}
-
-pub(super) fn serve(directory: &Path, address: &str, mesh: &Arc<Mesh>, database: &Arc<PathBuf>) {
-    let handle = {
-        let (directory, mesh, database) =
-            (directory.to_owned(), Arc::clone(mesh), Arc::clone(database));
-        move |stream: Box<dyn Stream>| {
-            let (directory, mesh, database) =
-                (directory.clone(), Arc::clone(&mesh), Arc::clone(&database));
-            std::thread::spawn(move || handle_connection(stream, &directory, &mesh, &database));
+/// Handles requests until the process ends.
+pub(super) fn serve(directory: &Path, address: &str, mesh: &Arc<Mesh>, database: &Path) {
+    std::thread::scope(|threads| {
+        if address.starts_with('/') {
+            for stream in listen_unix(address).incoming().flatten() {
+                threads.spawn(|| handle(stream, directory, mesh, database));
+            }
+        } else {
+            let listener = TcpListener::bind(address)
+                .unwrap_or_else(|error| fatal(&format!("{address}: {error}")));
+            for stream in listener.incoming().flatten() {
+                threads.spawn(|| handle(stream, directory, mesh, database));
+            }
         }
-    };
-    if address.starts_with('/') {
-        let listener = listen_unix(address);
-        std::thread::spawn(move || {
-            listener
-                .incoming()
-                .flatten()
-                .for_each(|stream| handle(Box::new(stream)))
-        });
-    } else {
-        let listener = TcpListener::bind(address)
-            .unwrap_or_else(|error| fatal(&format!("{address}: {error}")));
-        std::thread::spawn(move || {
-            listener
-                .incoming()
-                .flatten()
-                .for_each(|stream| handle(Box::new(stream)))
-        });
-    }
+    });
 }
 
-fn handle_connection(stream: Box<dyn Stream>, directory: &Path, mesh: &Arc<Mesh>, database: &Path) {
+fn handle(stream: impl Read + Write, directory: &Path, mesh: &Arc<Mesh>, database: &Path) {
     let mut stream = BufReader::new(stream);
     let Some(request) = read(&mut stream) else {
         return;
     };
     record_request(directory, &request);
     let mut response = response(&request, mesh, database);
-    let mut length = response.body.len();
+    let mut announced_length = None;
     match read_setting(directory, "behavior").as_str() {
         "" => {}
         "slow" => std::thread::sleep(Duration::from_millis(300)),
         "500" => response = Response::text("500 Internal Server Error", "something went wrong\n"),
-        "503" => response = Response::nothing("503 Service Unavailable"),
+        "503" => response = Response::empty("503 Service Unavailable"),
         "half" => {
-            length = response.body.len().max(20);
+            let length = response.body.len().max(20);
+            announced_length = Some(length);
             response.body.truncate(length / 2);
         }
         "garbage" => response.body = "{\"Ready\": tru".to_owned(),
@@ -97,13 +82,7 @@ fn handle_connection(stream: Box<dyn Stream>, directory: &Path, mesh: &Arc<Mesh>
         "die" => std::process::exit(3),
         other => fatal(&format!("unknown behavior: {other}")),
     }
-    if matches!(
-        response.status,
-        "500 Internal Server Error" | "503 Service Unavailable"
-    ) || read_setting(directory, "behavior") == "garbage"
-    {
-        length = response.body.len();
-    }
+    let length = announced_length.unwrap_or(response.body.len());
     let kind = match response.kind {
         "" => String::new(),
         kind => format!("Content-Type: {kind}\r\n"),
@@ -115,19 +94,11 @@ fn handle_connection(stream: Box<dyn Stream>, directory: &Path, mesh: &Arc<Mesh>
     let _ = stream.get_mut().write_all(head.as_bytes());
 }
 
-fn read(stream: &mut BufReader<Box<dyn Stream>>) -> Option<Request> {
-    let mut lines = Vec::new();
-    loop {
-        let mut line = String::new();
-        stream
-            .read_line(&mut line)
-            .ok()
-            .filter(|length| *length > 0)?;
-        match line.trim_end() {
-            "" => break,
-            line => lines.push(line.to_owned()),
-        }
-    }
+fn read(stream: &mut impl BufRead) -> Option<Request> {
+    let lines = stream
+        .lines()
+        .take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
+    let lines: Vec<String> = lines.collect::<Result<_, _>>().ok()?;
     let mut first = lines.first()?.split(' ');
     let (method, path) = (first.next()?.to_owned(), first.next()?.to_owned());
     let header = |name: &str| {
@@ -145,7 +116,7 @@ fn read(stream: &mut BufReader<Box<dyn Stream>>) -> Option<Request> {
     Some(Request {
         method,
         path,
-        wants_json: header("accept").is_some_and(|kind| kind == "application/json"),
+        accepts_json: header("accept").is_some_and(|kind| kind == "application/json"),
         body: String::from_utf8(body).ok()?,
     })
 }
@@ -187,7 +158,7 @@ fn response(request: &Request, mesh: &Arc<Mesh>, database: &Path) -> Response {
                 ),
             )
         }
-        ("GET", "/report") if request.wants_json => Response {
+        ("GET", "/report") if request.accepts_json => Response {
             status: "200 OK",
             kind: "application/json",
             body: format!("{:#}", mesh.report()),
@@ -201,16 +172,16 @@ fn response(request: &Request, mesh: &Arc<Mesh>, database: &Path) -> Response {
         ("POST", "/connect") => match mesh.connect(&peers(&request.body)) {
             Ok(()) => {
                 save_targets();
-                Response::nothing("200 OK")
+                Response::empty("200 OK")
             }
-            Err(words) => Response::text("400 Bad Request", words),
+            Err(message) => Response::text("400 Bad Request", message),
         },
         ("POST", "/forget") => {
             mesh.forget(&peers(&request.body));
             save_targets();
-            Response::nothing("200 OK")
+            Response::empty("200 OK")
         }
-        ("GET", "/connect") => Response::nothing("405 Method Not Allowed"),
+        ("GET", "/connect") => Response::empty("405 Method Not Allowed"),
         _ => Response::text(
             "501 Not Implemented",
             "there is no recording of this request\n",

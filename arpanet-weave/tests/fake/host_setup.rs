@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use arpanet_netlink::{MacAddr, Namespace};
+use arpanet_netlink::{MacAddr, Namespace, VethEnd};
 
+use super::capture::{PCAP, PORT};
 use super::fatal;
 use super::options::Options;
 
@@ -39,8 +40,14 @@ pub(super) fn create(options: &Options) {
         host.add_bridge(bridge).await?;
         host.set_mac(bridge, mac(&options.name)).await?;
         host.set_link_up(bridge, true).await?;
-        let addresses = host.addresses().await?;
-        Ok::<_, arpanet_core::Error>(addresses)
+        if host.link(PORT).await?.is_none() {
+            let end = |name| VethEnd::new(name, host.namespace());
+            host.add_veth(&end(PORT), &end(PCAP)).await?;
+        }
+        host.set_master(PORT, Some(bridge)).await?;
+        host.set_link_up(PORT, true).await?;
+        host.set_link_up(PCAP, true).await?;
+        host.addresses().await
     });
     let addresses = made.unwrap_or_else(|error| fatal(&error.to_string()));
     if let Some((_, port)) = options.http.rsplit_once(':') {
@@ -50,32 +57,18 @@ pub(super) fn create(options: &Options) {
         let what = ["-m", "comment", "--comment", comment, "-j", "DROP"];
         append_unique("filter", "INPUT", &[&to[..], &from, &what].concat());
     }
-    append_unique(
-        "filter",
-        "FORWARD",
-        &["-i", bridge, "-o", bridge, "-j", "ACCEPT"],
-    );
-    append_unique("filter", "FORWARD", &["-o", bridge, "-j", "WEAVE-EXPOSE"]);
-    append_unique(
-        "filter",
-        "FORWARD",
-        &["-i", bridge, "!", "-o", bridge, "-j", "ACCEPT"],
-    );
+    let forward = |rule: &[&str]| append_unique("filter", "FORWARD", rule);
+    forward(&["-i", bridge, "-o", bridge, "-j", "ACCEPT"]);
+    forward(&["-o", bridge, "-j", "WEAVE-EXPOSE"]);
+    forward(&["-i", bridge, "!", "-o", bridge, "-j", "ACCEPT"]);
     append_unique("nat", "POSTROUTING", &["-j", "WEAVE"]);
     // Weave exposes and masquerades existing addresses of the bridge.
     for address in addresses.iter().filter(|address| address.link == bridge) {
         let net = address.address.to_string();
         if address.address.addr().is_ipv4() {
-            append_unique(
-                "nat",
-                "WEAVE",
-                &["-d", &net, "!", "-s", &net, "-j", "MASQUERADE"],
-            );
-            append_unique(
-                "nat",
-                "WEAVE",
-                &["-s", &net, "!", "-d", &net, "-j", "MASQUERADE"],
-            );
+            let nat = |rule: &[&str]| append_unique("nat", "WEAVE", rule);
+            nat(&["-d", &net, "!", "-s", &net, "-j", "MASQUERADE"]);
+            nat(&["-s", &net, "!", "-d", &net, "-j", "MASQUERADE"]);
             append_unique("filter", "WEAVE-EXPOSE", &["-d", &net, "-j", "ACCEPT"]);
         }
     }

@@ -93,7 +93,7 @@ impl Mesh {
             |error: std::io::Error| format!("listen tcp4 {:?}: {error}", options.listen());
         let listener = TcpListener::bind(options.listen()).map_err(describe)?;
         let frames = Arc::new(UdpSocket::bind(options.listen()).map_err(describe)?);
-        let capture = Arc::new(Capture::open(&options.bridge)?);
+        let capture = Arc::new(Capture::open()?);
         let mesh = Arc::new(Self {
             me: Handshake {
                 name: options.name.clone(),

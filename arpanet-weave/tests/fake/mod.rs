@@ -15,7 +15,6 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
@@ -81,7 +80,7 @@ fn park_forever() -> ! {
 }
 
 /// Opens the database, which has one peer per line. Like weave, waits silently while another router has locked it.
-fn database(path: &Path) -> Arc<PathBuf> {
+fn database(path: &Path) -> PathBuf {
     let file = fs::OpenOptions::new()
         .read(true)
         .append(true)
@@ -90,7 +89,7 @@ fn database(path: &Path) -> Arc<PathBuf> {
     let file = file.unwrap_or_else(|error| fatal(&format!("{}: {error}", path.display())));
     let lock = Flock::lock(file, FlockArg::LockExclusive);
     std::mem::forget(lock.unwrap_or_else(|(_, error)| fatal(&error.to_string())));
-    Arc::new(path.to_owned())
+    path.to_owned()
 }
 
 /// Returns the peers of the arguments or, after a restart, those in the database.

@@ -13,7 +13,4 @@ mod tunnel_factory;
 pub use arpanet_router::{RouterConfig, UNDERLAY_MARK};
 pub use config::{TunnelKind, WireGuardConfig, default_tunnel_port};
 pub use transport::{WireGuardOverlay, WireGuardTransport};
-pub use tunnel_factory::{
-    AutoTunnelFactory, KernelTunnelFactory, LaunchedTunnel, RecordingTunnelFactory, TunnelFactory,
-    TunnelSpec, UserspaceTunnelFactory,
-};
+pub use tunnel_factory::{LaunchedTunnel, RecordingTunnelFactory, TunnelFactory, TunnelSpec};

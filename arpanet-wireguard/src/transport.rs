@@ -16,9 +16,7 @@ use crate::preflight;
 use crate::running::RunningWireGuard;
 use crate::shared_port::SharedUdpPort;
 use crate::tunnel::{is_kernel_device, tunnel_mtu};
-use crate::tunnel_factory::{
-    AutoTunnelFactory, KernelTunnelFactory, TunnelFactory, TunnelSpec, UserspaceTunnelFactory,
-};
+use crate::tunnel_factory::{TunnelFactory, TunnelSpec};
 
 pub(crate) const BACKEND: &str = "wireguard";
 
@@ -84,11 +82,7 @@ impl PacketTransport for WireGuardTransport {
             return Err(Error::new(ErrorKind::InvalidInput, message)
                 .with_hint("choose another tunnel_port, or omit it"));
         }
-        let tunnels: Arc<dyn TunnelFactory> = match config.tunnel {
-            TunnelKind::Auto => Arc::new(AutoTunnelFactory),
-            TunnelKind::Kernel => Arc::new(KernelTunnelFactory),
-            TunnelKind::Userspace => Arc::new(UserspaceTunnelFactory),
-        };
+        let tunnels = Arc::new(config.tunnel);
         Ok(Self::with_tunnels(config, tunnels))
     }
 

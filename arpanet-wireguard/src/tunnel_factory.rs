@@ -9,6 +9,7 @@ use arpanet_netlink::Namespace;
 use arpanet_router::UNDERLAY_MARK;
 use async_trait::async_trait;
 
+use crate::config::TunnelKind;
 use crate::preflight;
 use crate::tunnel::{
     DedicatedUdpPort, KernelTunnel, KernelTunnelConfig, PrivateKey, PublicKey, RecordingTunnel,
@@ -89,7 +90,8 @@ impl TunnelSpec {
     }
 }
 
-/// Creates the tunnels of a [`WireGuardOverlay`](crate::WireGuardOverlay), one for each launch.
+/// Creates the tunnels of a [`WireGuardOverlay`](crate::WireGuardOverlay), one for each launch. [`TunnelKind`] creates the
+/// built-in ones.
 #[async_trait]
 pub trait TunnelFactory: fmt::Debug + Send + Sync + 'static {
     /// Checks for problems that would make a launch fail. Changes nothing.
@@ -108,91 +110,65 @@ pub trait TunnelFactory: fmt::Debug + Send + Sync + 'static {
     async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel>;
 }
 
-/// Creates tunnels in this process. They share the overlay's UDP port with other datagrams.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct UserspaceTunnelFactory;
-
 #[async_trait]
-impl TunnelFactory for UserspaceTunnelFactory {
+impl TunnelFactory for TunnelKind {
     async fn preflight(&self) -> Result<()> {
-        preflight::check_tun_device()
-    }
-
-    async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel> {
-        remove_kernel_device(&spec.router, &spec.device).await?;
-        let config = spec.into_userspace_config()?;
-        let key = config.private_key.public_key();
-        let tunnel = UserspaceTunnel::launch(config)?;
-        let transport = tunnel.demux_channel();
-        Ok(LaunchedTunnel::new(Arc::new(tunnel), key).datagram_transport(Arc::new(transport)))
-    }
-}
-
-/// Creates tunnels in the kernel. They continue to work while no agent runs, and need a UDP port of their own, because the
-/// kernel does not share it.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct KernelTunnelFactory;
-
-#[async_trait]
-impl TunnelFactory for KernelTunnelFactory {
-    async fn preflight(&self) -> Result<()> {
-        match kernel_has_wireguard().await? {
+        match self.uses_kernel().await? {
             true => Ok(()),
-            false => Err(Error::new(
-                ErrorKind::Unsupported,
-                "this host's kernel has no WireGuard",
-            )
-            .with_hint(
-                "load its module (modprobe wireguard), or use WireGuard in userspace: --tunnel user",
-            )),
+            false => preflight::check_tun_device(),
         }
     }
 
     async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel> {
-        self.preflight().await?;
-        let port = spec.kernel_port;
-        let config = KernelTunnelConfig::new(spec.host, spec.router, spec.owner, port)
-            .device(spec.device)
-            .fwmark(UNDERLAY_MARK)
-            .mtu(spec.mtu);
-        let tunnel = KernelTunnel::launch(config).await?;
-        let key = tunnel.public_key();
-        let transport = DedicatedUdpPort::new(spec.socket)?;
-        Ok(LaunchedTunnel::new(Arc::new(tunnel), key)
-            .port(port)
-            .datagram_transport(Arc::new(transport)))
+        match self.uses_kernel().await? {
+            true => launch_in_kernel(spec).await,
+            false => launch_in_userspace(spec).await,
+        }
     }
 }
 
-/// Uses the kernel's WireGuard if available, otherwise the one in this process.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct AutoTunnelFactory;
-
-impl AutoTunnelFactory {
-    async fn select(self) -> &'static dyn TunnelFactory {
-        match kernel_has_wireguard().await {
-            Ok(true) => &KernelTunnelFactory,
-            Ok(false) => &UserspaceTunnelFactory,
-            Err(error) => {
+impl TunnelKind {
+    /// Whether this kind selects the kernel's WireGuard on this host.
+    async fn uses_kernel(self) -> Result<bool> {
+        match self {
+Self::Userspace => Ok(false),
+Self::Kernel if kernel_has_wireguard().await? => Ok(true),
+Self::Kernel => {
+                let hint = "load its module (modprobe wireguard), or use WireGuard in userspace: --tunnel user";
+let message = "this host's kernel has no WireGuard";
+Err(Error::new(ErrorKind::Unsupported, message).with_hint(hint))
+}
+Self::Auto => kernel_has_wireguard().await.or_else(|error| {
                 tracing::info!(%error, "can't determine whether the kernel has WireGuard; using the one in this process");
-                &UserspaceTunnelFactory
-            }
-        }
+                Ok(false)
+            }),
+}
     }
 }
 
-#[async_trait]
-impl TunnelFactory for AutoTunnelFactory {
-    async fn preflight(&self) -> Result<()> {
-        self.select().await.preflight().await
-    }
+/// Starts a tunnel in this process. It shares the overlay's UDP port with other datagrams.
+async fn launch_in_userspace(spec: TunnelSpec) -> Result<LaunchedTunnel> {
+    remove_kernel_device(&spec.router, &spec.device).await?;
+    let config = spec.into_userspace_config()?;
+    let key = config.private_key.public_key();
+    let tunnel = UserspaceTunnel::launch(config)?;
+    let transport = tunnel.demux_channel();
+    Ok(LaunchedTunnel::new(Arc::new(tunnel), key).datagram_transport(Arc::new(transport)))
+}
 
-    async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel> {
-        self.select().await.launch(spec).await
-    }
+/// Starts a tunnel in the kernel. It works while no agent runs, and needs its own UDP port.
+async fn launch_in_kernel(spec: TunnelSpec) -> Result<LaunchedTunnel> {
+    let port = spec.kernel_port;
+    let config = KernelTunnelConfig::new(spec.host, spec.router, spec.owner, port)
+        .device(spec.device)
+        .fwmark(UNDERLAY_MARK)
+        .mtu(spec.mtu);
+    let tunnel = KernelTunnel::launch(config).await?;
+    let key = tunnel.public_key();
+    let transport = DedicatedUdpPort::new(spec.socket)?;
+    Ok(LaunchedTunnel::new(Arc::new(tunnel), key)
+        .port(port)
+        .datagram_transport(Arc::new(transport)))
 }
 
 /// Creates tunnels that record their calls, for tests. The device exists, but nothing reads from it.

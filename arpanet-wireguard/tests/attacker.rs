@@ -154,20 +154,14 @@ async fn rejects_replayed_datagrams() {
             captured.destination().port() == PORT && (1..=4).contains(&captured.message_type())
         })
         .partition(|captured| *captured.destination().ip() == b.underlay);
-    for (message_type, min_count) in [(1, 1), (4, 3)] {
-        let count = sent
-            .iter()
-            .filter(|captured| captured.message_type() == message_type)
-            .count();
-        assert!(
-            count >= min_count,
-            "{count} messages of type {message_type}"
-        );
-    }
-    assert!(
-        received.iter().any(|captured| captured.message_type() == 2),
-        "no response"
-    );
+    let count_type = |all: &[&CapturedDatagram], kind: u8| {
+        all.iter()
+            .filter(|captured| captured.message_type() == kind)
+            .count()
+    };
+    assert!(count_type(&sent, 1) >= 1, "no initiation");
+    assert!(count_type(&sent, 4) >= 3, "too few data messages");
+    assert!(count_type(&received, 2) >= 1, "no response");
 
     let before = (b.peer_status(&a).unwrap(), a.peer_status(&b).unwrap());
     let delivered = (device_counters(&a), device_counters(&b));
@@ -191,11 +185,7 @@ async fn rejects_replayed_datagrams() {
         (rejected_count(&a), rejected_count(&b)) == expected
     });
     assert_eq!((device_counters(&a), device_counters(&b)), delivered);
-    let responses = |all: &[&CapturedDatagram]| {
-        all.iter()
-            .filter(|captured| captured.message_type() == 2)
-            .count()
-    };
+    let responses = |all: &[&CapturedDatagram]| count_type(all, 2);
     let count_responses = || responses(&capture.take().iter().collect::<Vec<_>>());
     let repeated = responses(&received) + 2 * responses(&sent);
     assert_eq!(count_responses(), repeated, "a replay was answered");
@@ -248,11 +238,8 @@ fn flood_initiations(sources: &[UdpSocket], to: &TunnelHost, ended: &AtomicBool)
             let mut buffer = [0; 200];
             while let Ok(length) = source.recv(&mut buffer) {
                 let is_cookie = buffer[..4] == [3, 0, 0, 0] && length == 64;
-                replies[if is_cookie {
-                    3
-                } else {
-                    usize::from(buffer[0].min(4))
-                }] += 1;
+                let message_type = if is_cookie { 3 } else { buffer[0].min(4) };
+                replies[usize::from(message_type)] += 1;
             }
         }
         // Limits the rate of the flood.

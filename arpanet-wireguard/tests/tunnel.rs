@@ -69,13 +69,10 @@ async fn transfers_over_several_threads() {
         }
     });
     // Datagrams of the other protocol can arrive at any socket of the port.
-    let (first_channel, second_channel) = (a.tunnel().demux_channel(), b.tunnel().demux_channel());
+    let (sender, receiver) = (a.tunnel().demux_channel(), b.tunnel().demux_channel());
     for number in 0..20 {
-        first_channel
-            .send(&[0xA2, number], b.endpoint())
-            .await
-            .unwrap();
-        assert_eq!(received(&second_channel).await, [0xA2, number]);
+        sender.send(&[0xA2, number], b.endpoint()).await.unwrap();
+        assert_eq!(received(&receiver).await, [0xA2, number]);
     }
 }
 
@@ -417,45 +414,30 @@ async fn demux_channel_shares_the_port() {
     let Some((a, b)) = tunnel_pair().await else {
         return;
     };
-    let (first_channel, second_channel) = (a.tunnel().demux_channel(), b.tunnel().demux_channel());
-    first_channel
-        .send(b"\xA2hello", b.endpoint())
-        .await
-        .unwrap();
-    let (datagram, from) = timeout(LIMIT, second_channel.recv())
-        .await
-        .unwrap()
-        .unwrap();
+    let (sender, receiver) = (a.tunnel().demux_channel(), b.tunnel().demux_channel());
+    sender.send(b"\xA2hello", b.endpoint()).await.unwrap();
+    let (datagram, from) = timeout(LIMIT, receiver.recv()).await.unwrap().unwrap();
     assert_eq!((&datagram[..], from), (&b"\xA2hello"[..], a.endpoint()));
-    let error = first_channel
-        .send(b"\x01hello", b.endpoint())
-        .await
-        .unwrap_err();
+    let error = sender.send(b"\x01hello", b.endpoint()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     // Nothing reads the channel, so its queue overflows. The tunnel and the channel continue to work.
     for _ in 0..2_000 {
-        let _ = first_channel.send(&[0xA2; 1_000], b.endpoint()).await;
+        let _ = sender.send(&[0xA2; 1_000], b.endpoint()).await;
     }
     echo(&a, &b);
-    first_channel
-        .send(b"\xA2 after", b.endpoint())
-        .await
-        .unwrap();
+    sender.send(b"\xA2 after", b.endpoint()).await.unwrap();
     let mut staged = 0;
-    while timeout(Duration::from_millis(200), second_channel.recv())
+    while timeout(Duration::from_millis(200), receiver.recv())
         .await
         .is_ok()
     {
         staged += 1;
     }
     assert!((512..2_000).contains(&staged), "{staged}");
-    first_channel.send(b"\xA2last", b.endpoint()).await.unwrap();
-    assert_eq!(received(&second_channel).await, b"\xA2last");
+    sender.send(b"\xA2last", b.endpoint()).await.unwrap();
+    assert_eq!(received(&receiver).await, b"\xA2last");
     b.tunnel().stop().unwrap();
-    let error = timeout(LIMIT, second_channel.recv())
-        .await
-        .unwrap()
-        .unwrap_err();
+    let error = timeout(LIMIT, receiver.recv()).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
 }
 
@@ -491,20 +473,10 @@ fn leaks_no_threads_or_descriptors() {
         tunnel.stop().unwrap();
     };
     cycle();
-    let before = (
-        count_entries("/proc/self/task"),
-        count_entries("/proc/self/fd"),
-    );
+    let counts = || ["/proc/self/task", "/proc/self/fd"].map(count_entries);
+    let before = counts();
     for _ in 0..50 {
         cycle();
     }
-    wait_until(
-        "the numbers of threads and descriptors are unchanged",
-        || {
-            (
-                count_entries("/proc/self/task"),
-                count_entries("/proc/self/fd"),
-            ) == before
-        },
-    );
+    wait_until("threads and descriptors are freed", || counts() == before);
 }

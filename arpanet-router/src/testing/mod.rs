@@ -1,21 +1,26 @@
 //! Tools for tests of overlays: simulated hosts and containers in network namespaces, reachability probes, and the harness
-//! for arpanet-core's conformance tests. They panic on errors.
+//! for arpanet-testkit's conformance tests. They panic on errors.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod container;
 mod harness;
+mod host;
+mod network;
 mod packet_loss_probe;
 mod probe;
-mod switch;
 
 pub use container::TestContainer;
-pub use harness::{TestHarness, TestHost, membership};
+pub use harness::TestHarness;
+pub use host::{TestBackend, TestHost};
+pub use network::{
+    add_docker_bridge, join_bridge, join_docker_bridge, link_pair, new_network, set_rp_filter,
+};
 pub use packet_loss_probe::PacketLossProbe;
-pub use probe::{ProbeResult, probe, probe_from, wait_for_probe};
-pub use switch::{VirtualSwitch, host_behind_gateway};
+pub use probe::{ProbeResult, assert_transfers, probe, probe_from, tcp_connection, wait_for_probe};
 
 use std::net::Ipv4Addr;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use arpanet_netlink::Namespace;
@@ -55,4 +60,17 @@ pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Polls a future up to `polls` times and drops it. Returns its output if it has completed.
+pub async fn poll_times<F: Future>(call: F, mut polls: usize) -> Option<F::Output> {
+    let mut call = std::pin::pin!(call);
+    std::future::poll_fn(move |context| {
+        if polls == 0 {
+            return Poll::Ready(None);
+        }
+        polls -= 1;
+        call.as_mut().poll(context).map(Some)
+    })
+    .await
 }

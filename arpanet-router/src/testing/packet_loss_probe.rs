@@ -56,18 +56,12 @@ impl PacketLossProbe {
                 let mut count = 0;
                 let mut buffer = [0; 8];
                 // ICMP errors of earlier datagrams are reported here.
-                while let Ok(length) =
-                    receiver
-                        .recv(&mut buffer)
-                        .or_else(|error| match error.kind() {
-                            std::io::ErrorKind::WouldBlock => Err(error),
-                            _ => Ok(0),
-                        })
-                {
-                    match length {
-                        0 => {}
-                        1 => break,
-                        _ => count += 1,
+                loop {
+                    match receiver.recv(&mut buffer) {
+                        Ok(length) if length == END_MARKER.len() => break,
+                        Ok(_) => count += 1,
+                        Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
+                        Err(_) => {}
                     }
                 }
                 end_received.store(true, Ordering::Relaxed);

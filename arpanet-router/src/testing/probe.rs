@@ -1,7 +1,7 @@
 //! Reachability of addresses.
 
-use std::io::{Error, ErrorKind};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{Error, ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use arpanet_netlink::Namespace;
@@ -83,4 +83,31 @@ pub fn wait_for_probe(from: &Namespace, to: Ipv4Addr, expected: ProbeResult) {
             "{to} is {now:?}, not {expected:?}"
         );
     }
+}
+
+/// Returns both ends of a TCP connection.
+pub fn tcp_connection(from: &Namespace, to: &Namespace, at: Ipv4Addr) -> (TcpStream, TcpStream) {
+    let listener = to.run(|| TcpListener::bind((at, 0))).unwrap().unwrap();
+    let addr = listener.local_addr().unwrap();
+    let connect = || TcpStream::connect_timeout(&addr, TEST_TIMEOUT);
+    let client = from.run(connect).unwrap().unwrap();
+    let (server, _) = listener.accept().unwrap();
+    for stream in [&client, &server] {
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
+    }
+    (client, server)
+}
+
+/// Sends some megabytes and checks that they arrive unchanged.
+pub fn assert_transfers(from: &mut TcpStream, to: &mut TcpStream) {
+    let sent: Vec<u8> = (0..4 << 20)
+        .map(|position| (position % 251) as u8)
+        .collect();
+    let mut received = vec![0; sent.len()];
+    std::thread::scope(|scope| {
+        scope.spawn(|| from.write_all(&sent).unwrap());
+        to.read_exact(&mut received).unwrap();
+    });
+    assert!(sent == received);
 }

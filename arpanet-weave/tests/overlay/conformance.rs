@@ -1,20 +1,13 @@
 //! Runs the conformance suite of arpanet-core's `Overlay`.
 
-use std::path::PathBuf;
-
+use arpanet_router::testing::{TestHarness, new_namespace};
 use arpanet_testkit::conformance;
 
-use crate::hosts::{self, TestHarness, WeaveHost, WeaveHosts};
+use crate::hosts::{WeaveHost, real_hosts, real_router};
 
-const NODES: u8 = 3;
-
-async fn harness(program: Option<PathBuf>) -> TestHarness<WeaveHost> {
-    let site = WeaveHosts::with(NODES, program.as_deref()).await.unwrap();
-    TestHarness::new(site.switch, site.hosts)
-}
-
-async fn assert_conformance(program: Option<PathBuf>) {
-    let report = conformance::overlay(|| harness(program.clone())).await;
+async fn assert_conformance<F: Future<Output = Option<[WeaveHost; 3]>>>(hosts: fn() -> F) {
+    let new_harness = || async { TestHarness::new(hosts().await.unwrap().into()) };
+    let report = conformance::overlay(new_harness).await;
     report.assert_passed();
     let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
     let expected = [
@@ -26,14 +19,14 @@ async fn assert_conformance(program: Option<PathBuf>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_the_conformance_suite() {
-    if hosts::new_namespace().is_some() {
-        assert_conformance(None).await;
+    if new_namespace().is_some() {
+        assert_conformance(WeaveHost::on_switch).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_the_conformance_suite_with_real_weave() {
-    if let Some(program) = hosts::real_router() {
-        assert_conformance(Some(program)).await;
+    if real_router().is_some() {
+        assert_conformance(real_hosts).await;
     }
 }

@@ -1,17 +1,14 @@
 //! Tests routers that are slow, fail, hang, or send incomplete responses. Calls must return in time, and the overlay must
 //! recover.
 
-use std::future::Future;
-use std::pin::pin;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use arpanet_core::overlay::PeerState;
 use arpanet_core::{ErrorKind, Overlay};
+use arpanet_router::testing::ProbeResult::Reached;
+use arpanet_router::testing::{poll_times, probe, wait_for_probe, wait_until};
 
-use crate::hosts::{
-    ProbeResult, TEST_TIMEOUT, connect, one_host, probe, two_hosts, wait_for_probe, wait_until,
-};
+use crate::hosts::{WeaveHost, configure, connect};
 
 /// The request timeout in these tests.
 const REQUEST_MS: u32 = 700;
@@ -25,61 +22,59 @@ const EXPECTED_KINDS: [ErrorKind; 4] = [
     ErrorKind::Incompatible,
 ];
 
+#[track_caller]
+fn assert_returned_in_time(started: Instant, situation: &str) {
+    let elapsed = started.elapsed();
+    assert!(elapsed < MAX_CALL_DURATION, "{situation}: {elapsed:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_a_router_that_never_becomes_ready() {
-    let Some(mut one) = one_host().await else {
+    let Some([mut one]) = WeaveHost::on_switch().await else {
         return;
     };
-    one.configure(
-        one.config
-            .clone()
+    configure(&mut one, |config| {
+        config
             .launch_timeout_ms(2_500)
-            .request_timeout_ms(REQUEST_MS),
-    );
+            .request_timeout_ms(REQUEST_MS)
+    });
     for behavior in ["500", "503", "half", "garbage", "hang", "die"] {
-        one.set_behavior("behavior", behavior);
+        one.backend.set_behavior("behavior", behavior);
         let started = Instant::now();
         let error = one.overlay.launch(&one.membership()).await.unwrap_err();
-        assert!(
-            started.elapsed() < MAX_CALL_DURATION,
-            "{behavior}: {:?}",
-            started.elapsed()
-        );
+        assert_returned_in_time(started, behavior);
         assert!(
             EXPECTED_KINDS.contains(&error.kind()),
             "{behavior}: {error} is {}",
             error.kind()
         );
         assert_eq!(
-            one.remaining_changes().await,
+            one.leftover_changes().await,
             Vec::<String>::new(),
             "{behavior}"
         );
         let error = one.overlay.peers().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{behavior}");
     }
-    one.configure(
-        one.config
-            .clone()
-            .launch_timeout_ms(60_000)
-            .request_timeout_ms(3_000),
-    );
-    one.set_behavior("behavior", "slow");
+    configure(&mut one, |config| {
+        config.launch_timeout_ms(60_000).request_timeout_ms(3_000)
+    });
+    one.backend.set_behavior("behavior", "slow");
     one.launch().await;
-    one.reset_and_check().await;
+    one.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_return_while_the_router_fails() {
     for behavior in ["500", "503", "half", "garbage", "hang"] {
-        let Some((mut one, two)) = two_hosts().await else {
+        let Some([mut one, two]) = WeaveHost::on_switch().await else {
             return;
         };
-        one.configure(one.config.clone().request_timeout_ms(REQUEST_MS));
+        configure(&mut one, |config| config.request_timeout_ms(REQUEST_MS));
         one.launch().await;
         two.launch().await;
         two.overlay.connect(one.peer()).await.unwrap();
-        one.set_behavior("behavior", behavior);
+        one.backend.set_behavior("behavior", behavior);
         let started = Instant::now();
         // A call may fail, but it changes the desired state.
         for failed in [
@@ -96,31 +91,24 @@ async fn calls_return_while_the_router_fails() {
         assert_eq!(peers.len(), 1, "{behavior}");
         // The other router may have opened the connection itself.
         if peers[0].state == PeerState::Up {
-            let fate = probe(one.namespace(), two.node.overlay());
-            assert_eq!(fate, ProbeResult::Reached, "{behavior}");
+            let result = probe(one.namespace(), two.node.overlay());
+            assert_eq!(result, Reached, "{behavior}");
         }
         let limit = Duration::from_secs(1);
         // The router can have received the request although its response was incomplete.
         if let Err(error) = one.overlay.wait_reachable(two.node, limit).await {
             assert_eq!(error.kind(), ErrorKind::Timeout, "{behavior}: {error}");
         }
-        assert!(
-            started.elapsed() < MAX_CALL_DURATION,
-            "{behavior}: {:?}",
-            started.elapsed()
-        );
+        assert_returned_in_time(started, behavior);
         // The overlay repairs the connection when the router works again.
-        one.set_behavior("behavior", "");
-        wait_for_probe(one.namespace(), two.node.overlay(), ProbeResult::Reached);
-        one.overlay
-            .wait_reachable(two.node, TEST_TIMEOUT)
-            .await
-            .unwrap();
-        one.set_behavior("behavior", behavior);
+        one.backend.set_behavior("behavior", "");
+        wait_for_probe(one.namespace(), two.node.overlay(), Reached);
+        one.wait_reachable(two.node).await;
+        one.backend.set_behavior("behavior", behavior);
         // Existing connections continue to work.
         assert_eq!(
             probe(one.namespace(), two.node.overlay()),
-            ProbeResult::Reached,
+            Reached,
             "{behavior}"
         );
         assert_eq!(
@@ -130,47 +118,35 @@ async fn calls_return_while_the_router_fails() {
         );
         let started = Instant::now();
         let _ = one.overlay.remove_peer(two.node).await;
-        assert!(
-            started.elapsed() < MAX_CALL_DURATION,
-            "{behavior}: {:?}",
-            started.elapsed()
-        );
+        assert_returned_in_time(started, behavior);
         assert!(one.overlay.peers().await.unwrap().is_empty(), "{behavior}");
         assert_ne!(
             probe(one.namespace(), two.node.overlay()),
-            ProbeResult::Reached,
+            Reached,
             "{behavior}"
         );
         // Targets are removed later if the first request has failed.
-        one.set_behavior("behavior", "");
-        wait_until("the target is removed", async || one.targets().is_empty()).await;
-        one.reset_and_check().await;
-        two.reset_and_check().await;
+        one.backend.set_behavior("behavior", "");
+        wait_until("the target is removed", async || {
+            one.backend.targets().is_empty()
+        })
+        .await;
+        one.reset_and_verify().await;
+        two.reset_and_verify().await;
     }
-}
-
-/// Polls a call this many times and then drops it. Returns whether it has completed.
-async fn poll_times<F: Future>(call: F, mut polls: usize) -> bool {
-    let mut call = pin!(call);
-    std::future::poll_fn(move |context| {
-        if polls == 0 {
-            return Poll::Ready(false);
-        }
-        polls -= 1;
-        call.as_mut().poll(context).map(|_| true)
-    })
-    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reset_undoes_a_launch_that_was_cancelled_anywhere() {
-    let Some(one) = one_host().await else {
+    let Some([one]) = WeaveHost::on_switch().await else {
         return;
     };
     let mut polls = 1;
     loop {
-        let has_ended = poll_times(one.overlay.launch(&one.membership()), polls).await;
-        one.reset_and_check().await;
+        let has_ended = poll_times(one.overlay.launch(&one.membership()), polls)
+            .await
+            .is_some();
+        one.reset_and_verify().await;
         if has_ended {
             break;
         }
@@ -196,17 +172,18 @@ fn random_numbers(seed: u64) -> impl Iterator<Item = u64> {
 async fn reaches_the_desired_state_after_random_faults() {
     const BEHAVIORS: [&str; 7] = ["", "slow", "500", "503", "half", "garbage", "hang"];
     for seed in [1, 2] {
-        let Some((mut one, two)) = two_hosts().await else {
+        let Some([mut one, two]) = WeaveHost::on_switch().await else {
             return;
         };
-        one.configure(one.config.clone().request_timeout_ms(REQUEST_MS));
+        configure(&mut one, |config| config.request_timeout_ms(REQUEST_MS));
         connect(&one, &two).await;
         let mut is_desired = true;
         for number in random_numbers(seed).take(12) {
-            one.set_behavior("behavior", BEHAVIORS[(number % 7) as usize]);
+            one.backend
+                .set_behavior("behavior", BEHAVIORS[(number % 7) as usize]);
             let started = Instant::now();
             match number / 7 % 5 {
-                0 => one.crash_router(),
+                0 => one.backend.crash_router(),
                 1 => {
                     let _ = one.overlay.connect(two.peer()).await;
                     is_desired = true;
@@ -233,30 +210,23 @@ async fn reaches_the_desired_state_after_random_faults() {
                 one.overlay.peers().await.unwrap().len(),
                 usize::from(is_desired)
             );
-            assert!(
-                started.elapsed() < MAX_CALL_DURATION,
-                "seed {seed}, {number}: {:?}",
-                started.elapsed()
-            );
+            assert_returned_in_time(started, &format!("seed {seed}, {number}"));
         }
-        one.set_behavior("behavior", "");
+        one.backend.set_behavior("behavior", "");
         if !is_desired {
             assert_ne!(
                 probe(one.namespace(), two.node.overlay()),
-                ProbeResult::Reached,
+                Reached,
                 "seed {seed}"
             );
             wait_until("all targets are removed", async || {
-                one.is_listening() && one.targets().is_empty()
+                one.backend.is_listening() && one.backend.targets().is_empty()
             })
             .await;
             one.overlay.connect(two.peer()).await.unwrap();
         }
-        one.overlay
-            .wait_reachable(two.node, TEST_TIMEOUT)
-            .await
-            .unwrap();
-        one.reset_and_check().await;
-        two.reset_and_check().await;
+        one.wait_reachable(two.node).await;
+        one.reset_and_verify().await;
+        two.reset_and_verify().await;
     }
 }

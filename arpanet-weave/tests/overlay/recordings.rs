@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::Overlay;
+use arpanet_router::testing::wait_until;
 use serde_json::Value;
 
-use crate::hosts::{connect, one_host, two_hosts, wait_until};
+use crate::hosts::{WeaveHost, connect};
 
 /// Lists the path and type of each value in a report. All elements of an array share one path.
 fn structure_of(value: &Value) -> BTreeSet<String> {
@@ -34,22 +35,29 @@ fn structure_of(value: &Value) -> BTreeSet<String> {
     found
 }
 
+fn recording(name: &str) -> String {
+    let directory = env!("CARGO_MANIFEST_DIR");
+    std::fs::read_to_string(format!("{directory}/tests/recordings/{name}")).unwrap()
+}
+
 /// Returns all recorded reports, without the parts about address allocation and DNS, which arpanet2 disables.
 fn recorded_reports() -> Vec<Value> {
-    macro_rules! recording {
-        ($($name:literal)*) => {
-            [$(include_str!(concat!("../recordings/", $name))),*]
-        };
-    }
-    let texts = recording!(
-        "three-peers/report.json" "three-peers/report_end.json" "failures/connect-to-self.report.json"
-        "failures/established-no-routes-yet.report.json" "failures/lone-peer.report.json"
-        "failures/name-collision.report.json" "failures/refused-and-connecting.report.json"
-        "failures/refused-and-noroute.report.json" "failures/retrying.report.json"
-        "failures/wrong-password-dialler.report.json" "failures/wrong-password-listener.report.json"
-    );
-    texts
+    let failures = [
+        "connect-to-self",
+        "established-no-routes-yet",
+        "lone-peer",
+        "name-collision",
+        "refused-and-connecting",
+        "refused-and-noroute",
+        "retrying",
+        "wrong-password-dialler",
+        "wrong-password-listener",
+    ]
+    .map(|name| recording(&format!("failures/{name}.report.json")));
+    let successes = ["three-peers/report.json", "three-peers/report_end.json"].map(recording);
+    successes
         .iter()
+        .chain(&failures)
         .map(|text| {
             let mut report: Value = serde_json::from_str(text).unwrap();
             let fields = report.as_object_mut().unwrap();
@@ -87,22 +95,22 @@ fn assert_same_structure(report: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_have_the_structure_of_recordings() {
-    let Some((one, mut two)) = two_hosts().await else {
+    let Some([one, mut two]) = WeaveHost::on_switch().await else {
         return;
     };
     one.launch().await;
-    assert_same_structure(&one.report());
+    assert_same_structure(&one.backend.report());
     // A closed port, and a missing host.
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
-    one.request(
+    one.backend.request(
         "POST",
         "/connect",
         form,
         "peer=192.168.9.2:6783&peer=192.168.9.77",
     );
-    assert_same_structure(&one.report());
+    assert_same_structure(&one.backend.report());
     wait_until("a connection has failed", async || {
-        let report = one.report();
+        let report = one.backend.report();
         assert_same_structure(&report);
         report.to_string().contains("connection refused")
     })
@@ -111,102 +119,55 @@ async fn reports_have_the_structure_of_recordings() {
     two.key = 8;
     two.launch().await;
     wait_until("the password is rejected", async || {
-        let report = one.report();
+        let report = one.backend.report();
         assert_same_structure(&report);
         report.to_string().contains("Unable to decrypt TCP msg")
     })
     .await;
-    assert_same_structure(&two.report());
+    assert_same_structure(&two.backend.report());
     two.overlay.reset().await.unwrap();
     two.key = one.key;
     connect(&one, &two).await;
     for host in [&one, &two] {
-        assert_same_structure(&host.report());
-        host.reset_and_check().await;
+        assert_same_structure(&host.backend.report());
+        host.reset_and_verify().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_responses_equal_the_recordings() {
-    let Some(one) = one_host().await else {
+    let Some([one]) = WeaveHost::on_switch().await else {
         return;
     };
     one.launch().await;
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
-    macro_rules! body {
-        ($name:literal) => {
-            include_str!(concat!("../recordings/three-peers/", $name, ".txt"))
-        };
-    }
-    let requests = [
-        (
-            "report_no_accept",
-            "GET",
-            "/report",
-            "",
-            body!("report_no_accept"),
-        ),
-        (
-            "connect",
-            "POST",
-            "/connect",
-            "peer=192.168.77.99",
-            body!("connect"),
-        ),
-        (
-            "connect_multi",
-            "POST",
-            "/connect",
-            "peer=192.168.77.98&peer=192.168.77.97:7000",
-            body!("connect_multi"),
-        ),
-        (
-            "connect_badport",
-            "POST",
-            "/connect",
-            "peer=192.168.77.98:!!",
-            body!("connect_badport"),
-        ),
-        (
-            "connect_get_405",
-            "GET",
-            "/connect",
-            "",
-            body!("connect_get_405"),
-        ),
-        (
-            "forget",
-            "POST",
-            "/forget",
-            "peer=192.168.77.99&peer=192.168.77.98&peer=192.168.77.97:7000",
-            body!("forget"),
-        ),
-        (
-            "forget_unknown",
-            "POST",
-            "/forget",
-            "peer=1.2.3.4",
-            body!("forget_unknown"),
-        ),
-    ];
-    let index = include_str!("../recordings/three-peers/INDEX.tsv");
-    for (file, method, path, form_data, recorded) in requests {
-        let line = index
-            .lines()
-            .find(|line| line.starts_with(&format!("{file}.txt\t")))
-            .unwrap();
+    let index = recording("three-peers/INDEX.tsv");
+    for name in [
+        "report_no_accept",
+        "connect",
+        "connect_multi",
+        "connect_badport",
+        "connect_get_405",
+        "forget",
+        "forget_unknown",
+    ] {
+        let file = format!("{name}.txt");
+        let line = index.lines().find(|line| line.starts_with(&file)).unwrap();
         let fields: Vec<&str> = line.split('\t').collect();
-        assert_eq!((fields[1], fields[2]), (method, path));
-        let (head, body) = one.request(method, path, form, form_data);
+        let [_, method, path, curl_options, status, content_type, _] = fields[..] else {
+            panic!("{line}")
+        };
+        let form_data = curl_options.trim_start_matches("-d ").replace(" -d ", "&");
+        let (head, body) = one.backend.request(method, path, form, &form_data);
         assert!(
-            head.starts_with(&format!("HTTP/1.1 {} ", fields[4])),
+            head.starts_with(&format!("HTTP/1.1 {status} ")),
             "{file}: {head}"
         );
         let kind = head
             .lines()
             .find_map(|line| line.strip_prefix("Content-Type: "));
-        assert_eq!(kind.unwrap_or_default(), fields[5], "{file}");
-        assert_eq!(body, recorded, "{file}");
+        assert_eq!(kind.unwrap_or_default(), content_type, "{file}");
+        assert_eq!(body, recording(&format!("three-peers/{file}")), "{file}");
     }
     // arpanet2 does not use these requests, and there are no recordings of them.
     for (method, path) in [
@@ -214,8 +175,8 @@ async fn other_responses_equal_the_recordings() {
         ("GET", "/ring"),
         ("DELETE", "/peer"),
     ] {
-        let (head, _) = one.request(method, path, "", "");
+        let (head, _) = one.backend.request(method, path, "", "");
         assert!(head.starts_with("HTTP/1.1 501 "), "{method} {path}: {head}");
     }
-    one.reset_and_check().await;
+    one.reset_and_verify().await;
 }

@@ -2,20 +2,24 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::UdpSocket;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState};
 use arpanet_core::{Error, ErrorKind, Overlay, SystemSubnet};
-use arpanet_netlink::{Namespace, Route, VethEnd};
+use arpanet_netlink::{Namespace, Route};
 use arpanet_router::Pinger;
+use arpanet_router::testing::ProbeResult::Reached;
+use arpanet_router::testing::{
+    TEST_TIMEOUT, add_docker_bridge, assert_transfers, ip, join_bridge, join_docker_bridge,
+    new_network, probe, tcp_connection, wait_for_probe, wait_until,
+};
 use arpanet_weave::{ExistingRouter, RouterPassword};
 use nix::fcntl::{Flock, FlockArg};
 
-use crate::hosts::{
-    ProbeResult, TEST_TIMEOUT, TestContainer, WEAVE_PORT, WeaveHost, connect, ip, one_host, probe,
-    two_hosts, wait_for_probe, wait_until,
-};
+use crate::hosts::{WEAVE_PORT, WeaveHost, configure, connect};
 
 /// Returns the error with its causes and its hint.
 fn full_message(error: &Error) -> String {
@@ -25,34 +29,31 @@ fn full_message(error: &Error) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_the_peers_of_an_earlier_run() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
-    fs::create_dir_all(&one.config.directory).unwrap();
-    fs::write(one.config.directory.join("restart.sentinel"), "").unwrap();
-    fs::write(one.config.directory.join("weavedata.db"), "192.168.9.77\n").unwrap();
+    fs::create_dir_all(one.path("weave")).unwrap();
+    fs::write(one.path("weave/restart.sentinel"), "").unwrap();
+    fs::write(one.path("weave/weavedata.db"), "192.168.9.77\n").unwrap();
     connect(&one, &two).await;
-    assert_eq!(
-        probe(one.namespace(), two.node.overlay()),
-        ProbeResult::Reached
-    );
-    let log = fs::read_to_string(one.config.directory.join("weaver.log")).unwrap();
+    assert_eq!(probe(one.namespace(), two.node.overlay()), Reached);
+    let log = fs::read_to_string(one.path("weave/weaver.log")).unwrap();
     assert!(
         log.contains("Launch detected - using supplied peer list: []"),
         "{log}"
     );
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_locked_database_immediately() {
-    let Some(one) = one_host().await else {
+    let Some([one]) = WeaveHost::on_switch().await else {
         return;
     };
-    fs::create_dir_all(&one.config.directory).unwrap();
-    let database = fs::File::create(one.config.directory.join("weavedata.db")).unwrap();
-    let attached = Flock::lock(database, FlockArg::LockExclusive).unwrap();
+    fs::create_dir_all(one.path("weave")).unwrap();
+    let database = fs::File::create(one.path("weave/weavedata.db")).unwrap();
+    let lock = Flock::lock(database, FlockArg::LockExclusive).unwrap();
     let started = Instant::now();
     for error in [
         one.overlay.preflight(one.node).await.unwrap_err(),
@@ -66,18 +67,18 @@ async fn reports_a_locked_database_immediately() {
         "{:?}",
         started.elapsed()
     );
-    assert_eq!(one.router(), None);
-    drop(attached);
+    assert_eq!(one.backend.router(), None);
+    drop(lock);
     one.launch().await;
-    one.reset_and_check().await;
+    one.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_why_a_router_does_not_start() {
-    let Some(mut one) = one_host().await else {
+    let Some([mut one]) = WeaveHost::on_switch().await else {
         return;
     };
-    one.configure(one.config.clone().launch_timeout_ms(1_500));
+    configure(&mut one, |config| config.launch_timeout_ms(1_500));
     for (start, kind, words) in [
         (
             "exit",
@@ -86,75 +87,47 @@ async fn reports_why_a_router_does_not_start() {
         ),
         ("mute", ErrorKind::Timeout, "not ready after 1.5s"),
     ] {
-        one.set_behavior("start", start);
+        one.backend.set_behavior("start", start);
         let error = one.overlay.launch(&one.membership()).await.unwrap_err();
-        assert_eq!(error.kind(), kind, "{}", full_message(&error));
-        assert!(
-            full_message(&error).contains(words),
-            "{}",
-            full_message(&error)
-        );
+        assert_eq!(error.kind(), kind, "{error:?}");
+        assert!(full_message(&error).contains(words), "{error:?}");
         assert_eq!(
-            one.remaining_changes().await,
+            one.leftover_changes().await,
             Vec::<String>::new(),
             "{start}"
         );
     }
-    one.configure(one.config.clone().launch_timeout_ms(60_000));
-    one.set_behavior("start", "late");
+    configure(&mut one, |config| config.launch_timeout_ms(60_000));
+    one.backend.set_behavior("start", "late");
     one.launch().await;
-    one.reset_and_check().await;
-}
-
-/// Sends data over TCP, in segments whose checksums the kernel would leave to the device.
-fn send_a_megabyte(from: &WeaveHost, to: &WeaveHost) {
-    let listen = || TcpListener::bind((to.node.overlay(), 0));
-    let listener = to.namespace().run(listen).unwrap().unwrap();
-    let at = listener.local_addr().unwrap();
-    let connect = || TcpStream::connect_timeout(&at, TEST_TIMEOUT);
-    let mut sender = from.namespace().run(connect).unwrap().unwrap();
-    let (mut receiver, _) = listener.accept().unwrap();
-    receiver.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    let reading = std::thread::spawn(move || {
-        let mut received = Vec::new();
-        receiver.read_to_end(&mut received).map(|_| received)
-    });
-    let sent: Vec<u8> = (0..1 << 20)
-        .map(|number: u32| (number >> 5) as u8)
-        .collect();
-    sender.write_all(&sent).unwrap();
-    drop(sender);
-    assert!(
-        reading.join().unwrap().unwrap() == sent,
-        "the received data differs"
-    );
+    one.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reachable_peers_receive_packets() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
     for (from, to) in [(&one, &two), (&two, &one)] {
-        send_a_megabyte(from, to);
-        assert_eq!(
-            probe(from.namespace(), to.node.overlay()),
-            ProbeResult::Reached
-        );
+        // The kernel would leave the checksums of these TCP segments to the device.
+        let (mut client, mut server) =
+            tcp_connection(from.namespace(), to.namespace(), to.node.overlay());
+        assert_transfers(&mut client, &mut server);
+        assert_eq!(probe(from.namespace(), to.node.overlay()), Reached);
         let peers = from.overlay.peers().await.unwrap();
         assert_eq!((peers.len(), peers[0].state), (1, PeerState::Up));
         assert!(peers[0].round_trip.is_some());
         // The endpoint of the weave router, not that of the node.
         assert_eq!(peers[0].endpoint.unwrap().port(), WEAVE_PORT);
     }
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_existing_addresses_of_the_bridge() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     // Like those of `weave expose`. The kernel deletes the second address of a network together with the first.
@@ -178,19 +151,13 @@ async fn keeps_existing_addresses_of_the_bridge() {
     assert_eq!(before.len(), 2);
     connect(&one, &two).await;
     for subnet in [SystemSubnet::Docker, SystemSubnet::Discovery] {
-        one.overlay.enable_address(subnet).await.unwrap();
-        wait_for_probe(
-            two.namespace(),
-            one.node.in_subnet(subnet),
-            ProbeResult::Reached,
-        );
+        one.enable_address(subnet).await;
+        wait_for_probe(two.namespace(), one.node.in_subnet(subnet), Reached);
     }
     assert_eq!(on_bridge().await, before);
     // The router masquerades these addresses, which must not affect the overlay's packets.
     let listener = two
-        .namespace()
         .run(|| UdpSocket::bind((two.node.overlay(), 0)))
-        .unwrap()
         .unwrap();
     listener.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let to = listener.local_addr().unwrap();
@@ -208,22 +175,19 @@ async fn keeps_existing_addresses_of_the_bridge() {
     // The bridge existed before, so it is kept.
     assert_eq!(on_bridge().await, before);
     assert!(one.net.link("arpanet-weave").await.unwrap().is_none());
-    two.reset_and_check().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sends_only_safe_requests() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
-    one.overlay
-        .enable_address(SystemSubnet::Docker)
-        .await
-        .unwrap();
+    one.enable_address(SystemSubnet::Docker).await;
     one.overlay.reconnect(two.node).await.unwrap();
     one.overlay.remove_peer(two.node).await.unwrap();
-    let requests = one.requests();
+    let requests = one.backend.requests();
     // `/metrics` can crash the router, and names of hosts block it.
     let known = [
         "GET /status ".to_owned(),
@@ -237,13 +201,13 @@ async fn sends_only_safe_requests() {
     for request in &known {
         assert!(requests.contains(request), "{request}");
     }
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_two_routers_with_the_same_name() {
-    let Some((one, mut two)) = two_hosts().await else {
+    let Some([one, mut two]) = WeaveHost::on_switch().await else {
         return;
     };
     let other = two.node;
@@ -253,58 +217,32 @@ async fn reports_two_routers_with_the_same_name() {
     two.launch().await;
     let spec = PeerSpec::new(other, Some(two.endpoint()), Announcement::default());
     one.overlay.connect(spec).await.unwrap();
-    let error = one
-        .overlay
-        .wait_reachable(other, TEST_TIMEOUT)
-        .await
-        .unwrap_err();
-    assert_eq!(
-        error.kind(),
-        ErrorKind::Conflict,
-        "{}",
-        full_message(&error)
-    );
+    let error = one.unreachable_error(other, TEST_TIMEOUT).await;
+    assert_eq!(error.kind(), ErrorKind::Conflict, "{error:?}");
     assert!(error.to_string().contains("same name"), "{error}");
     assert_eq!(one.overlay.peers().await.unwrap()[0].state, PeerState::Down);
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distinguishes_wrong_passwords_from_network_failures() {
-    let Some((one, mut two)) = two_hosts().await else {
+    let Some([one, mut two]) = WeaveHost::on_switch().await else {
         return;
     };
     two.key = 8;
     one.launch().await;
     two.launch().await;
     one.overlay.connect(two.peer()).await.unwrap();
-    let error = one
-        .overlay
-        .wait_reachable(two.node, TEST_TIMEOUT)
-        .await
-        .unwrap_err();
-    assert_eq!(
-        error.kind(),
-        ErrorKind::Unauthenticated,
-        "{}",
-        full_message(&error)
-    );
+    let error = one.unreachable_error(two.node, TEST_TIMEOUT).await;
+    assert_eq!(error.kind(), ErrorKind::Unauthenticated, "{error:?}");
     // The listening side only sees that connections are closed.
     let unlocated = PeerSpec::new(one.node, None, Announcement::default());
     two.overlay.connect(unlocated).await.unwrap();
     let limit = Duration::from_secs(3);
-    let error = two
-        .overlay
-        .wait_reachable(one.node, limit)
-        .await
-        .unwrap_err();
+    let error = two.unreachable_error(one.node, limit).await;
     assert_eq!(error.kind(), ErrorKind::Timeout);
-    assert!(
-        full_message(&error).contains("password"),
-        "{}",
-        full_message(&error)
-    );
+    assert!(full_message(&error).contains("password"), "{error:?}");
     // Without any connection, the error must not mention passwords.
     one.overlay.remove_peer(two.node).await.unwrap();
     let unknown_node = "0.7".parse().unwrap();
@@ -313,32 +251,24 @@ async fn distinguishes_wrong_passwords_from_network_failures() {
         .await
         .unwrap();
     let limit = Duration::from_secs(1);
-    let error = one
-        .overlay
-        .wait_reachable(unknown_node, limit)
-        .await
-        .unwrap_err();
-    assert!(
-        !full_message(&error).contains("password"),
-        "{}",
-        full_message(&error)
-    );
+    let error = one.unreachable_error(unknown_node, limit).await;
+    assert!(!full_message(&error).contains("password"), "{error:?}");
     // Passwords must not be in the routers' arguments.
     for host in [&one, &two] {
-        let process = format!("/proc/{}/", host.router().unwrap());
+        let process = format!("/proc/{}/", host.backend.router().unwrap());
         let arguments = fs::read_to_string(process.clone() + "cmdline").unwrap()
-            + &fs::read_to_string(host.directory.path().join("arguments")).unwrap();
+            + &fs::read_to_string(host.path("arguments")).unwrap();
         let environment = fs::read(process + "environ").unwrap();
         let secret = RouterPassword::derive(&host.membership().cluster, &host.membership().key);
         assert!(!arguments.contains(secret.expose()));
         assert!(String::from_utf8_lossy(&environment).contains(secret.expose()));
-        host.reset_and_check().await;
+        host.reset_and_verify().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_peer_that_never_responds() {
-    let Some(one) = one_host().await else {
+    let Some([one]) = WeaveHost::on_switch().await else {
         return;
     };
     one.launch().await;
@@ -354,96 +284,77 @@ async fn reports_a_peer_that_never_responds() {
         Announcement::default(),
     );
     one.overlay.connect(spec).await.unwrap();
-    let error = one
-        .overlay
-        .wait_reachable(missing, Duration::from_secs(1))
-        .await
-        .unwrap_err();
+    let error = one.unreachable_error(missing, Duration::from_secs(1)).await;
     assert_eq!(error.kind(), ErrorKind::Timeout);
     assert!(
         full_message(&error)
             .contains("the weave router of node 0.9 at 192.0.2.1:6783 did not respond"),
-        "{}",
-        full_message(&error)
+        "{error:?}"
     );
     assert_eq!(
         one.overlay.peers().await.unwrap()[0].state,
         PeerState::Connecting
     );
     one.net.delete_route(&unreachable_net).await.unwrap();
-    one.reset_and_check().await;
+    one.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_or_uses_an_existing_router() {
-    let Some((mut one, two)) = two_hosts().await else {
+    let Some([mut one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     let name = "0a:00:00:00:00:01";
     let password = RouterPassword::derive(&two.membership().cluster, &two.membership().key);
-    let mut unmanaged = one.start_unmanaged_router(name, password.expose());
+    let mut unmanaged = one.run(|| one.backend.start_unmanaged_router(name, password.expose()));
     wait_until("the router is listening", async || {
-        one.requests().len() + usize::from(one.directory.path().join("weave.sock").exists()) > 0
+        one.backend.requests().len() + usize::from(one.path("weave.sock").exists()) > 0
     })
     .await;
     for error in [
         one.overlay.preflight(one.node).await.unwrap_err(),
         one.overlay.launch(&one.membership()).await.unwrap_err(),
     ] {
-        assert_eq!(
-            error.kind(),
-            ErrorKind::Conflict,
-            "{}",
-            full_message(&error)
-        );
+        assert_eq!(error.kind(), ErrorKind::Conflict, "{error:?}");
         let message = full_message(&error);
         for word in ["version 2.9.0", name, "existing_router = \"use\""] {
             assert!(message.contains(word), "{message}");
         }
     }
     assert!(one.net.link("arpanet0").await.unwrap().is_none());
-    one.configure(one.config.clone().existing_router(ExistingRouter::Use));
+    configure(&mut one, |config| {
+        config.existing_router(ExistingRouter::Use)
+    });
     // The name is not derived from the node's address, so other nodes need the announcement.
     let announcement = one.launch().await;
     two.launch().await;
     let spec = PeerSpec::new(one.node, Some(one.endpoint()), announcement);
     two.overlay.connect(spec).await.unwrap();
     one.overlay.connect(two.peer()).await.unwrap();
-    one.overlay
-        .wait_reachable(two.node, TEST_TIMEOUT)
-        .await
-        .unwrap();
-    two.overlay
-        .wait_reachable(one.node, TEST_TIMEOUT)
-        .await
-        .unwrap();
+    one.wait_reachable(two.node).await;
+    two.wait_reachable(one.node).await;
     one.overlay.reset().await.unwrap();
     assert!(
         unmanaged.is_alive(),
         "the unmanaged router must not be stopped"
     );
-    assert_eq!(one.targets(), Vec::<String>::new());
+    assert_eq!(one.backend.targets(), Vec::<String>::new());
     let bridge = one.net.require_link("weave").await.unwrap();
     assert_eq!(bridge.mac.unwrap().to_string(), name);
     assert!(one.net.link("arpanet-weave").await.unwrap().is_none());
-    two.reset_and_check().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_another_program_at_the_api_address() {
-    let Some(one) = one_host().await else {
+    let Some([one]) = WeaveHost::on_switch().await else {
         return;
     };
-    let listener =
-        std::os::unix::net::UnixListener::bind(one.directory.path().join("weave.sock")).unwrap();
-    let (answers, stop) = (
-        listener.try_clone().unwrap(),
-        std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false)),
-    );
-    let stopped = std::sync::Arc::clone(&stop);
+    let listener = UnixListener::bind(one.path("weave.sock")).unwrap();
+    static STOP: AtomicBool = AtomicBool::new(false);
     let server = std::thread::spawn(move || {
-        for mut stream in answers.incoming().flatten() {
-            if stopped.load(std::sync::atomic::Ordering::SeqCst) {
+        for mut stream in listener.incoming().flatten() {
+            if STOP.load(Ordering::SeqCst) {
                 return;
             }
             let _ = stream.read(&mut [0; 1024]);
@@ -452,170 +363,113 @@ async fn rejects_another_program_at_the_api_address() {
         }
     });
     let error = one.overlay.launch(&one.membership()).await.unwrap_err();
-    assert_eq!(
-        error.kind(),
-        ErrorKind::Conflict,
-        "{}",
-        full_message(&error)
-    );
+    assert_eq!(error.kind(), ErrorKind::Conflict, "{error:?}");
     assert!(
         error.to_string().contains("not a working weave router"),
         "{error}"
     );
-    stop.store(true, std::sync::atomic::Ordering::SeqCst);
-    let _ = std::os::unix::net::UnixStream::connect(one.directory.path().join("weave.sock"));
+    STOP.store(true, Ordering::SeqCst);
+    let _ = UnixStream::connect(one.path("weave.sock"));
     server.join().unwrap();
-    drop(listener);
     // A remaining socket without a listener must not prevent the launch.
     one.launch().await;
-    one.reset_and_check().await;
+    one.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_the_router_and_the_bridge() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([mut one, mut two]) = WeaveHost::on_switch().await else {
         return;
     };
-    let container = TestContainer::new("a1").await;
     connect(&one, &two).await;
-    let attached = container.attachment("10.1.0.5/16");
-    one.overlay.attach(&attached).await.unwrap();
-    let other = TestContainer::new("b1").await;
-    two.overlay
-        .attach(&other.attachment("10.1.0.9/16"))
-        .await
-        .unwrap();
-    let connect_peers = async || {
-        one.overlay
-            .connect(
-                two.peer()
-                    .with_allowed_ips(vec!["10.1.0.9/16".parse().unwrap()]),
-            )
-            .await
-            .unwrap();
-        two.overlay
-            .connect(
-                one.peer()
-                    .with_allowed_ips(vec!["10.1.0.5/16".parse().unwrap()]),
-            )
-            .await
-            .unwrap();
-    };
-    connect_peers().await;
-    wait_for_probe(container.namespace(), ip("10.1.0.9"), ProbeResult::Reached);
-    let first = one.router().unwrap();
-    one.crash_router();
+    let container = one.add_container("a1", "10.1.0.5/16").await;
+    let other = two.add_container("b1", "10.1.0.9/16").await;
+    one.overlay.connect(two.peer()).await.unwrap();
+    two.overlay.connect(one.peer()).await.unwrap();
+    wait_for_probe(container.namespace(), ip("10.1.0.9"), Reached);
+    let first = one.backend.router().unwrap();
+    one.backend.crash_router();
     wait_until("the router is restarted", async || {
-        one.router().is_some_and(|now| now != first)
+        one.backend.router().is_some_and(|now| now != first)
     })
     .await;
-    wait_for_probe(container.namespace(), ip("10.1.0.9"), ProbeResult::Reached);
-    wait_for_probe(two.namespace(), one.node.overlay(), ProbeResult::Reached);
+    wait_for_probe(container.namespace(), ip("10.1.0.9"), Reached);
+    wait_for_probe(two.namespace(), one.node.overlay(), Reached);
     // Simulates `weave reset` and a new start of weave.
-    let second = one.router().unwrap();
+    let second = one.backend.router().unwrap();
     one.net.delete_link("weave").await.unwrap();
-    one.crash_router();
+    one.backend.crash_router();
     wait_until("the router is restarted again", async || {
-        one.router().is_some_and(|now| now != second)
+        one.backend.router().is_some_and(|now| now != second)
     })
     .await;
-    wait_for_probe(other.namespace(), ip("10.1.0.5"), ProbeResult::Reached);
+    wait_for_probe(other.namespace(), ip("10.1.0.5"), Reached);
     assert_eq!(one.overlay.attached().await.unwrap().len(), 1);
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reuses_the_router_after_a_restart() {
-    let Some((mut one, two)) = two_hosts().await else {
+    let Some([mut one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
-    let router = one.router();
+    let router = one.backend.router();
     for stops in [true, false] {
         if stops {
             one.overlay.stop().await.unwrap();
         }
-        one.kill().await;
+        one.crash_and_restart().await;
         one.launch().await;
-        assert_eq!(one.router(), router, "the router must not be restarted");
+        assert_eq!(
+            one.backend.router(),
+            router,
+            "the router must not be restarted"
+        );
         // The node's peers are not configured yet, but can already reach it.
-        wait_for_probe(two.namespace(), one.node.overlay(), ProbeResult::Reached);
+        wait_for_probe(two.namespace(), one.node.overlay(), Reached);
         one.overlay.connect(two.peer()).await.unwrap();
-        one.overlay
-            .wait_reachable(two.node, TEST_TIMEOUT)
-            .await
-            .unwrap();
+        one.wait_reachable(two.node).await;
     }
     // The launching process was killed before it recorded the router's process.
-    let file = one.config.directory.join("router.json");
+    let file = one.path("weave/router.json");
     let mut record: serde_json::Value =
         serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
     record["process"] = serde_json::Value::Null;
     fs::write(&file, record.to_string()).unwrap();
-    one.kill().await;
+    one.crash_and_restart().await;
     one.launch().await;
-    wait_for_probe(two.namespace(), one.node.overlay(), ProbeResult::Reached);
+    wait_for_probe(two.namespace(), one.node.overlay(), Reached);
     assert!(
-        one.router_runs(router.unwrap()),
+        one.backend.router_runs(router.unwrap()),
         "the router must not be restarted"
     );
     // Another password requires a restart of the router.
     one.key = 8;
-    one.kill().await;
+    one.crash_and_restart().await;
     one.launch().await;
     assert!(
-        !one.router_runs(router.unwrap()),
+        !one.backend.router_runs(router.unwrap()),
         "the router must be restarted with the new password"
     );
-    assert_ne!(one.router(), router);
-    one.reset_and_check().await;
-    two.reset_and_check().await;
-}
-
-/// Creates a namespace behind a bridge of the host, which is its gateway, like Docker's containers.
-async fn container_on_docker_bridge(host: &arpanet_netlink::Netlink) -> Namespace {
-    let container = Namespace::create().unwrap();
-    let net = container.netlink().unwrap();
-    host.namespace()
-        .set_sysctl("net.ipv4.ip_forward", "1")
-        .unwrap();
-    host.add_bridge("docker0").await.unwrap();
-    host.add_address("docker0", "172.17.0.1/16".parse().unwrap())
-        .await
-        .unwrap();
-    host.set_link_up("docker0", true).await.unwrap();
-    let near = VethEnd::new("vethd", host.namespace());
-    host.add_veth(&near, &VethEnd::new("eth0", &container))
-        .await
-        .unwrap();
-    host.set_master("vethd", Some("docker0")).await.unwrap();
-    net.add_address("eth0", "172.17.0.2/16".parse().unwrap())
-        .await
-        .unwrap();
-    host.set_link_up("vethd", true).await.unwrap();
-    net.set_link_up("eth0", true).await.unwrap();
-    net.wait_for_carrier("eth0", TEST_TIMEOUT).await.unwrap();
-    let out = Route::new("0.0.0.0/0".parse().unwrap())
-        .via(ip("172.17.0.1"))
-        .link("eth0");
-    net.set_route(&out).await.unwrap();
-    container
+    assert_ne!(one.backend.router(), router);
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn isolates_docker_bridge_containers_from_the_overlay() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
-    two.overlay
-        .enable_address(SystemSubnet::Docker)
-        .await
-        .unwrap();
-    wait_for_probe(one.namespace(), two.node.docker(), ProbeResult::Reached);
-    let container = container_on_docker_bridge(&one.net).await;
-    assert_eq!(probe(&container, ip("172.17.0.1")), ProbeResult::Reached);
+    two.enable_address(SystemSubnet::Docker).await;
+    wait_for_probe(one.namespace(), two.node.docker(), Reached);
+    let container = new_network().await;
+    add_docker_bridge(&one.net).await;
+    join_docker_bridge(&one.net, &container, 2).await;
+    assert_eq!(probe(container.namespace(), ip("172.17.0.1")), Reached);
     // Packets are rejected, but the kernel limits the rate of ICMP errors.
     for to in [
         one.node.overlay(),
@@ -623,45 +477,30 @@ async fn isolates_docker_bridge_containers_from_the_overlay() {
         two.node.docker(),
         one.node.docker(),
     ] {
-        assert_ne!(probe(&container, to), ProbeResult::Reached, "{to}");
+        assert_ne!(probe(container.namespace(), to), Reached, "{to}");
     }
     one.overlay.reset().await.unwrap();
-    two.reset_and_check().await;
+    two.reset_and_verify().await;
 }
 
 /// Creates a namespace on weave's bridge, like `weave attach`.
 async fn container_on_weave_bridge(host: &WeaveHost, address: &str) -> Namespace {
-    let container = Namespace::create().unwrap();
-    let net = container.netlink().unwrap();
-    let near = VethEnd::new("vethwepl1", host.namespace());
-    let far = VethEnd::new("ethwe", &container).mtu(1376);
-    host.net.add_veth(&near, &far).await.unwrap();
-    host.net
-        .set_master("vethwepl1", Some("weave"))
-        .await
-        .unwrap();
-    host.net.set_link_up("vethwepl1", true).await.unwrap();
-    net.add_address("ethwe", address.parse().unwrap())
-        .await
-        .unwrap();
-    net.set_link_up("ethwe", true).await.unwrap();
-    net.wait_for_carrier("ethwe", TEST_TIMEOUT).await.unwrap();
-    container
+    let (container, address) = (new_network().await, address.parse().unwrap());
+    join_bridge(&host.net, "weave", "vethwepl1", &container, address).await;
+    container.set_mtu("eth0", 1376).await.unwrap();
+    container.namespace().clone()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn isolates_weave_containers_from_the_overlay() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = WeaveHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
-    one.overlay
-        .enable_address(SystemSubnet::Docker)
-        .await
-        .unwrap();
-    wait_for_probe(two.namespace(), one.node.docker(), ProbeResult::Reached);
+    one.enable_address(SystemSubnet::Docker).await;
+    wait_for_probe(two.namespace(), one.node.docker(), Reached);
     // Weave's own containers in 10.0.0.0/8, which can reach each other.
-    let missing = container_on_weave_bridge(&one, "10.32.0.2/8").await;
+    let neighbour = container_on_weave_bridge(&one, "10.32.0.2/8").await;
     let container = container_on_weave_bridge(&two, "10.32.0.1/8").await;
     let pinger = Pinger::new(&container).unwrap();
     let pause = Duration::from_secs(1);
@@ -675,7 +514,7 @@ async fn isolates_weave_containers_from_the_overlay() {
     for host in [&one, &two] {
         host.net.delete_link("vethwepl1").await.unwrap();
     }
-    drop(missing);
-    one.reset_and_check().await;
-    two.reset_and_check().await;
+    drop(neighbour);
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
 }

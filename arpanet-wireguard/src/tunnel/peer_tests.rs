@@ -43,6 +43,14 @@ fn initiate(node: &TestSide, index: u32, is_retry: bool, now: BootInstant) -> (V
     (message.to_vec(), freed)
 }
 
+/// Whether the pending initiation with this index accepts the response of `peer` to `message`.
+fn accepts_response(state: &PeerHandshakes, index: u32, peer: &TestSide, message: &[u8]) -> bool {
+    let received = ReceivedInitiation::consume(&peer.key, message).unwrap();
+    let (response, _) = received.create_response(9).unwrap();
+    let initiation = state.initiation(index).unwrap();
+    initiation.consume_response(&response).is_ok()
+}
+
 fn keypair(index: u32, now: BootInstant) -> Arc<Keypair> {
     let (a, b) = two_nodes(now);
     let (message, _) = initiate(&a, 1, false, now);
@@ -130,18 +138,8 @@ fn expires_unanswered_initiations() {
     let (a, b) = two_nodes(start);
     let (first, _) = initiate(&a, 1, false, start);
     initiate(&a, 2, false, start + seconds(5));
-    let (response, _) = ReceivedInitiation::consume(&b.key, &first)
-        .unwrap()
-        .create_response(9)
-        .unwrap();
     let mut state = a.peer.lock();
-    assert!(
-        state
-            .initiation(1)
-            .unwrap()
-            .consume_response(&response)
-            .is_ok()
-    );
+    assert!(accepts_response(&state, 1, &b, &first));
     assert!(state.complete_initiation(1).is_empty());
     assert!(state.expire(start + seconds(14)).is_empty());
     assert!(state.initiation(2).is_some(), "can still be answered");
@@ -155,33 +153,14 @@ fn accepts_responses_to_the_last_two_initiations() {
     let (a, b) = two_nodes(now);
     let (first, _) = initiate(&a, 1, false, now);
     let (second, _) = initiate(&a, 2, false, now);
-    let respond = |message: &[u8]| {
-        ReceivedInitiation::consume(&b.key, message)
-            .unwrap()
-            .create_response(9)
-            .unwrap()
-            .0
-    };
     let mut state = a.peer.lock();
-    assert!(
-        state
-            .initiation(1)
-            .unwrap()
-            .consume_response(&respond(&first))
-            .is_ok()
-    );
+    assert!(accepts_response(&state, 1, &b, &first));
     assert!(
         state.complete_initiation(1).is_empty(),
         "the session uses this index"
     );
     assert!(!state.is_initiating() && state.initiation(1).is_none());
-    assert!(
-        state
-            .initiation(2)
-            .unwrap()
-            .consume_response(&respond(&second))
-            .is_ok()
-    );
+    assert!(accepts_response(&state, 2, &b, &second));
     assert!(state.complete_initiation(2).is_empty());
     drop(state);
     initiate(&a, 3, false, now);

@@ -1,56 +1,20 @@
 //! Failed and cancelled operations leave no changes on the host.
 
 use std::fs;
-use std::future::Future;
-use std::net::{Ipv4Addr, UdpSocket};
-use std::pin::{Pin, pin};
+use std::net::UdpSocket;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
+use arpanet_core::addr::OVERLAY;
 use arpanet_core::overlay::{AttachAddr, NetNamespace};
 use arpanet_core::{Error, ErrorKind, Overlay, Result};
 use arpanet_netlink::{HostSnapshot, Route};
-use arpanet_wireguard::{LaunchedTunnel, TunnelFactory, TunnelSpec};
+use arpanet_router::testing::ProbeResult::Reached;
+use arpanet_router::testing::{TEST_TIMEOUT, TestContainer, ip, poll_times, probe, wait_for_probe};
+use arpanet_wireguard::{LaunchedTunnel, TunnelFactory, TunnelKind, TunnelSpec};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
-use crate::hosts::{
-    OverlayHost, PORT, ProbeResult, SwitchedHosts, TestContainer, ip, probe, wait_for_probe,
-};
-
-/// Polls a future up to `polls` times and drops it. Returns its output if it has completed.
-async fn poll_times<F: Future>(call: F, polls: usize) -> Option<F::Output> {
-    let call = pin!(call);
-    PollTimes {
-        call,
-        remaining: polls,
-    }
-    .await
-}
-
-struct PollTimes<'a, F> {
-    call: Pin<&'a mut F>,
-    remaining: usize,
-}
-
-impl<F: Future> Future for PollTimes<'_, F> {
-    type Output = Option<F::Output>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.remaining == 0 {
-            return Poll::Ready(None);
-        }
-        self.remaining -= 1;
-        match self.call.as_mut().poll(context) {
-            Poll::Ready(result) => Poll::Ready(Some(result)),
-            Poll::Pending => Poll::Pending,
-        }
-    }
-}
-
-async fn single_host() -> Option<OverlayHost> {
-    Some(SwitchedHosts::new(1).await?.hosts.remove(0))
-}
+use crate::hosts::{OverlayHost, PORT, set_tunnel_factory};
 
 async fn router_snapshot(host: &OverlayHost) -> HostSnapshot {
     let router = host.overlay.router_namespace().await.unwrap();
@@ -64,7 +28,7 @@ fn assert_unchanged(before: &HostSnapshot, after: &HostSnapshot, what: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detaching_20_containers_restores_the_host() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     host.launch().await;
@@ -91,14 +55,11 @@ async fn detaching_20_containers_restores_the_host() {
         for (container, addr, _) in &containers {
             assert_eq!(
                 probe(container.namespace(), ip("169.254.1.1")),
-                ProbeResult::Reached,
+                Reached,
                 "{addr}"
             );
         }
-        assert_eq!(
-            probe(containers[0].0.namespace(), ip("10.1.0.4")),
-            ProbeResult::Reached
-        );
+        assert_eq!(probe(containers[0].0.namespace(), ip("10.1.0.4")), Reached);
         if is_restarted {
             host.crash_and_restart().await;
             host.launch().await;
@@ -156,26 +117,19 @@ async fn failed_launch_leaves_no_changes() {
         Obstacle::Route,
         Obstacle::Tunnel,
     ] {
-        let Some(mut host) = single_host().await else {
+        let Some([mut host]) = OverlayHost::on_switch().await else {
             return;
         };
+        let conflicting_route = Route::new(OVERLAY).link("eth0").table(1010);
         let mut blocking_socket = None;
         match obstacle {
             Obstacle::Port => {
-                let bound = host
-                    .namespace()
-                    .run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)));
-                blocking_socket = Some(bound.unwrap().unwrap());
+                blocking_socket = Some(host.run(|| UdpSocket::bind(("0.0.0.0", PORT))).unwrap());
             }
-            Obstacle::Pin => fs::write(host.router_path(), "somebody's").unwrap(),
+            Obstacle::Pin => fs::write(host.path("router"), "somebody's").unwrap(),
             Obstacle::Link => host.net.add_bridge("arpanet0").await.unwrap(),
-            Obstacle::Route => {
-                let conflicting_route = Route::new("10.0.0.0/8".parse().unwrap())
-                    .link("eth0")
-                    .table(1010);
-                host.net.set_route(&conflicting_route).await.unwrap();
-            }
-            Obstacle::Tunnel => host.set_tunnel_factory(Arc::new(FailingTunnelFactory)),
+            Obstacle::Route => host.net.set_route(&conflicting_route).await.unwrap(),
+            Obstacle::Tunnel => set_tunnel_factory(&mut host, Arc::new(FailingTunnelFactory)),
         }
         let before = host.leftover_changes().await;
         let error = host.overlay.launch(&host.membership()).await.unwrap_err();
@@ -187,49 +141,30 @@ async fn failed_launch_leaves_no_changes() {
         // The launch succeeds after the conflict is removed.
         match obstacle {
             Obstacle::Port => drop(blocking_socket),
-            Obstacle::Pin => fs::remove_file(host.router_path()).unwrap(),
+            Obstacle::Pin => fs::remove_file(host.path("router")).unwrap(),
             Obstacle::Link => host.net.delete_link("arpanet0").await.unwrap(),
-            Obstacle::Route => {
-                let conflicting_route = Route::new("10.0.0.0/8".parse().unwrap())
-                    .link("eth0")
-                    .table(1010);
-                host.net.delete_route(&conflicting_route).await.unwrap();
-            }
-            Obstacle::Tunnel => host.set_tunnel_factory(Arc::new(
-                arpanet_wireguard::UserspaceTunnelFactory::default(),
-            )),
+            Obstacle::Route => host.net.delete_route(&conflicting_route).await.unwrap(),
+            Obstacle::Tunnel => set_tunnel_factory(&mut host, Arc::new(TunnelKind::Userspace)),
         }
         host.launch().await;
-        assert_eq!(
-            probe(host.namespace(), ip("10.255.0.1")),
-            ProbeResult::Reached
-        );
+        assert_eq!(probe(host.namespace(), ip("10.255.0.1")), Reached);
         host.reset_and_verify().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_relaunch_keeps_the_previous_state() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     host.launch().await;
-    let a = TestContainer::new("a").await;
-    host.attach(&a, "10.1.0.5/16").await;
-    host.set_tunnel_factory(Arc::new(FailingTunnelFactory));
+    let a = host.add_container("a", "10.1.0.5/16").await;
+    set_tunnel_factory(&mut host, Arc::new(FailingTunnelFactory));
     host.crash_and_restart().await;
     host.overlay.launch(&host.membership()).await.unwrap_err();
-    assert_eq!(
-        probe(a.namespace(), ip("169.254.1.1")),
-        ProbeResult::Reached
-    );
-    assert_eq!(
-        probe(host.namespace(), ip("10.255.0.1")),
-        ProbeResult::Reached
-    );
-    host.set_tunnel_factory(Arc::new(
-        arpanet_wireguard::UserspaceTunnelFactory::default(),
-    ));
+    assert_eq!(probe(a.namespace(), ip("169.254.1.1")), Reached);
+    assert_eq!(probe(host.namespace(), ip("10.255.0.1")), Reached);
+    set_tunnel_factory(&mut host, Arc::new(TunnelKind::Userspace));
     host.launch().await;
     assert_eq!(host.overlay.attached().await.unwrap().len(), 1);
     host.reset_and_verify().await;
@@ -237,7 +172,7 @@ async fn failed_relaunch_keeps_the_previous_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reset_removes_all_changes_of_an_interrupted_launch() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     let mut polls = 0;
@@ -249,7 +184,7 @@ async fn reset_removes_all_changes_of_an_interrupted_launch() {
             host.launch().await;
             assert_eq!(
                 probe(host.namespace(), ip("10.255.0.1")),
-                ProbeResult::Reached,
+                Reached,
                 "{polls}"
             );
         }
@@ -270,7 +205,7 @@ async fn reset_removes_all_changes_of_an_interrupted_launch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_attach_can_be_completed_or_undone() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     host.launch().await;
@@ -286,10 +221,7 @@ async fn cancelled_attach_can_be_completed_or_undone() {
         match polls % 3 {
             0 => {
                 host.overlay.attach(&attachment).await.unwrap();
-                assert_eq!(
-                    probe(container.namespace(), ip("169.254.1.1")),
-                    ProbeResult::Reached
-                );
+                assert_eq!(probe(container.namespace(), ip("169.254.1.1")), Reached);
             }
             1 => {}
             _ => {
@@ -301,16 +233,10 @@ async fn cancelled_attach_can_be_completed_or_undone() {
             .detach(&attachment.container, attachment.addr)
             .await
             .unwrap();
-        assert_unchanged(
-            &initial_state,
-            &container.net.snapshot().await.unwrap(),
-            &format!("after {polls} polls"),
-        );
-        assert_unchanged(
-            &before,
-            &router_snapshot(&host).await,
-            &format!("after {polls} polls"),
-        );
+        let situation = format!("after {polls} polls");
+        let final_state = container.net.snapshot().await.unwrap();
+        assert_unchanged(&initial_state, &final_state, &situation);
+        assert_unchanged(&before, &router_snapshot(&host).await, &situation);
         if let Some(result) = result {
             result.unwrap();
             break;
@@ -323,7 +249,7 @@ async fn cancelled_attach_can_be_completed_or_undone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_namespace_releases_its_address() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     host.launch().await;
@@ -335,7 +261,7 @@ async fn deleted_namespace_releases_its_address() {
     // The kernel deletes the links of a namespace with some delay.
     let start = std::time::Instant::now();
     while !host.overlay.attached().await.unwrap().is_empty() {
-        assert!(start.elapsed() < crate::hosts::TEST_TIMEOUT);
+        assert!(start.elapsed() < TEST_TIMEOUT);
         tokio::task::yield_now().await;
     }
     assert_unchanged(&before, &router_snapshot(&host).await, "the router");
@@ -345,25 +271,20 @@ async fn deleted_namespace_releases_its_address() {
         .detach(&attachment.container, attachment.addr)
         .await
         .unwrap();
-    let next_container = TestContainer::new("next").await;
-    host.attach(&next_container, "10.1.0.5/16").await;
-    wait_for_probe(
-        next_container.namespace(),
-        ip("169.254.1.1"),
-        ProbeResult::Reached,
-    );
+    let next_container = host.add_container("next", "10.1.0.5/16").await;
+    wait_for_probe(next_container.namespace(), ip("169.254.1.1"), Reached);
     host.reset_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_shared_network_namespaces() {
-    let Some(mut host) = single_host().await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     host.launch().await;
     let (a, b) = (TestContainer::new("a").await, TestContainer::new("b").await);
     host.attach(&a, "10.1.0.5/16").await;
-    let router = NetNamespace::Path(host.router_path());
+    let router = NetNamespace::Path(host.path("router"));
     for (namespace, what) in [
         (host.namespace_path(), "the host's"),
         (router, "the router's"),

@@ -2,14 +2,13 @@
 
 use arpanet_core::addr::system_range;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
-use arpanet_core::{EndpointId, ErrorKind, Overlay};
+use arpanet_core::{EndpointId, ErrorKind, Overlay, Result};
 use arpanet_netlink::Route;
+use arpanet_router::testing::ProbeResult::{Reached, Rejected};
+use arpanet_router::testing::{TestContainer, ip, probe, wait_for_probe};
 use ipnet::Ipv4Net;
 
-use crate::hosts::{
-    OverlayHost, ProbeResult, SwitchedHosts, TestContainer, connect, ip, probe, two_hosts,
-    wait_for_probe,
-};
+use crate::hosts::{OverlayHost, connect};
 
 const ADDR: &str = "10.1.0.5/16";
 
@@ -17,8 +16,9 @@ fn endpoint(id: &str) -> EndpointId {
     id.parse().unwrap()
 }
 
-fn container_endpoint(id: &str, addr: &str) -> ContainerEndpoint {
-    ContainerEndpoint::new(endpoint(id), addr.parse().unwrap())
+async fn create_endpoint(host: &OverlayHost, id: &str, addr: &str) -> Result<EndpointLink> {
+    let endpoint = ContainerEndpoint::new(endpoint(id), addr.parse().unwrap());
+    host.overlay.create_endpoint(&endpoint).await
 }
 
 /// Moves and configures a link as Docker does.
@@ -45,26 +45,17 @@ async fn move_into_container(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoint_works_before_its_container_is_attached() {
-    let Some((mut one, mut two)) = two_hosts().await else {
+    let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
         return;
     };
     one.launch().await;
     two.launch().await;
-    let (a1, b1) = (
-        TestContainer::new("a1").await,
-        TestContainer::new("b1").await,
-    );
-    let link = one
-        .overlay
-        .create_endpoint(&container_endpoint("e1", ADDR))
-        .await
-        .unwrap();
+    let a1 = TestContainer::new("a1").await;
+    let b1 = TestContainer::new("b1").await;
+    let link = create_endpoint(&one, "e1", ADDR).await.unwrap();
     assert_eq!(
         link,
-        one.overlay
-            .create_endpoint(&container_endpoint("e1", ADDR))
-            .await
-            .unwrap(),
+        create_endpoint(&one, "e1", ADDR).await.unwrap(),
         "a second call returns the same link"
     );
     assert!(link.name.len() <= 15);
@@ -72,15 +63,12 @@ async fn endpoint_works_before_its_container_is_attached() {
     one.allowed_ips.push(ADDR.parse().unwrap());
     two.attach(&b1, "10.1.0.9/16").await;
     connect(&one, &two).await;
-    wait_for_probe(a1.namespace(), ip("10.1.0.9"), ProbeResult::Reached);
-    wait_for_probe(a1.namespace(), ip("169.254.1.1"), ProbeResult::Reached);
+    wait_for_probe(a1.namespace(), ip("10.1.0.9"), Reached);
+    wait_for_probe(a1.namespace(), ip("169.254.1.1"), Reached);
     for to in ["10.255.0.1", "10.255.0.2", "10.254.0.1"] {
-        assert_eq!(probe(a1.namespace(), ip(to)), ProbeResult::Rejected, "{to}");
+        assert_eq!(probe(a1.namespace(), ip(to)), Rejected, "{to}");
     }
-    assert_eq!(
-        probe(one.namespace(), ip("10.1.0.5")),
-        ProbeResult::Rejected
-    );
+    assert_eq!(probe(one.namespace(), ip("10.1.0.5")), Rejected);
     let links = a1.net.links().await.unwrap();
     let eth0 = links.iter().find(|link| link.name == "eth0").unwrap();
     assert_eq!(eth0.mac.unwrap().bytes(), link.mac);
@@ -94,20 +82,13 @@ async fn endpoint_works_before_its_container_is_attached() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn attach_adopts_the_endpoint_of_the_container() {
-    let Some(mut site) = SwitchedHosts::new(1).await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
-    let mut host = site.hosts.remove(0);
     host.launch().await;
-    let (a1, other) = (
-        TestContainer::new("a1").await,
-        TestContainer::new("a2").await,
-    );
-    let link = host
-        .overlay
-        .create_endpoint(&container_endpoint("e1", ADDR))
-        .await
-        .unwrap();
+    let a1 = TestContainer::new("a1").await;
+    let other = TestContainer::new("a2").await;
+    let link = create_endpoint(&host, "e1", ADDR).await.unwrap();
     // The endpoint is not attached yet, and reserved.
     assert_eq!(host.overlay.attached().await.unwrap(), []);
     let a = a1.attachment(ADDR);
@@ -117,10 +98,7 @@ async fn attach_adopts_the_endpoint_of_the_container() {
             .attach(&other.attachment(ADDR))
             .await
             .unwrap_err(),
-        host.overlay
-            .create_endpoint(&container_endpoint("e2", ADDR))
-            .await
-            .unwrap_err(),
+        create_endpoint(&host, "e2", ADDR).await.unwrap_err(),
     ] {
         assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     }
@@ -150,19 +128,16 @@ async fn attach_adopts_the_endpoint_of_the_container() {
             host.overlay.container_endpoints().await.unwrap(),
             [(endpoint("e1"), ADDR.parse().unwrap())]
         );
-        wait_for_probe(a1.namespace(), ip("169.254.1.1"), ProbeResult::Reached);
+        wait_for_probe(a1.namespace(), ip("169.254.1.1"), Reached);
         // A second container in this namespace would have the same address.
         let mut other_container = a1.attachment("10.2.0.5/16");
         other_container.container = "a3".parse().unwrap();
         let error = host.overlay.attach(&other_container).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
         // The container can have further addresses that do not belong to an endpoint.
-        host.overlay
-            .attach(&a1.attachment("10.2.0.5/16"))
-            .await
-            .unwrap();
-        wait_for_probe(a1.namespace(), ip("10.2.0.5"), ProbeResult::Reached);
         let further_attachment = a1.attachment("10.2.0.5/16");
+        host.overlay.attach(&further_attachment).await.unwrap();
+        wait_for_probe(a1.namespace(), ip("10.2.0.5"), Reached);
         host.overlay
             .detach(&further_attachment.container, further_attachment.addr)
             .await
@@ -176,11 +151,7 @@ async fn attach_adopts_the_endpoint_of_the_container() {
     assert_eq!(host.overlay.container_endpoints().await.unwrap(), []);
     assert!(a1.net.link("eth0").await.unwrap().is_none());
     // The next container has the same address. Late events of the previous container do not affect it.
-    let next_link = host
-        .overlay
-        .create_endpoint(&container_endpoint("e2", ADDR))
-        .await
-        .unwrap();
+    let next_link = create_endpoint(&host, "e2", ADDR).await.unwrap();
     host.overlay.delete_endpoint(&endpoint("e1")).await.unwrap();
     host.overlay.detach(&a.container, a.addr).await.unwrap();
     assert!(host.net.link(&next_link.name).await.unwrap().is_some());
@@ -189,14 +160,14 @@ async fn attach_adopts_the_endpoint_of_the_container() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_and_removes_unused_endpoints_after_a_crash() {
-    let Some(mut site) = SwitchedHosts::new(1).await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
-    let mut host = site.hosts.remove(0);
     host.launch().await;
     let initial_state = host.leftover_changes().await;
     let mac = [2, 1, 1, 1, 1, 1];
-    let endpoint_with_mac = container_endpoint("e1", ADDR).mac(Some(mac));
+    let endpoint_with_mac =
+        ContainerEndpoint::new(endpoint("e1"), ADDR.parse().unwrap()).mac(Some(mac));
     let link = host
         .overlay
         .create_endpoint(&endpoint_with_mac)
@@ -204,11 +175,7 @@ async fn finds_and_removes_unused_endpoints_after_a_crash() {
         .unwrap();
     assert_eq!(link.mac, mac);
     // The previous address of the endpoint is released.
-    let new_link = host
-        .overlay
-        .create_endpoint(&container_endpoint("e1", "10.2.0.5/16"))
-        .await
-        .unwrap();
+    let new_link = create_endpoint(&host, "e1", "10.2.0.5/16").await.unwrap();
     assert!(host.net.link(&link.name).await.unwrap().is_none());
     host.crash_and_restart().await;
     host.launch().await;

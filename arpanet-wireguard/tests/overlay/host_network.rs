@@ -1,8 +1,10 @@
 //! The host stays reachable when other programs change its network, and the node restores its own parts.
 
 use arpanet_netlink::{HostSnapshot, Netlink, PROTOCOL_KERNEL, Route, Rule};
+use arpanet_router::testing::ProbeResult::Reached;
+use arpanet_router::testing::{ip, probe, wait_until};
 
-use crate::hosts::{OverlayHost, ProbeResult, connect, ip, probe, two_hosts, wait_until};
+use crate::hosts::{OverlayHost, connect};
 
 /// Something that a launch adds to a host.
 #[derive(Debug, Clone)]
@@ -55,18 +57,14 @@ fn assert_host_reachable(host: &OverlayHost, neighbour: &OverlayHost, situation:
         (host, neighbour.underlay),
         (neighbour, host.underlay),
     ] {
-        assert_eq!(
-            probe(from.namespace(), to),
-            ProbeResult::Reached,
-            "{to}, {situation}"
-        );
+        assert_eq!(probe(from.namespace(), to), Reached, "{to}, {situation}");
     }
 }
 
 /// The overlay is not running, so nothing is restored automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn host_stays_reachable_when_any_part_is_removed() {
-    let Some((mut one, two)) = two_hosts().await else {
+    let Some([mut one, two]) = OverlayHost::on_switch().await else {
         return;
     };
     for host in [&one, &two] {
@@ -110,7 +108,7 @@ async fn host_stays_reachable_when_any_part_is_removed() {
 /// When systemd-networkd starts, it removes all rules and routes that neither it nor the kernel has made.
 #[tokio::test(flavor = "multi_thread")]
 async fn survives_a_restart_of_systemd_networkd() {
-    let Some((one, two)) = two_hosts().await else {
+    let Some([one, two]) = OverlayHost::on_switch().await else {
         return;
     };
     connect(&one, &two).await;
@@ -132,15 +130,12 @@ async fn survives_a_restart_of_systemd_networkd() {
     let after = one.net.snapshot().await.unwrap();
     assert_eq!(before.difference(&after), Vec::<String>::new());
     assert_host_reachable(&one, &two, "after a restart of systemd-networkd");
-    assert_eq!(
-        probe(one.namespace(), ip("10.255.0.2")),
-        ProbeResult::Reached
-    );
+    assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_removed_parts_while_running() {
-    let Some((mut one, two)) = two_hosts().await else {
+    let Some([mut one, two]) = OverlayHost::on_switch().await else {
         return;
     };
     let before = one.net.snapshot().await.unwrap();
@@ -172,7 +167,7 @@ async fn restores_removed_parts_while_running() {
     })
     .await;
     wait_until("the overlay works", async || {
-        probe(one.namespace(), ip("10.255.0.2")) == ProbeResult::Reached
+        probe(one.namespace(), ip("10.255.0.2")) == Reached
     })
     .await;
 }

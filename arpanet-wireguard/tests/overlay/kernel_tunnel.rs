@@ -7,25 +7,23 @@ use std::time::{Duration, Instant};
 use arpanet_core::overlay::PeerSpec;
 use arpanet_core::{ErrorKind, Overlay};
 use arpanet_netlink::{Namespace, WireGuardDevice};
+use arpanet_router::testing::ProbeResult::Reached;
+use arpanet_router::testing::{
+    PacketLossProbe, TEST_TIMEOUT, ip, probe, wait_for_probe, wait_until,
+};
 use arpanet_testkit::prerequisites;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
-use arpanet_wireguard::{
-    KernelTunnelFactory, RecordingTunnelFactory, TunnelFactory, TunnelKind, UserspaceTunnelFactory,
-};
+use arpanet_wireguard::{RecordingTunnelFactory, TunnelFactory, TunnelKind};
 
-use crate::hosts::{
-    OverlayHost, PacketLossProbe, ProbeResult, SwitchedHosts, TEST_TIMEOUT, TestContainer, connect,
-    ip, probe, testing, two_hosts, wait_for_probe,
-};
+use crate::hosts::{OverlayHost, connect, connect_containers, set_tunnel_factory};
 
-/// Whether `ARPANET_LIVE` promises WireGuard in the kernel. Otherwise the test is skipped.
-fn has_kernel_wireguard() -> bool {
-    let promised = prerequisites::is_required("wireguard");
-    prerequisites::is_available(
-        "wireguard",
-        promised,
-        "WireGuard in the kernel, as promised by ARPANET_LIVE",
-    )
+/// Creates hosts if `ARPANET_LIVE` requires WireGuard in the kernel. Otherwise the test is skipped.
+async fn kernel_hosts<const COUNT: usize>() -> Option<[OverlayHost; COUNT]> {
+    let is_required = prerequisites::is_required("wireguard");
+    match prerequisites::is_available("wireguard", is_required, "wireguard in ARPANET_LIVE") {
+        true => Some(OverlayHost::on_switch().await.unwrap()),
+        false => None,
+    }
 }
 
 /// Reads the kernel's device.
@@ -36,19 +34,12 @@ async fn kernel_device(host: &OverlayHost) -> WireGuardDevice {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loses_no_packets_when_the_agent_restarts() {
-    if !has_kernel_wireguard() {
+    let Some([mut one, mut two]) = kernel_hosts().await else {
         return;
-    }
-    let (mut one, mut two) = two_hosts().await.unwrap();
-    let (announcement, _) = (one.launch().await, two.launch().await);
-    let (a1, b1) = (
-        TestContainer::new("a1").await,
-        TestContainer::new("b1").await,
-    );
-    one.attach(&a1, "10.1.0.5/16").await;
-    two.attach(&b1, "10.1.0.9/16").await;
-    connect(&one, &two).await;
-    wait_for_probe(a1.namespace(), ip("10.1.0.9"), ProbeResult::Reached);
+    };
+    let announcement = one.launch().await;
+    let [a1, b1] = connect_containers(&mut one, &mut two).await;
+    wait_for_probe(a1.namespace(), ip("10.1.0.9"), Reached);
     assert_eq!(
         one.overlay.transport().tunnel_kind(),
         Some(TunnelKind::Kernel)
@@ -60,21 +51,20 @@ async fn loses_no_packets_when_the_agent_restarts() {
         host.crash_and_restart().await;
     }
     // Traffic continues without an agent.
-    let router = Namespace::open(two.router_path())
+    let router = Namespace::open(two.path("router"))
         .unwrap()
         .wireguard()
         .unwrap();
-    testing::wait_until("more packets are received", async || {
+    wait_until("more packets are received", async || {
         router.device("wg0").unwrap().peers[0].rx_bytes > received + 10_000
     })
     .await;
     assert_eq!(one.launch().await, announcement, "the key is unchanged");
     connect(&one, &two).await;
     // Changes the addresses that a peer may use.
-    let c1 = TestContainer::new("c1").await;
-    one.attach(&c1, "10.1.0.6/16").await;
+    let c1 = one.add_container("c1", "10.1.0.6/16").await;
     connect(&one, &two).await;
-    wait_for_probe(c1.namespace(), ip("10.1.0.9"), ProbeResult::Reached);
+    wait_for_probe(c1.namespace(), ip("10.1.0.9"), Reached);
     one.allowed_ips.pop();
     connect(&one, &two).await;
     let (sent, returned) = packet_loss.finish();
@@ -86,30 +76,25 @@ async fn loses_no_packets_when_the_agent_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn userspace_and_kernel_tunnels_are_interchangeable() {
-    if !has_kernel_wireguard() {
+    let Some([mut one, two]) = kernel_hosts().await else {
         return;
-    }
-    let (mut one, two) = two_hosts().await.unwrap();
-    let kinds: [(Arc<dyn TunnelFactory>, TunnelKind); 2] = [
-        (
-            Arc::new(UserspaceTunnelFactory::default()),
-            TunnelKind::Userspace,
-        ),
-        (Arc::new(KernelTunnelFactory::default()), TunnelKind::Kernel),
-    ];
+    };
     two.launch().await;
-    for (is_stopped, (tunnels, kind)) in [(true, &kinds[0]), (false, &kinds[1]), (false, &kinds[0])]
-    {
+    for (is_stopped, kind) in [
+        (true, TunnelKind::Userspace),
+        (false, TunnelKind::Kernel),
+        (false, TunnelKind::Userspace),
+    ] {
         if is_stopped {
             one.overlay.stop().await.unwrap();
         }
         // The previous tunnel is replaced, even if it was not stopped.
-        one.set_tunnel_factory(Arc::clone(tunnels));
+        set_tunnel_factory(&mut one, Arc::new(kind));
         one.crash_and_restart().await;
         connect(&one, &two).await;
-        assert_eq!(one.overlay.transport().tunnel_kind(), Some(*kind));
-        wait_for_probe(one.namespace(), ip("10.255.0.2"), ProbeResult::Reached);
-        wait_for_probe(two.namespace(), ip("10.255.0.1"), ProbeResult::Reached);
+        assert_eq!(one.overlay.transport().tunnel_kind(), Some(kind));
+        wait_for_probe(one.namespace(), ip("10.255.0.2"), Reached);
+        wait_for_probe(two.namespace(), ip("10.255.0.1"), Reached);
     }
     one.reset_and_verify().await;
     two.reset_and_verify().await;
@@ -117,14 +102,8 @@ async fn userspace_and_kernel_tunnels_are_interchangeable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_peers_of_the_previous_agent() {
-    if !has_kernel_wireguard() {
+    let Some([one, two, three]) = &mut kernel_hosts().await else {
         return;
-    }
-    let Some(mut site) = SwitchedHosts::new(3).await else {
-        return;
-    };
-    let [one, two, three] = &mut site.hosts[..] else {
-        unreachable!("three hosts were created")
     };
     connect(one, two).await;
     connect(one, three).await;
@@ -144,21 +123,17 @@ async fn removes_peers_of_the_previous_agent() {
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(
-        probe(one.namespace(), ip("10.255.0.2")),
-        ProbeResult::Reached
-    );
-    for host in &site.hosts {
+    assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
+    for host in [one, two, three] {
         host.reset_and_verify().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn does_not_adopt_a_device_of_another_node() {
-    if !has_kernel_wireguard() {
+    let Some([mut one, two]) = kernel_hosts().await else {
         return;
-    }
-    let (mut one, two) = two_hosts().await.unwrap();
+    };
     connect(&one, &two).await;
     let before = kernel_device(&one).await.public_key;
     one.crash_and_restart().await;
@@ -173,10 +148,9 @@ async fn does_not_adopt_a_device_of_another_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn port_conflict_has_a_hint() {
-    if !has_kernel_wireguard() {
+    let Some([one, _two]) = kernel_hosts().await else {
         return;
-    }
-    let (one, _two) = two_hosts().await.unwrap();
+    };
     let blocking_socket = one.namespace().run(|| UdpSocket::bind("0.0.0.0:51821"));
     let error = one.overlay.launch(&one.membership()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
@@ -187,14 +161,13 @@ async fn port_conflict_has_a_hint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_kernel_support_has_a_hint_and_leaves_no_changes() {
-    let Some(mut site) = SwitchedHosts::new(1).await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     if kernel_has_wireguard().await.unwrap() {
         return;
     }
-    let host = &mut site.hosts[0];
-    host.set_tunnel_factory(Arc::new(KernelTunnelFactory::default()));
+    set_tunnel_factory(&mut host, Arc::new(TunnelKind::Kernel));
     for error in [
         host.overlay.preflight(host.node).await.unwrap_err(),
         host.overlay.launch(&host.membership()).await.unwrap_err(),
@@ -207,12 +180,11 @@ async fn missing_kernel_support_has_a_hint_and_leaves_no_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connects_to_the_announced_tunnel_port() {
-    let Some(mut site) = SwitchedHosts::new(1).await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
-    let host = &mut site.hosts[0];
     let tunnels = Arc::new(RecordingTunnelFactory::new());
-    host.set_tunnel_factory(Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
+    set_tunnel_factory(&mut host, Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
     host.launch().await;
     let announcement = [&[7; 32][..], &51999_u16.to_be_bytes()].concat();
     let node_endpoint = "192.168.9.2:51820".parse().unwrap();

@@ -37,9 +37,5 @@ async fn passes_with_kernel_wireguard_in_a_vm() {
     let run = vm.run(&command, VM_TIMEOUT).await.unwrap();
     // `eprintln!` would be captured for tests that pass.
     let summary = run.assert_success();
-    let _ = writeln!(
-        std::io::stderr(),
-        "in a virtual machine, in {:?}: {summary}",
-        run.elapsed
-    );
+    let _ = writeln!(std::io::stderr(), "{summary}");
 }

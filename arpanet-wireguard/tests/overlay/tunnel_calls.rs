@@ -5,13 +5,14 @@ use std::sync::{Arc, Mutex};
 
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Overlay, Result};
+use arpanet_router::testing::ip;
 use arpanet_wireguard::tunnel::{
     PeerConfig, PublicKey, RecordingTunnel, Tunnel, TunnelCall, TunnelPeerStatus,
 };
 use arpanet_wireguard::{LaunchedTunnel, RecordingTunnelFactory, TunnelFactory, TunnelSpec};
 use async_trait::async_trait;
 
-use crate::hosts::{OverlayHost, SwitchedHosts, ip, promised_tunnel_factory};
+use crate::hosts::{OverlayHost, default_tunnel_factory, set_tunnel_factory};
 
 /// Records the calls to the tunnels that another factory creates.
 #[derive(Debug)]
@@ -91,17 +92,16 @@ impl Tunnel for RecordingProxy {
 /// Runs a test on a launched host with each kind of tunnel.
 async fn with_each_tunnel_kind(test: impl AsyncFn(&mut OverlayHost, &RecordingProxyFactory)) {
     for tunnels in [
-        promised_tunnel_factory(),
+        default_tunnel_factory(),
         Arc::new(RecordingTunnelFactory::new()),
     ] {
         let proxy = RecordingProxyFactory::wrapping(tunnels);
-        let Some(mut site) = SwitchedHosts::new(1).await else {
+        let Some([mut host]) = OverlayHost::on_switch().await else {
             return;
         };
-        let host = &mut site.hosts[0];
-        host.set_tunnel_factory(Arc::clone(&proxy) as Arc<dyn TunnelFactory>);
+        set_tunnel_factory(&mut host, Arc::clone(&proxy) as Arc<dyn TunnelFactory>);
         host.launch().await;
-        test(host, &proxy).await;
+        test(&mut host, &proxy).await;
         host.reset_and_verify().await;
     }
 }
@@ -127,12 +127,12 @@ fn peer_with_key(byte: u8) -> PeerSpec {
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_may_use_its_system_plugin_and_container_addresses() {
     with_each_tunnel_kind(async |host, proxy| {
-        let holds = vec![
+        let allowed_ips = vec![
             "10.1.0.9/16".parse().unwrap(),
             "10.3.0.1/8".parse().unwrap(),
         ];
         host.overlay
-            .connect(peer_with_key(1).with_allowed_ips(holds))
+            .connect(peer_with_key(1).with_allowed_ips(allowed_ips))
             .await
             .unwrap();
         let calls = proxy.calls();
@@ -287,18 +287,13 @@ async fn restarts_the_tunnel_only_for_another_node() {
             .iter()
             .filter(|address| address.link == "arpanet0")
             .collect();
-        assert!(
+        let has = |ip: &str| {
             host_addresses
                 .iter()
-                .any(|address| address.address.to_string() == "10.255.0.9/32"),
-            "{host_addresses:?}"
-        );
-        assert!(
-            !host_addresses
-                .iter()
-                .any(|address| address.address.to_string() == "10.255.0.1/32"),
-            "{host_addresses:?}"
-        );
+                .any(|own| own.address.to_string() == ip)
+        };
+        assert!(has("10.255.0.9/32"), "{host_addresses:?}");
+        assert!(!has("10.255.0.1/32"), "{host_addresses:?}");
     })
     .await;
 }
@@ -327,20 +322,19 @@ async fn stops_the_tunnel_once() {
 /// Only a recording tunnel can simulate a session.
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_is_up_only_with_a_session() {
-    let Some(mut site) = SwitchedHosts::new(1).await else {
+    let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
     };
     let tunnels = Arc::new(RecordingTunnelFactory::new());
-    let host = &mut site.hosts[0];
-    host.set_tunnel_factory(Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
+    set_tunnel_factory(&mut host, Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
     host.launch().await;
     host.overlay.connect(peer_with_key(1)).await.unwrap();
     let state = async |host: &OverlayHost| host.overlay.peers().await.unwrap()[0].state;
-    assert_eq!(state(host).await, PeerState::Connecting);
+    assert_eq!(state(&host).await, PeerState::Connecting);
     let tunnel = &tunnels.launched()[0];
     tunnel.set_last_handshake(&key(1), Some(std::time::Duration::from_secs(1)));
-    assert_eq!(state(host).await, PeerState::Up);
+    assert_eq!(state(&host).await, PeerState::Up);
     tunnel.set_last_handshake(&key(1), None);
-    assert_eq!(state(host).await, PeerState::Connecting);
+    assert_eq!(state(&host).await, PeerState::Connecting);
     host.reset_and_verify().await;
 }

@@ -7,7 +7,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind};
-use arpanet_netlink::{MacAddr, Netlink, VethEnd};
+use arpanet_netlink::Netlink;
+use arpanet_router::testing::link_pair;
 pub(crate) use arpanet_router::testing::new_namespace;
 use arpanet_wireguard::tunnel::{
     PeerConfig, PrivateKey, PublicKey, Tunnel, TunnelPeerStatus, UserspaceTunnel,
@@ -127,21 +128,10 @@ pub(crate) async fn tunnel_pair() -> Option<(TunnelHost, TunnelHost)> {
 
 /// Like [`tunnel_pair`], with several threads per direction.
 pub(crate) async fn tunnel_pair_with_threads(threads: usize) -> Option<(TunnelHost, TunnelHost)> {
-    let (a, b) = (
-        TunnelHost::new(1, threads).await?,
-        TunnelHost::new(2, threads).await?,
-    );
-    let mac = |last| MacAddr::new([2, 0, 0, 0, 0, last]);
-    let end = |host: &TunnelHost, last| VethEnd::new("eth0", host.net.namespace()).mac(mac(last));
-    a.net.add_veth(&end(&a, 1), &end(&b, 2)).await.unwrap();
-    for host in [&a, &b] {
-        let underlay = Ipv4Net::new(host.underlay, 24).unwrap();
-        host.net.add_address("eth0", underlay).await.unwrap();
-        host.net.set_link_up("eth0", true).await.unwrap();
-    }
-    for host in [&a, &b] {
-        host.net.wait_for_carrier("eth0", LIMIT).await.unwrap();
-    }
+    let a = TunnelHost::new(1, threads).await?;
+    let b = TunnelHost::new(2, threads).await?;
+    link_pair([&a, &b].map(|host| (&host.net, "eth0", Ipv4Net::new_assert(host.underlay, 24))))
+        .await;
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     b.add_peer(&a, Some(a.endpoint()), &[a.overlay]);
     Some((a, b))

@@ -9,16 +9,10 @@ use arpanet_netlink::{
 
 use super::KernelTunnelConfig;
 use super::peer_table::can_adopt;
-use crate::tunnel::{PrivateKey, PublicKey};
+use crate::tunnel::PrivateKey;
 
 /// The kernel's name for this type of link.
 const LINK_KIND: &str = "wireguard";
-
-/// A device that is up.
-pub(super) struct KernelDevice {
-    pub(super) key: PublicKey,
-    pub(super) device: WireGuardDevice,
-}
 
 /// Whether the kernel supports WireGuard. Tries to create a device in a temporary namespace, which also loads the module.
 ///
@@ -50,7 +44,7 @@ pub(crate) async fn remove_kernel_device(namespace: &Namespace, name: &str) -> R
 /// Creates or adopts the device, and sets its MTU, port and mark.
 pub(super) async fn create_or_adopt(
     config: &KernelTunnelConfig,
-) -> Result<(WireGuard, KernelDevice)> {
+) -> Result<(WireGuard, WireGuardDevice)> {
     let (name, namespace) = (config.device.as_str(), config.namespace.netlink()?);
     let wireguard = match adopt_existing(config, &namespace).await? {
         Some(wireguard) => wireguard,
@@ -70,8 +64,7 @@ pub(super) async fn create_or_adopt(
     // The alias comes last: it marks the device as complete.
     namespace.set_alias(name, &config.owner).await?;
     let device = wireguard.device(name)?;
-    let key = PublicKey::from_bytes(device.public_key.unwrap_or_default());
-    Ok((wireguard, KernelDevice { key, device }))
+    Ok((wireguard, device))
 }
 
 /// Returns the device of a previous process, if it can be adopted.

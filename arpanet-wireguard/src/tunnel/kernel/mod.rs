@@ -90,13 +90,14 @@ impl KernelTunnel {
     /// [`Unsupported`](arpanet_core::ErrorKind::Unsupported) without WireGuard in the kernel,
     /// [`Conflict`](arpanet_core::ErrorKind::Conflict) if the port is in use.
     pub async fn launch(config: KernelTunnelConfig) -> Result<Self> {
-        let (wireguard, created) = device::create_or_adopt(&config).await?;
-        let mut peer_table = PeerTable::new(created.key, PrivateKey::generate()?.public_key());
-        peer_table.load(&created.device);
+        let (wireguard, state) = device::create_or_adopt(&config).await?;
+        let public_key = PublicKey::from_bytes(state.public_key.unwrap_or_default());
+        let mut peer_table = PeerTable::new(public_key, PrivateKey::generate()?.public_key());
+        peer_table.load(&state);
         Ok(Self {
             wireguard,
             device: config.device,
-            public_key: created.key,
+            public_key,
             peer_table: Mutex::new(Some(peer_table)),
         })
     }

@@ -136,23 +136,23 @@ fn recreates_a_peer_to_start_a_handshake() {
         &peer_config(HIGHER, Some("192.0.2.1:7"), &["10.1.0.5/32"]),
         now,
     );
-    let mut nudge = |after: u64| {
+    let mut restart = |after: u64| {
         table.restart_handshake(
             &kernel_peer(HIGHER, 0),
             false,
             now + Duration::from_millis(after),
         )
     };
-    assert_eq!(nudge(500), None, "the handshake started with the peer");
+    assert_eq!(restart(500), None, "the handshake started with the peer");
     let expected = DeviceChange::new().peer(change(HIGHER).remove()).peer(
         change(HIGHER)
             .keepalive(25)
             .allow(to_ip_nets([net("10.1.0.5/32")]))
             .endpoint(endpoint("192.0.2.1:7")),
     );
-    assert_eq!(nudge(1_000), Some(expected));
-    assert_eq!(nudge(1_500), None);
-    assert!(nudge(2_000).is_some());
+    assert_eq!(restart(1_000), Some(expected));
+    assert_eq!(restart(1_500), None);
+    assert!(restart(2_000).is_some());
     assert_eq!(
         table.restart_handshake(&kernel_peer(TWO, 0), false, now),
         None,
@@ -188,17 +188,17 @@ fn drops_a_session_only_without_incoming_traffic() {
     let mut device = WireGuardDevice::default();
     device.peers.push(kernel_peer(ONE, 10));
     table.load(&device);
-    let mut nudge = |rx, after: u64| {
+    let mut restart = |rx, after: u64| {
         let now = now + Duration::from_millis(after);
         table
             .restart_handshake(&kernel_peer(ONE, rx), true, now)
             .is_some()
     };
-    assert!(!nudge(10, 0), "first check");
-    assert!(!nudge(10, 500), "waiting for packets");
-    assert!(!nudge(20, 2_000), "packets were received");
-    assert!(!nudge(20, 2_900));
-    assert!(nudge(20, 3_000));
+    assert!(!restart(10, 0), "first check");
+    assert!(!restart(10, 500), "waiting for packets");
+    assert!(!restart(20, 2_000), "packets were received");
+    assert!(!restart(20, 2_900));
+    assert!(restart(20, 3_000));
 }
 
 #[test]

@@ -24,20 +24,20 @@ pub fn check_inputs(seeds: impl AsRef<Path>, rounds: u32, test: impl Fn(&[u8])) 
     let mut random = SeededRng::new(rounds.into());
     let test = |bytes: &[u8]| {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(bytes))) {
-            let literal = panic.downcast_ref::<&str>().copied();
-            let formatted = panic.downcast_ref::<String>().map(String::as_str);
-            let message = formatted.or(literal).unwrap_or("panic without a message");
-            panic!(
-                "{message}\nwith {} input bytes: {}",
-                bytes.len(),
-                hex(bytes)
-            );
+            let (message, length) = (panic_message(&*panic), bytes.len());
+            panic!("{message}\nwith {length} input bytes: {}", hex(bytes));
         }
     };
     seeds.iter().for_each(|seed| test(seed));
     for _ in 0..rounds {
         test(&generate_input(&seeds, &mut random));
     }
+}
+
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or(literal).unwrap_or("no message")
 }
 
 fn read_seeds(directory: &Path) -> Vec<Vec<u8>> {

@@ -1,10 +1,10 @@
 //! Definition and execution of the tests.
 
-use std::fmt;
-use std::future::Future;
+use std::fmt::Debug;
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -12,30 +12,31 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
 
 use super::report::{TestOutcome, TestReport};
+use crate::corpus::panic_message;
 use arpanet_core::{Error, ErrorKind, Result};
 
 /// A test for one requirement of a trait.
-pub(super) struct ContractTest<R: ?Sized> {
+pub(super) struct ContractTest<R: ?Sized + 'static> {
     pub(super) name: &'static str,
     /// A quotation from the trait's documentation.
     pub(super) requirement: &'static str,
-    /// Returns a reason if the test does not apply to this backend or harness.
-    pub(super) skip_reason: fn(&R) -> Option<&'static str>,
+    pub(super) prerequisites: &'static [Prerequisite<R>],
     pub(super) run: for<'a> fn(&'a R) -> LocalBoxFuture<'a, TestResult>,
 }
 
-/// Creates a test that is named after its function.
-macro_rules! contract_test {
-    ($function:ident, $requirement:literal) => {
-        contract_test!($function, $requirement, |_| None)
-    };
-    ($function:ident, $requirement:literal, $skip:expr) => {
-        $crate::conformance::contract_test::ContractTest {
+/// Returns a reason to skip a test if it does not apply to this backend or harness.
+type Prerequisite<R> = fn(&R) -> Option<&'static str>;
+
+/// Creates a list of tests from entries of the form `function [prerequisites]: "requirement",`. The prerequisites are
+/// optional.
+macro_rules! contract_tests {
+    ($($function:ident $([$($prerequisite:ident),+])?: $requirement:literal,)+) => {
+        &[$(ContractTest {
             name: stringify!($function),
             requirement: $requirement,
-            skip_reason: $skip,
+            prerequisites: &[$($($prerequisite),+)?],
             run: |harness| Box::pin($function(harness)),
-        }
+        }),+]
     };
 }
 
@@ -48,7 +49,7 @@ macro_rules! ensure {
     };
 }
 
-pub(super) use {contract_test, ensure};
+pub(super) use {contract_tests, ensure};
 
 pub(super) type TestResult<T = ()> = Result<T, Violation>;
 
@@ -57,14 +58,8 @@ pub(super) type TestResult<T = ()> = Result<T, Violation>;
 pub(super) struct Violation(String);
 
 impl Violation {
-    pub(super) fn new(seen: impl Into<String>) -> Self {
-        Self(seen.into())
-    }
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self(message.into())
     }
 }
 
@@ -76,35 +71,54 @@ impl From<Error> for Violation {
     }
 }
 
-/// Expects that a call fails with one of these error kinds.
-pub(super) fn expect_error<T>(
-    call: &str,
-    answer: Result<T>,
-    kinds: &[ErrorKind],
-) -> TestResult<Error> {
-    match answer {
-        Ok(_) => Err(Violation::new(format!("{call} succeeded"))),
-        Err(error) if kinds.contains(&error.kind()) => Ok(error),
-        Err(error) => Err(Violation::new(format!(
-            "{call} returned {} instead of {}: {error}",
-            error.kind(),
-            kinds[0]
-        ))),
-    }
+/// Expects that the value described by `what` equals another one.
+pub(super) fn expect_eq<T: PartialEq<U> + Debug, U: Debug>(
+    what: &str,
+    found: T,
+    expected: U,
+) -> TestResult {
+    ensure!(
+        found == expected,
+        "{what}: {found:?} instead of {expected:?}"
+    );
+    Ok(())
+}
+
+/// Expects that a call fails with this kind of error.
+pub(super) fn expect_error<T>(call: &str, result: Result<T>, kind: ErrorKind) -> TestResult<Error> {
+    let message = match result {
+        Ok(_) => format!("{call} succeeded"),
+        Err(error) if error.kind() == kind => return Ok(error),
+        Err(error) => format!(
+            "{call} returned {} instead of {kind}: {error}",
+            error.kind()
+        ),
+    };
+    Err(Violation(message))
+}
+
+/// Expects that the call described by `what` ends within `limit`.
+pub(super) async fn within<F: Future>(
+    limit: Duration,
+    what: &str,
+    call: F,
+) -> TestResult<F::Output> {
+    let result = tokio::time::timeout(limit, call).await;
+    result.map_err(|_| Violation(format!("{what} did not end within {limit:?}")))
 }
 
 /// Repeats a test until it passes, or returns the last failure after `limit`.
 pub(super) async fn retry_until(
     limit: Duration,
-    mut ask: impl AsyncFnMut() -> TestResult,
+    mut test: impl AsyncFnMut() -> TestResult,
 ) -> TestResult {
     const PAUSE: Duration = Duration::from_millis(10);
     let end = Instant::now() + limit;
     loop {
-        match ask().await {
+        match test().await {
             Ok(()) => return Ok(()),
-            Err(Violation(seen)) if Instant::now() >= end => {
-                return Err(Violation(format!("after {limit:?}: {seen}")));
+            Err(Violation(message)) if Instant::now() >= end => {
+                return Err(Violation(format!("after {limit:?}: {message}")));
             }
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
@@ -112,30 +126,16 @@ pub(super) async fn retry_until(
 }
 
 /// Polls a call at most this many times and drops it. Returns its result if it completed.
-pub(super) async fn poll_then_drop<F: Future>(call: F, polls: usize) -> Option<F::Output> {
-    let call = pin!(call);
-    PollThenDrop { call, polls }.await
-}
-
-struct PollThenDrop<'a, F> {
-    call: Pin<&'a mut F>,
-    polls: usize,
-}
-
-impl<F: Future> Future for PollThenDrop<'_, F> {
-    type Output = Option<F::Output>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.polls == 0 {
+pub(super) async fn poll_then_drop<F: Future>(call: F, mut polls: usize) -> Option<F::Output> {
+    let mut call = pin!(call);
+    poll_fn(|context| {
+        if polls == 0 {
             return Poll::Ready(None);
         }
-        self.polls -= 1;
-        match self.call.as_mut().poll(context) {
-            Poll::Ready(answer) => Poll::Ready(Some(answer)),
-            // The next call of `poll` drops it.
-            Poll::Pending => Poll::Pending,
-        }
-    }
+        polls -= 1;
+        call.as_mut().poll(context).map(Some)
+    })
+    .await
 }
 
 /// Numbers of polls after which calls are dropped.
@@ -143,38 +143,34 @@ pub(super) const POLLS_BEFORE_DROP: std::ops::Range<usize> = 0..6;
 
 /// Runs a test with a harness of its own. Panics and timeouts count as failures.
 pub(super) async fn run_test<R: ?Sized>(
-    check: &ContractTest<R>,
+    test: &ContractTest<R>,
     harness: &R,
     limit: Duration,
 ) -> TestReport {
-    let outcome = match (check.skip_reason)(harness) {
-        Some(why) => TestOutcome::Skipped(why),
-        None => {
-            let run = AssertUnwindSafe((check.run)(harness)).catch_unwind();
-            match tokio::time::timeout(limit, run).await {
-                Ok(Ok(Ok(()))) => TestOutcome::Passed,
-                Ok(Ok(Err(broken))) => TestOutcome::Failed(broken.to_string()),
-                Ok(Err(panic)) => {
-                    TestOutcome::Failed(format!("it panicked: {}", panic_message(&*panic)))
-                }
-                Err(_) => TestOutcome::Failed(format!("it did not end within {limit:?}")),
-            }
+    let skip_reason = test
+        .prerequisites
+        .iter()
+        .find_map(|missing| missing(harness));
+    let outcome = if let Some(reason) = skip_reason {
+        TestOutcome::Skipped(reason)
+    } else {
+        let run = AssertUnwindSafe((test.run)(harness)).catch_unwind();
+        match within(limit, "the test", run).await {
+            Ok(Ok(Ok(()))) => TestOutcome::Passed,
+            Ok(Ok(Err(violation))) | Err(violation) => TestOutcome::Failed(violation.0),
+            Ok(Err(panic)) => TestOutcome::Failed(format!("panic: {}", panic_message(&*panic))),
         }
     };
-    TestReport::new(check.name, check.requirement, outcome)
-}
-
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
-    panic
-        .downcast_ref::<&str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no message")
+    TestReport {
+        name: test.name,
+        requirement: test.requirement,
+        outcome,
+    }
 }
 
 /// Checks that each test quotes the documentation in `source`, and that names are unique.
 #[cfg(test)]
-pub(super) fn assert_quoted<R: ?Sized>(source: &str, checks: &[ContractTest<R>]) {
+pub(super) fn assert_quoted<R: ?Sized>(source: &str, suite: &[&[ContractTest<R>]]) {
     let docs = source
         .lines()
         .filter_map(|line| line.trim().strip_prefix("///"))
@@ -183,18 +179,10 @@ pub(super) fn assert_quoted<R: ?Sized>(source: &str, checks: &[ContractTest<R>])
         .join(" ");
     let docs = without_markup(&docs);
     let mut names = std::collections::BTreeSet::new();
-    for check in checks {
-        assert!(
-            names.insert(check.name),
-            "two tests have the name {}",
-            check.name
-        );
-        assert!(
-            docs.contains(check.requirement),
-            "{}: {:?} is not in the documentation",
-            check.name,
-            check.requirement
-        );
+    for test in suite.iter().copied().flatten() {
+        let (name, quote) = (test.name, test.requirement);
+        assert!(names.insert(name), "two tests have the name {name}");
+        assert!(docs.contains(quote), "{name}: {quote:?} is not documented");
     }
 }
 
@@ -239,13 +227,11 @@ mod tests {
         async fn panics(_: &()) -> TestResult {
             panic!("on purpose")
         }
-        for (check, seen) in [
-            (contract_test!(hangs, ""), "did not end"),
-            (contract_test!(panics, ""), "on purpose"),
-        ] {
-            let report = run_test(&check, &(), Duration::from_secs(1)).await;
+        let tests: &[ContractTest<()>] = contract_tests! { hangs: "", panics: "", };
+        for (test, message) in tests.iter().zip(["did not end", "on purpose"]) {
+            let report = run_test(test, &(), Duration::from_secs(1)).await;
             assert!(
-                matches!(report.outcome(), TestOutcome::Failed(reason) if reason.contains(seen))
+                matches!(report.outcome(), TestOutcome::Failed(reason) if reason.contains(message))
             );
         }
     }

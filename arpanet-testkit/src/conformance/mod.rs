@@ -14,7 +14,6 @@
 //! use arpanet_core::admission::Membership;
 //! use arpanet_testkit::conformance::{self, DiscoveryHarness};
 //! use arpanet_testkit::simulation::World;
-//! use arpanet_core::roster::RosterEntry;
 //! use async_trait::async_trait;
 //!
 //! /// Three simulated nodes of one cluster.
@@ -45,7 +44,7 @@
 //! })
 //! .await;
 //! report.assert_passed();
-//! assert!(report.skipped().any(|check| check.name() == "suspends_and_restores_a_disconnected_node"));
+//! assert!(report.skipped().any(|test| test.name() == "suspends_and_restores_a_disconnected_node"));
 //! # }
 //! ```
 
@@ -55,6 +54,7 @@ mod key_value;
 mod overlay;
 mod report;
 mod runtime;
+mod watched;
 
 pub use self::discovery::{DiscoveryHarness, discovery};
 pub use self::key_value::{KeyValueHarness, key_value};

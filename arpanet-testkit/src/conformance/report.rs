@@ -17,24 +17,12 @@ pub enum TestOutcome {
 /// A test and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestReport {
-    name: &'static str,
-    requirement: &'static str,
-    outcome: TestOutcome,
+    pub(super) name: &'static str,
+    pub(super) requirement: &'static str,
+    pub(super) outcome: TestOutcome,
 }
 
 impl TestReport {
-    pub(super) const fn new(
-        name: &'static str,
-        sentence: &'static str,
-        outcome: TestOutcome,
-    ) -> Self {
-        Self {
-            name,
-            requirement: sentence,
-            outcome,
-        }
-    }
-
     /// Returns the test's name, unique in its suite.
     #[must_use]
     pub const fn name(&self) -> &'static str {
@@ -59,20 +47,16 @@ impl TestReport {
 #[must_use = "a report must be evaluated"]
 pub struct SuiteReport {
     suite: &'static str,
-    backend: &'static str,
-    tests: Vec<TestReport>,
+    pub(super) backend: &'static str,
+    pub(super) tests: Vec<TestReport>,
 }
 
 impl SuiteReport {
-    pub(super) const fn new(
-        suite: &'static str,
-        backend: &'static str,
-        checks: Vec<TestReport>,
-    ) -> Self {
+    pub(super) const fn new(suite: &'static str) -> Self {
         Self {
             suite,
-            backend,
-            tests: checks,
+            backend: "unknown",
+            tests: Vec::new(),
         }
     }
 
@@ -86,14 +70,14 @@ impl SuiteReport {
     pub fn failed(&self) -> impl Iterator<Item = &TestReport> {
         self.tests
             .iter()
-            .filter(|check| matches!(check.outcome, TestOutcome::Failed(_)))
+            .filter(|test| matches!(test.outcome, TestOutcome::Failed(_)))
     }
 
     /// Iterates over the skipped tests.
     pub fn skipped(&self) -> impl Iterator<Item = &TestReport> {
         self.tests
             .iter()
-            .filter(|check| matches!(check.outcome, TestOutcome::Skipped(_)))
+            .filter(|test| matches!(test.outcome, TestOutcome::Skipped(_)))
     }
 
     /// Asserts that no test failed.
@@ -108,22 +92,22 @@ impl SuiteReport {
 
 impl fmt::Display for SuiteReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (broken, skipped) = (self.failed().count(), self.skipped().count());
+        let (failed, skipped) = (self.failed().count(), self.skipped().count());
         writeln!(
             f,
-            "{} on {}: {} passed, {broken} failed, {skipped} skipped",
+            "{} on {}: {} passed, {failed} failed, {skipped} skipped",
             self.suite,
             self.backend,
-            self.tests.len() - broken - skipped
+            self.tests.len() - failed - skipped
         )?;
-        for check in &self.tests {
-            match &check.outcome {
+        for test in &self.tests {
+            match &test.outcome {
                 TestOutcome::Passed => {}
-                TestOutcome::Skipped(why) => writeln!(f, "  skipped {}: {why}", check.name)?,
-                TestOutcome::Failed(seen) => writeln!(
+                TestOutcome::Skipped(reason) => writeln!(f, "  skipped {}: {reason}", test.name)?,
+                TestOutcome::Failed(violation) => writeln!(
                     f,
-                    "  failed  {}: \"{}\"\n          {seen}",
-                    check.name, check.requirement
+                    "  failed  {}: \"{}\"\n          {violation}",
+                    test.name, test.requirement
                 )?,
             }
         }

@@ -2,59 +2,40 @@
 
 use std::time::Duration;
 
-use super::{Harness, check_member, needs_admission, node_addr, start_all};
-use crate::conformance::contract_test::{
-    ContractTest, TestResult, Violation, contract_test, ensure, expect_error, retry_until,
+use super::{
+    Harness, check_member, member, needs_admission, node_addr, start_all, wait_for_member,
 };
-use arpanet_core::discovery::MemberState;
+use crate::conformance::contract_test::{
+    ContractTest, TestResult, Violation, contract_tests, ensure, expect_eq, expect_error,
+    retry_until,
+};
+use arpanet_core::ErrorKind::{AlreadyExists, Conflict, NotFound};
+use arpanet_core::NodeAddr;
+use arpanet_core::discovery::MemberState::{Alive, Down};
 use arpanet_core::roster::{NodePublicKey, RosterEntry};
-use arpanet_core::{ErrorKind, NodeAddr};
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            adds_an_admitted_node_to_all_rosters,
-            "Adds a new node to the roster, unless its address or name is taken. A second call with the same entry succeeds.",
-            needs_admission
-        ),
-        contract_test!(
-            rejects_taken_addresses_and_names,
-            "AlreadyExists names the node that has the address or the name.",
-            needs_admission
-        ),
-        contract_test!(
-            admits_one_of_two_competing_nodes,
-            "Conflict if another member admitted a different node at the same time.",
-            needs_admission
-        ),
-        contract_test!(
-            removes_a_dead_member_permanently,
-            "Removes a dead member permanently. Its address becomes free, and its public key is rejected from then on. A second call does nothing.",
-            needs_admission
-        ),
-        contract_test!(
-            does_not_remove_alive_or_unknown_members,
-            "Conflict if another node is removed while it is alive."
-        ),
-        contract_test!(
-            a_node_can_remove_itself,
-            "A node can remove itself, and must leave afterwards.",
-            needs_admission
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    adds_an_admitted_node_to_all_rosters [needs_admission]:
+        "Adds a new node to the roster, unless its address or name is taken. A second call with the same entry succeeds.",
+    rejects_taken_addresses_and_names [needs_admission]:
+        "AlreadyExists names the node that has the address or the name.",
+    admits_one_of_two_competing_nodes [needs_admission]:
+        "Conflict if another member admitted a different node at the same time.",
+    removes_a_dead_member_permanently [needs_admission]:
+        "Removes a dead member permanently. Its address becomes free, and its public key is rejected from then on. A second call does nothing.",
+    does_not_remove_alive_or_unknown_members:
+        "Conflict if another node is removed while it is alive.",
+    a_node_can_remove_itself [needs_admission]:
+        "A node can remove itself, and must leave afterwards.",
+};
 
 /// Returns an address that no node of the harness has.
 fn free_address(harness: &Harness) -> TestResult<NodeAddr> {
-    let taken: Vec<NodeAddr> = harness
-        .memberships()
-        .iter()
-        .map(|first| first.local_node.node)
-        .collect();
+    let roster = &harness.memberships()[0].roster;
     (1..u16::MAX)
         .rev()
         .filter_map(NodeAddr::from_index)
-        .find(|node| !taken.contains(node))
+        .find(|node| roster.entry(*node).is_none())
         .ok_or_else(|| Violation::new("no node address is free"))
 }
 
@@ -90,11 +71,11 @@ async fn wait_for_holder(
     for observer in observers {
         retry_until(harness.timeout(), async || {
             let found = address_holder(harness, *observer, of).await?;
-            ensure!(
-                found == expected,
-                "in the roster of node {observer}, {of} is held by {found:?} instead of {expected:?}"
-            );
-            Ok(())
+            expect_eq(
+                &format!("holder of {of} on node {observer}"),
+                found,
+                expected,
+            )
         })
         .await?;
     }
@@ -106,10 +87,8 @@ async fn adds_an_admitted_node_to_all_rosters(harness: &Harness) -> TestResult {
     let entry = joining_node(harness, free_address(harness)?, "newcomer")?;
     for _ in 0..2 {
         harness.discovery(0).admit(entry.clone()).await?;
-        ensure!(
-            address_holder(harness, 0, entry.node).await? == Some(entry.public_key),
-            "the admitting node does not have the new entry in its own roster"
-        );
+        let holder = address_holder(harness, 0, entry.node).await?;
+        expect_eq("holder on the seed", holder, Some(entry.public_key))?;
         wait_for_holder(harness, entry.node, Some(entry.public_key), &[0, 1, 2]).await?;
     }
     Ok(())
@@ -121,8 +100,8 @@ async fn rejects_taken_addresses_and_names(harness: &Harness) -> TestResult {
     let by_address = joining_node(harness, taken.node, "newcomer")?;
     let by_name = joining_node(harness, free_address(harness)?, taken.name.as_str())?;
     for entry in [by_address, by_name] {
-        let answer = harness.discovery(0).admit(entry).await;
-        let error = expect_error("admit", answer, &[ErrorKind::AlreadyExists])?;
+        let result = harness.discovery(0).admit(entry).await;
+        let error = expect_error("admit", result, AlreadyExists)?;
         let mut message = error.to_string();
         message.push_str(error.hint().unwrap_or_default());
         ensure!(
@@ -144,11 +123,7 @@ async fn admits_one_of_two_competing_nodes(harness: &Harness) -> TestResult {
     let (here, there) = (harness.discovery(0), harness.discovery(1));
     let results = tokio::join!(here.admit(first.clone()), there.admit(second.clone()));
     let admitted = match results {
-        (Ok(()), Ok(())) => {
-            return Err(Violation::new(
-                "both nodes were admitted with the same address",
-            ));
-        }
+        (Ok(()), Ok(())) => return Err(Violation::new("two nodes were admitted to one address")),
         (Ok(()), Err(_)) => Some(first.public_key),
         (Err(_), Ok(())) => Some(second.public_key),
         (Err(_), Err(_)) => None,
@@ -158,7 +133,7 @@ async fn admits_one_of_two_competing_nodes(harness: &Harness) -> TestResult {
     let repeated = harness.discovery(2).admit(second).await;
     match admitted {
         Some(holder) if holder == first.public_key => {
-            expect_error("a later admit", repeated, &[ErrorKind::AlreadyExists]).map(drop)
+            expect_error("a later admit", repeated, AlreadyExists).map(drop)
         }
         _ => Ok(repeated?),
     }
@@ -169,27 +144,21 @@ async fn removes_a_dead_member_permanently(harness: &Harness) -> TestResult {
     let dead = &harness.memberships()[2];
     let address = dead.local_node.node;
     harness.kill(2).await;
-    retry_until(harness.timeout(), async || {
-        check_member(harness, 0, 2, MemberState::Down).await
-    })
-    .await?;
+    wait_for_member(harness, 0, 2, Down).await?;
     for _ in 0..2 {
         harness.discovery(0).remove_member(address).await?;
     }
     wait_for_holder(harness, address, None, &[0, 1]).await?;
     for observer in 0..2 {
-        let members = harness.discovery(observer).members().await?;
-        ensure!(
-            members.iter().all(|member| member.node != address),
-            "node {observer} still lists the removed one"
-        );
+        let found = member(harness, observer, 2).await?;
+        ensure!(found.is_none(), "node {observer} still lists {found:?}");
     }
     // The removed node cannot join again.
     let entry = next_holder(harness, address).await?;
     let mut resuming = entry.clone();
     resuming.public_key = dead.public_key;
-    let answer = harness.discovery(0).admit(resuming).await;
-    ensure!(answer.is_err(), "a removed node was admitted again");
+    let result = harness.discovery(0).admit(resuming).await;
+    ensure!(result.is_err(), "a removed node was admitted again");
     // Another node can have its address.
     harness.discovery(1).admit(entry.clone()).await?;
     wait_for_holder(harness, address, Some(entry.public_key), &[0, 1]).await
@@ -197,25 +166,12 @@ async fn removes_a_dead_member_permanently(harness: &Harness) -> TestResult {
 
 async fn does_not_remove_alive_or_unknown_members(harness: &Harness) -> TestResult {
     start_all(harness).await?;
-    let alive = harness
-        .discovery(0)
-        .remove_member(node_addr(harness, 1))
-        .await;
-    expect_error(
-        "remove_member for an alive member",
-        alive,
-        &[ErrorKind::Conflict],
-    )?;
-    let never = harness
-        .discovery(0)
-        .remove_member(free_address(harness)?)
-        .await;
-    expect_error(
-        "remove_member for an unknown member",
-        never,
-        &[ErrorKind::NotFound],
-    )?;
-    check_member(harness, 0, 1, MemberState::Alive).await
+    let discovery = harness.discovery(0);
+    let alive = discovery.remove_member(node_addr(harness, 1)).await;
+    expect_error("removing an alive member", alive, Conflict)?;
+    let unknown = discovery.remove_member(free_address(harness)?).await;
+    expect_error("removing an unknown member", unknown, NotFound)?;
+    check_member(harness, 0, 1, Alive).await
 }
 
 async fn a_node_can_remove_itself(harness: &Harness) -> TestResult {

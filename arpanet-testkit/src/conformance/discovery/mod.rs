@@ -7,21 +7,19 @@ mod lifecycle;
 mod records;
 mod watches;
 
-use std::collections::BTreeMap;
-use std::future::Future;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::contract_test::{ContractTest, TestResult, Violation, ensure, retry_until, run_test};
+use super::contract_test::{ContractTest, TestResult, ensure, expect_eq, retry_until, run_test};
 use super::report::SuiteReport;
+use super::watched::Watched;
 use arpanet_core::admission::Membership;
-use arpanet_core::discovery::{Health, Instance, MemberState};
+use arpanet_core::discovery::{Health, Instance, Member, MemberState, Selector};
 use arpanet_core::roster::RosterEntry;
-use arpanet_core::watch::{Change, Watch};
-use arpanet_core::{Discovery, NodeAddr, ServiceName};
+use arpanet_core::{Discovery, InstanceId, NodeAddr, ServiceName};
 
 /// Provides at least three nodes of one cluster for testing a [`Discovery`] backend. None of them is started.
 #[async_trait]
@@ -70,33 +68,26 @@ pub trait DiscoveryHarness: Send + Sync + 'static {
 type Harness = dyn DiscoveryHarness;
 
 /// Tests a [`Discovery`] backend. `make` creates a harness for each test.
-pub async fn discovery<R, F>(make: impl Fn() -> F) -> SuiteReport
-where
-    R: DiscoveryHarness,
-    F: Future<Output = R>,
-{
-    let mut backend = "unknown";
-    let mut checks = Vec::new();
-    for check in suite() {
-        let harness = make().await;
-        backend = harness.discovery(0).name();
+pub async fn discovery<F: Future<Output: DiscoveryHarness>>(make: impl Fn() -> F) -> SuiteReport {
+    let mut report = SuiteReport::new("discovery");
+    for test in SUITE.iter().copied().flatten() {
+        let harness: &Harness = &make().await;
+        report.backend = harness.discovery(0).name();
         // A test waits several times.
-        checks.push(run_test::<Harness>(&check, &harness, harness.timeout() * 8).await);
+        let limit = harness.timeout() * 8;
+        report.tests.push(run_test(test, harness, limit).await);
     }
-    SuiteReport::new("discovery", backend, checks)
+    report
 }
 
-fn suite() -> Vec<ContractTest<Harness>> {
-    let parts = [
-        lifecycle::checks(),
-        catalog::checks(),
-        watches::checks(),
-        records::checks(),
-        admission::checks(),
-        keys::checks(),
-    ];
-    parts.into_iter().flatten().collect()
-}
+const SUITE: &[&[ContractTest<Harness>]] = &[
+    lifecycle::TESTS,
+    catalog::TESTS,
+    watches::TESTS,
+    records::TESTS,
+    admission::TESTS,
+    keys::TESTS,
+];
 
 fn needs_records(harness: &Harness) -> Option<&'static str> {
     let is_supported = harness.discovery(0).capabilities().records;
@@ -130,19 +121,14 @@ async fn start_node(harness: &Harness, node: usize) -> arpanet_core::Result<()> 
 
 /// Starts all nodes and waits until they see each other.
 async fn start_all(harness: &Harness) -> TestResult {
-    ensure!(
-        harness.memberships().len() >= 3,
-        "the harness has fewer than three nodes"
-    );
-    for node in 0..harness.memberships().len() {
+    let count = harness.memberships().len();
+    ensure!(count >= 3, "the harness has fewer than three nodes");
+    for node in 0..count {
         start_node(harness, node).await?;
     }
-    for observer in 0..harness.memberships().len() {
-        for other in 0..harness.memberships().len() {
-            retry_until(harness.timeout(), async || {
-                check_member(harness, observer, other, MemberState::Alive).await
-            })
-            .await?;
+    for observer in 0..count {
+        for other in 0..count {
+            wait_for_member(harness, observer, other, MemberState::Alive).await?;
         }
     }
     Ok(())
@@ -156,13 +142,15 @@ fn service(name: &str) -> TestResult<ServiceName> {
 fn instance(harness: &Harness, at: usize, name: &str) -> TestResult<Instance> {
     let at = node_addr(harness, at);
     let [a, b] = at.octets();
-    Ok(Instance::new(
-        format!("{at}:{name}").parse()?,
-        service(name)?,
-        Ipv4Addr::new(10, 1, a, b),
-        80,
-        at,
-    ))
+    let (id, ip) = (format!("{at}:{name}").parse()?, Ipv4Addr::new(10, 1, a, b));
+    Ok(Instance::new(id, service(name)?, ip, 80, at))
+}
+
+/// Creates an [`instance`] and registers it on its node.
+async fn register(harness: &Harness, at: usize, name: &str) -> TestResult<Instance> {
+    let instance = instance(harness, at, name)?;
+    harness.discovery(at).register(instance.clone()).await?;
+    Ok(instance)
 }
 
 /// Checks that a node finds exactly these instances.
@@ -173,11 +161,8 @@ async fn check_lookup(
     expected: &[&Instance],
 ) -> TestResult {
     let found = harness.discovery(observer).lookup(&service(name)?).await?;
-    ensure!(
-        found.iter().collect::<Vec<_>>() == expected,
-        "node {observer} finds {found:?} for {name} instead of {expected:?}"
-    );
-    Ok(())
+    let found: Vec<&Instance> = found.iter().collect();
+    expect_eq(&format!("{name} on node {observer}"), found, expected)
 }
 
 /// Repeats the check until it passes.
@@ -187,10 +172,22 @@ async fn wait_for_lookup(
     name: &str,
     expected: &[&Instance],
 ) -> TestResult {
-    retry_until(harness.timeout(), async || {
-        check_lookup(harness, observer, name, expected).await
-    })
-    .await
+    let check = async || check_lookup(harness, observer, name, expected).await;
+    retry_until(harness.timeout(), check).await
+}
+
+/// Waits until every node finds exactly these instances.
+async fn wait_for_all_lookups(harness: &Harness, name: &str, expected: &[&Instance]) -> TestResult {
+    for observer in 0..harness.memberships().len() {
+        wait_for_lookup(harness, observer, name, expected).await?;
+    }
+    Ok(())
+}
+
+/// Returns a member as seen by another one.
+async fn member(harness: &Harness, observer: usize, other: usize) -> TestResult<Option<Member>> {
+    let mut members = harness.discovery(observer).members().await?.into_iter();
+    Ok(members.find(|member| member.node == node_addr(harness, other)))
 }
 
 /// Checks the state of a member as seen by another one.
@@ -200,91 +197,42 @@ async fn check_member(
     other: usize,
     state: MemberState,
 ) -> TestResult {
-    let members = harness.discovery(observer).members().await?;
-    let found = members
-        .iter()
-        .find(|member| member.node == node_addr(harness, other));
-    let found = found.map(|member| member.state);
-    ensure!(
-        found == Some(state),
-        "node {observer} sees node {other} as {found:?} instead of {state}"
-    );
-    Ok(())
+    let found = member(harness, observer, other).await?;
+    let what = format!("node {other} as seen by node {observer}");
+    expect_eq(&what, found.map(|member| member.state), Some(state))
 }
 
-/// The current state of a watched set.
-struct Watched<K, V> {
-    watch: Watch<K, V>,
-    set: BTreeMap<K, V>,
-    /// Number of inserted, changed and removed values.
-    changes: usize,
+/// Repeats the check until it passes.
+async fn wait_for_member(
+    harness: &Harness,
+    observer: usize,
+    other: usize,
+    state: MemberState,
+) -> TestResult {
+    let check = async || check_member(harness, observer, other, state).await;
+    retry_until(harness.timeout(), check).await
 }
 
-impl<K: Ord + Clone, V: Clone> Watched<K, V> {
-    /// Expects a snapshot as the first change.
-    async fn new(mut watch: Watch<K, V>) -> TestResult<Self> {
-        match watch.next().await {
-            Some(Change::Snapshot(set)) => Ok(Self {
-                watch,
-                set,
-                changes: 0,
-            }),
-            Some(_) => Err(Violation::new(
-                "the first change of a watch was not a snapshot",
-            )),
-            None => Err(Violation::new("a watch was closed before its first change")),
-        }
+type Instances = Watched<InstanceId, Instance>;
+
+async fn watch(harness: &Harness, observer: usize, selector: Selector) -> TestResult<Instances> {
+    let watch = harness.discovery(observer).watch(selector).await?;
+    Watched::new(watch, harness.timeout()).await
+}
+
+impl Instances {
+    async fn wait_for_health(&mut self, instance: &Instance, health: Health) -> TestResult {
+        self.wait_for(&instance.id, |found| found.health, Some(health))
+            .await
     }
 
-    /// Applies all pending changes.
-    fn update(&mut self) -> &BTreeMap<K, V> {
-        while let Some(Some(change)) = self.watch.try_next() {
-            match change {
-                Change::Snapshot(set) => self.set = set,
-                Change::Upsert(key, value) => {
-                    self.set.insert(key, value);
-                    self.changes += 1;
-                }
-                Change::Removed(key) => {
-                    self.set.remove(&key);
-                    self.changes += 1;
-                }
-                _ => {}
-            }
-        }
-        &self.set
+    async fn wait_for_removal(&mut self, instance: &Instance) -> TestResult {
+        self.wait_for(&instance.id, Instance::clone, None).await
     }
 }
 
-impl Watched<arpanet_core::InstanceId, Instance> {
-    async fn wait_for_health(
-        &mut self,
-        harness: &Harness,
-        expected: &Instance,
-        health: Option<Health>,
-    ) -> TestResult {
-        retry_until(harness.timeout(), async || {
-            let found = self.update().get(&expected.id).map(|found| found.health);
-            ensure!(
-                found == health,
-                "the watch reports {} as {found:?} instead of {health:?}",
-                expected.id
-            );
-            Ok(())
-        })
-        .await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_test_quotes_the_contract() {
-        crate::conformance::contract_test::assert_quoted(
-            include_str!("../../../../arpanet-core/src/discovery.rs"),
-            &suite(),
-        );
-    }
+#[test]
+fn every_test_quotes_the_contract() {
+    let source = include_str!("../../../../arpanet-core/src/discovery.rs");
+    super::contract_test::assert_quoted(source, SUITE);
 }

@@ -1,67 +1,40 @@
 //! Tests for reading, writing, comparing and watching entries.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::{Harness, key, needs_cuts};
 use crate::conformance::contract_test::{
-    ContractTest, POLLS_BEFORE_DROP, TestResult, Violation, contract_test, ensure, expect_error,
+    ContractTest, POLLS_BEFORE_DROP, TestResult, contract_tests, ensure, expect_eq, expect_error,
     poll_then_drop, retry_until,
 };
-use arpanet_core::ErrorKind;
-use arpanet_core::kv::{Entry, Key};
-use arpanet_core::watch::{Change, Watch};
+use crate::conformance::watched::Watched;
+use arpanet_core::ErrorKind::{Conflict, InvalidInput, Unavailable};
+use arpanet_core::kv::Key;
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            reads_completed_writes_on_all_nodes,
-            "A read returns the results of all writes that completed before it started, on any node."
-        ),
-        contract_test!(
-            each_put_increases_the_revision,
-            "Each call increases the revision, even for the same value."
-        ),
-        contract_test!(
-            swaps_only_with_the_expected_revision,
-            "Stores a value if the entry has the expected revision. None expects that the entry does not exist."
-        ),
-        contract_test!(
-            accepts_one_of_several_concurrent_swaps,
-            "Conflict if the revision differs. Nothing is stored then."
-        ),
-        contract_test!(
-            deletes_an_entry,
-            "Deletes an entry. A second call does nothing."
-        ),
-        contract_test!(
-            revisions_increase_after_a_deletion,
-            "It increases with each change, also after the entry was deleted and created again."
-        ),
-        contract_test!(
-            lists_keys_by_prefix,
-            "Returns all keys that start with prefix, sorted."
-        ),
-        contract_test!(
-            watches_entries_by_prefix,
-            "Watches all entries whose keys start with prefix. The first change is a snapshot."
-        ),
-        contract_test!(
-            rejects_long_values,
-            "InvalidInput for a value over 512 KiB."
-        ),
-        contract_test!(
-            continues_after_cancelled_calls,
-            "If a call is cancelled, its change is made completely, not at all, or completed by the same call."
-        ),
-        contract_test!(
-            calls_fail_in_a_minority,
-            "Without a majority of the cluster's servers, all calls return Unavailable.",
-            needs_cuts
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    reads_completed_writes_on_all_nodes:
+        "A read returns the results of all writes that completed before it started, on any node.",
+    each_put_increases_the_revision:
+        "Each call increases the revision, even for the same value.",
+    swaps_only_with_the_expected_revision:
+        "Stores a value if the entry has the expected revision. None expects that the entry does not exist.",
+    accepts_one_of_several_concurrent_swaps:
+        "Conflict if the revision differs. Nothing is stored then.",
+    deletes_an_entry:
+        "Deletes an entry. A second call does nothing.",
+    revisions_increase_after_a_deletion:
+        "It increases with each change, also after the entry was deleted and created again.",
+    lists_keys_by_prefix:
+        "Returns all keys that start with prefix, sorted.",
+    watches_entries_by_prefix:
+        "Watches all entries whose keys start with prefix. The first change is a snapshot.",
+    rejects_long_values:
+        "InvalidInput for a value over 512 KiB.",
+    continues_after_cancelled_calls:
+        "If a call is cancelled, its change is made completely, not at all, or completed by the same call.",
+    calls_fail_in_a_minority [needs_cuts]:
+        "Without a majority of the cluster's servers, all calls return Unavailable.",
+};
 
 fn value(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
@@ -75,11 +48,7 @@ async fn check_value(
 ) -> TestResult {
     let found = harness.key_value(node).get(key).await?;
     let found = found.as_ref().map(|entry| &entry.value[..]);
-    ensure!(
-        found == expected,
-        "node {node} reads {found:?} instead of {expected:?}"
-    );
-    Ok(())
+    expect_eq(&format!("value on node {node}"), found, expected)
 }
 
 async fn reads_completed_writes_on_all_nodes(harness: &Harness) -> TestResult {
@@ -109,22 +78,21 @@ async fn each_put_increases_the_revision(harness: &Harness) -> TestResult {
 }
 
 async fn swaps_only_with_the_expected_revision(harness: &Harness) -> TestResult {
-    let conflict = [ErrorKind::Conflict];
     let (key, kv) = (key("a")?, harness.key_value(0));
     let first = kv.compare_and_swap(&key, None, value("one")).await?;
     let repeated = kv.compare_and_swap(&key, None, value("two")).await;
-    expect_error("a swap of a missing entry", repeated, &conflict)?;
+    expect_error("a swap that expects no entry", repeated, Conflict)?;
     check_value(harness, 1, &key, Some(b"one")).await?;
     let second = kv.compare_and_swap(&key, Some(first), value("two")).await?;
     let other = harness.key_value(1);
     let late = other
         .compare_and_swap(&key, Some(first), value("three"))
         .await;
-    expect_error("a swap with an old revision", late, &conflict)?;
+    expect_error("a swap with an old revision", late, Conflict)?;
     check_value(harness, 1, &key, Some(b"two")).await?;
     kv.delete(&key).await?;
     let gone = kv.compare_and_swap(&key, Some(second), value("four")).await;
-    expect_error("a swap of a deleted entry", gone, &conflict)?;
+    expect_error("a swap of a deleted entry", gone, Conflict)?;
     check_value(harness, 1, &key, None).await
 }
 
@@ -132,19 +100,15 @@ async fn accepts_one_of_several_concurrent_swaps(harness: &Harness) -> TestResul
     let key = key("counter")?;
     let mut revision = harness.key_value(0).put(&key, value("begin")).await?;
     for _ in 0..5 {
-        let backends = [
-            harness.key_value(0),
-            harness.key_value(1),
-            harness.key_value(2),
-        ];
+        let backends = [0, 1, 2].map(|node| harness.key_value(node));
         let swap =
             |node: usize, text| backends[node].compare_and_swap(&key, Some(revision), value(text));
         let (a, b, c) = tokio::join!(swap(0, "a"), swap(1, "b"), swap(2, "c"));
         let mut won = Vec::new();
-        for (answer, text) in [(a, "a"), (b, "b"), (c, "c")] {
-            match answer {
+        for (result, text) in [(a, "a"), (b, "b"), (c, "c")] {
+            match result {
                 Ok(revision) => won.push((revision, text)),
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) if error.kind() == Conflict => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -189,10 +153,8 @@ async fn lists_keys_by_prefix(harness: &Harness) -> TestResult {
         ("a/", &["a/1", "a/2"]),
         ("c", &[]),
     ] {
-        let found = harness
-            .key_value(1)
-            .list(&format!("conformance/{prefix}"))
-            .await?;
+        let prefix = format!("conformance/{prefix}");
+        let found = harness.key_value(1).list(&prefix).await?;
         let mut keys = Vec::new();
         for name in expected {
             keys.push(key(name)?);
@@ -202,85 +164,33 @@ async fn lists_keys_by_prefix(harness: &Harness) -> TestResult {
     Ok(())
 }
 
-/// The current state of a watched set.
-struct WatchedEntries {
-    watch: Watch<Key, Entry>,
-    set: BTreeMap<Key, Bytes>,
-}
-
-impl WatchedEntries {
-    /// Expects a snapshot as the first change.
-    async fn new(mut watch: Watch<Key, Entry>) -> TestResult<Self> {
-        let Some(Change::Snapshot(set)) = watch.next().await else {
-            return Err(Violation::new(
-                "the first change of a watch was not a snapshot",
-            ));
-        };
-        let values = set.into_iter().map(|(key, entry)| (key, entry.value));
-        let set = values.collect();
-        Ok(Self { watch, set })
-    }
-
-    fn update(&mut self) -> &BTreeMap<Key, Bytes> {
-        while let Some(Some(change)) = self.watch.try_next() {
-            match change {
-                Change::Snapshot(set) => {
-                    let values = set.into_iter().map(|(key, entry)| (key, entry.value));
-                    self.set = values.collect();
-                }
-                Change::Upsert(key, entry) => {
-                    self.set.insert(key, entry.value);
-                }
-                Change::Removed(key) => {
-                    self.set.remove(&key);
-                }
-                _ => {}
-            }
-        }
-        &self.set
-    }
-
-    /// Waits until the watched set has exactly these entries.
-    async fn wait_for(
-        &mut self,
-        harness: &Harness,
-        expected: &[(&str, &'static str)],
-    ) -> TestResult {
-        let mut all = BTreeMap::new();
-        for (name, text) in expected {
-            all.insert(key(name)?, value(text));
-        }
-        retry_until(harness.timeout(), async || {
-            let found = self.update();
-            ensure!(
-                *found == all,
-                "the watch reported {found:?} instead of {all:?}"
-            );
-            Ok(())
-        })
-        .await
-    }
-}
-
 async fn watches_entries_by_prefix(harness: &Harness) -> TestResult {
     let kv = harness.key_value(0);
     kv.put(&key("a/1")?, value("one")).await?;
     kv.put(&key("b")?, value("other")).await?;
     for observer in 0..harness.node_count() {
         let watch = harness.key_value(observer).watch("conformance/a/").await?;
-        let mut watched = WatchedEntries::new(watch).await?;
-        watched.wait_for(harness, &[("a/1", "one")]).await?;
+        let mut watched = Watched::new(watch, harness.timeout()).await?;
+        let mut wait_for = async |entries: &[(&str, &'static str)]| {
+            let mut expected = Vec::new();
+            for (name, text) in entries {
+                expected.push((key(name)?, value(text)));
+            }
+            retry_until(harness.timeout(), async || {
+                let found = watched.update().clone().into_iter();
+                let found: Vec<_> = found.map(|(key, entry)| (key, entry.value)).collect();
+                expect_eq("watched entries", &found, &expected)
+            })
+            .await
+        };
+        wait_for(&[("a/1", "one")]).await?;
         kv.put(&key("a/2")?, value("two")).await?;
         kv.put(&key("b")?, value("another")).await?;
-        watched
-            .wait_for(harness, &[("a/1", "one"), ("a/2", "two")])
-            .await?;
+        wait_for(&[("a/1", "one"), ("a/2", "two")]).await?;
         kv.put(&key("a/2")?, value("three")).await?;
-        watched
-            .wait_for(harness, &[("a/1", "one"), ("a/2", "three")])
-            .await?;
+        wait_for(&[("a/1", "one"), ("a/2", "three")]).await?;
         kv.delete(&key("a/2")?).await?;
-        watched.wait_for(harness, &[("a/1", "one")]).await?;
+        wait_for(&[("a/1", "one")]).await?;
     }
     Ok(())
 }
@@ -288,17 +198,12 @@ async fn watches_entries_by_prefix(harness: &Harness) -> TestResult {
 async fn rejects_long_values(harness: &Harness) -> TestResult {
     const LONGEST: usize = 512 * 1024;
     let (key, kv) = (key("long")?, harness.key_value(0));
-    let too_long = Bytes::from(vec![7; LONGEST]);
-    kv.put(&key, too_long.clone()).await?;
-    check_value(harness, 1, &key, Some(&too_long)).await?;
+    let longest = Bytes::from(vec![7; LONGEST]);
+    kv.put(&key, longest.clone()).await?;
+    check_value(harness, 1, &key, Some(&longest)).await?;
     let longer = Bytes::from(vec![7; LONGEST + 1]);
-    let answer = kv.put(&key, longer).await;
-    expect_error(
-        "put with a longer value",
-        answer,
-        &[ErrorKind::InvalidInput],
-    )
-    .map(drop)
+    let result = kv.put(&key, longer).await;
+    expect_error("put with a longer value", result, InvalidInput).map(drop)
 }
 
 async fn continues_after_cancelled_calls(harness: &Harness) -> TestResult {
@@ -316,17 +221,17 @@ async fn continues_after_cancelled_calls(harness: &Harness) -> TestResult {
 }
 
 async fn calls_fail_in_a_minority(harness: &Harness) -> TestResult {
-    let (key, down) = (key("a")?, [ErrorKind::Unavailable]);
+    let key = key("a")?;
     harness.key_value(0).put(&key, value("before")).await?;
     harness.cut(0).await;
     retry_until(harness.timeout(), async || {
         let kv = harness.key_value(0);
-        expect_error("get", kv.get(&key).await, &down)?;
-        expect_error("put", kv.put(&key, value("minority")).await, &down)?;
-        expect_error("delete", kv.delete(&key).await, &down)?;
-        expect_error("list", kv.list("").await, &down)?;
+        expect_error("get", kv.get(&key).await, Unavailable)?;
+        expect_error("put", kv.put(&key, value("minority")).await, Unavailable)?;
+        expect_error("delete", kv.delete(&key).await, Unavailable)?;
+        expect_error("list", kv.list("").await, Unavailable)?;
         let session = kv.open_session(harness.min_session_ttl()).await;
-        expect_error("open_session", session, &down).map(drop)
+        expect_error("open_session", session, Unavailable).map(drop)
     })
     .await?;
     retry_until(harness.timeout(), async || {

@@ -3,7 +3,6 @@
 mod entries;
 mod locks;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,27 +52,19 @@ pub trait KeyValueHarness: Send + Sync + 'static {
 type Harness = dyn KeyValueHarness;
 
 /// Tests a [`KeyValue`] backend. `make` creates a harness for each test.
-pub async fn key_value<R, F>(make: impl Fn() -> F) -> SuiteReport
-where
-    R: KeyValueHarness,
-    F: Future<Output = R>,
-{
-    let mut backend = "unknown";
-    let mut checks = Vec::new();
-    for check in suite() {
-        let harness = make().await;
-        backend = harness.key_value(0).name();
+pub async fn key_value<F: Future<Output: KeyValueHarness>>(make: impl Fn() -> F) -> SuiteReport {
+    let mut report = SuiteReport::new("key-value");
+    for test in SUITE.iter().copied().flatten() {
+        let harness: &Harness = &make().await;
+        report.backend = harness.key_value(0).name();
         // A test waits several times, also for sessions to expire.
         let limit = (harness.timeout() + harness.min_session_ttl()) * 8;
-        checks.push(run_test::<Harness>(&check, &harness, limit).await);
+        report.tests.push(run_test(test, harness, limit).await);
     }
-    SuiteReport::new("key-value", backend, checks)
+    report
 }
 
-fn suite() -> Vec<ContractTest<Harness>> {
-    let parts = [entries::checks(), locks::checks()];
-    parts.into_iter().flatten().collect()
-}
+const SUITE: &[&[ContractTest<Harness>]] = &[entries::TESTS, locks::TESTS];
 
 fn needs_cuts(harness: &Harness) -> Option<&'static str> {
     (!harness.can_cut()).then_some("the harness cannot disconnect nodes")
@@ -83,15 +74,8 @@ fn key(name: &str) -> TestResult<Key> {
     Ok(format!("conformance/{name}").parse()?)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_test_quotes_the_contract() {
-        crate::conformance::contract_test::assert_quoted(
-            include_str!("../../../../arpanet-core/src/kv.rs"),
-            &suite(),
-        );
-    }
+#[test]
+fn every_test_quotes_the_contract() {
+    let source = include_str!("../../../../arpanet-core/src/kv.rs");
+    super::contract_test::assert_quoted(source, SUITE);
 }

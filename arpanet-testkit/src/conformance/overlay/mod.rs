@@ -5,7 +5,6 @@ mod isolation;
 mod lifecycle;
 mod peers;
 
-use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use super::contract_test::{ContractTest, TestResult, Violation, ensure, retry_un
 use super::report::SuiteReport;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, AttachAddr, Attachment, NetNamespace, PeerSpec};
-use arpanet_core::{AppAddr, ContainerName, NodeAddr, Overlay};
+use arpanet_core::{AppAddr, ContainerName, NodeAddr, Overlay, Result};
 
 /// The source of a ping.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +38,9 @@ pub enum PingResult {
     /// There was no response.
     TimedOut,
 }
+
+const ANSWERED: &[PingResult] = &[PingResult::Answered];
+const UNREACHABLE: &[PingResult] = &[PingResult::Rejected, PingResult::TimedOut];
 
 /// Provides at least three nodes of one cluster for testing an [`Overlay`] backend. None of them is launched.
 #[async_trait]
@@ -113,31 +115,24 @@ pub trait OverlayHarness: Send + Sync + 'static {
 type Harness = dyn OverlayHarness;
 
 /// Tests an [`Overlay`] backend. `make` creates a harness for each test.
-pub async fn overlay<R, F>(make: impl Fn() -> F) -> SuiteReport
-where
-    R: OverlayHarness,
-    F: Future<Output = R>,
-{
-    let mut backend = "unknown";
-    let mut checks = Vec::new();
-    for check in suite() {
-        let harness = make().await;
-        backend = harness.overlay(0).name();
+pub async fn overlay<F: Future<Output: OverlayHarness>>(make: impl Fn() -> F) -> SuiteReport {
+    let mut report = SuiteReport::new("overlay");
+    for test in SUITE.iter().copied().flatten() {
+        let harness: &Harness = &make().await;
+        report.backend = harness.overlay(0).name();
         // A test waits several times.
-        checks.push(run_test::<Harness>(&check, &harness, harness.timeout() * 8).await);
+        let limit = harness.timeout() * 8;
+        report.tests.push(run_test(test, harness, limit).await);
     }
-    SuiteReport::new("overlay", backend, checks)
+    report
 }
 
-fn suite() -> Vec<ContractTest<Harness>> {
-    let parts = [
-        lifecycle::checks(),
-        peers::checks(),
-        containers::checks(),
-        isolation::checks(),
-    ];
-    parts.into_iter().flatten().collect()
-}
+const SUITE: &[&[ContractTest<Harness>]] = &[
+    lifecycle::TESTS,
+    peers::TESTS,
+    containers::TESTS,
+    isolation::TESTS,
+];
 
 fn needs_attach(harness: &Harness) -> Option<&'static str> {
     let is_supported = harness.overlay(0).capabilities().attach;
@@ -159,6 +154,15 @@ fn needs_cuts(harness: &Harness) -> Option<&'static str> {
 
 fn node_addr(harness: &Harness, node: usize) -> NodeAddr {
     harness.memberships()[node].local_node.node
+}
+
+fn host_ip(harness: &Harness, node: usize) -> Ipv4Addr {
+    node_addr(harness, node).overlay()
+}
+
+async fn wait_reachable(harness: &Harness, from: usize, to: usize, limit: Duration) -> Result<()> {
+    let peer = node_addr(harness, to);
+    harness.overlay(from).wait_reachable(peer, limit).await
 }
 
 /// Returns the peer configuration of a node.
@@ -209,10 +213,7 @@ async fn connect_all(harness: &Harness) -> TestResult<Vec<Announcement>> {
     configure_peers(harness, &announcements, &[]).await?;
     for observer in 0..announcements.len() {
         for other in (0..announcements.len()).filter(|other| *other != observer) {
-            harness
-                .overlay(observer)
-                .wait_reachable(node_addr(harness, other), harness.timeout())
-                .await?;
+            wait_reachable(harness, observer, other, harness.timeout()).await?;
         }
     }
     Ok(announcements)
@@ -276,21 +277,12 @@ async fn wait_for_ping(
     to: Ipv4Addr,
     expected: &[PingResult],
 ) -> TestResult {
-    retry_until(harness.timeout(), async || {
-        check_ping(harness, from, to, expected).await
-    })
-    .await
+    let check = async || check_ping(harness, from, to, expected).await;
+    retry_until(harness.timeout(), check).await
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_test_quotes_the_contract() {
-        crate::conformance::contract_test::assert_quoted(
-            include_str!("../../../../arpanet-core/src/overlay.rs"),
-            &suite(),
-        );
-    }
+#[test]
+fn every_test_quotes_the_contract() {
+    let source = include_str!("../../../../arpanet-core/src/overlay.rs");
+    super::contract_test::assert_quoted(source, SUITE);
 }

@@ -2,42 +2,25 @@
 
 use bytes::Bytes;
 
-use super::{Harness, TestProgram, spec, start_container};
+use super::{Harness, TestProgram, create_container, name, spec, start_container};
 use crate::conformance::contract_test::{
-    ContractTest, TestResult, Violation, contract_test, ensure, expect_error,
+    ContractTest, TestResult, contract_tests, ensure, expect_eq, expect_error, within,
 };
-use arpanet_core::ErrorKind;
+use arpanet_core::ErrorKind::{InvalidInput, NotFound, Unavailable};
 use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, ExecSpec, OutputStream};
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            commands_return_output_and_exit_code,
-            "The exit code, or 128 + N after signal N. No output follows.",
-            needs_exec
-        ),
-        contract_test!(
-            dropping_the_input_closes_it,
-            "Dropping input closes its standard input",
-            needs_exec
-        ),
-        contract_test!(
-            adds_variables_to_the_container_environment,
-            "Environment variables in addition to those of the container.",
-            needs_exec
-        ),
-        contract_test!(
-            only_running_containers_run_commands,
-            "NotFound for an unknown container. Unavailable if the container is not running.",
-            needs_exec
-        ),
-        contract_test!(
-            reports_a_missing_command,
-            "InvalidInput if the command cannot be started, with the reason.",
-            needs_exec
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    commands_return_output_and_exit_code [needs_exec]:
+        "The exit code, or 128 + N after signal N. No output follows.",
+    dropping_the_input_closes_it [needs_exec]:
+        "Dropping input closes its standard input",
+    adds_variables_to_the_container_environment [needs_exec]:
+        "Environment variables in addition to those of the container.",
+    only_running_containers_run_commands [needs_exec]:
+        "NotFound for an unknown container. Unavailable if the container is not running.",
+    reports_a_missing_command [needs_exec]:
+        "InvalidInput if the command cannot be started, with the reason.",
+};
 
 fn needs_exec(harness: &Harness) -> Option<&'static str> {
     let is_supported = harness.runtime().capabilities().exec;
@@ -48,7 +31,7 @@ fn command(harness: &Harness, program: TestProgram<'_>) -> ExecSpec {
     ExecSpec::new(harness.command(program))
 }
 
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(super) struct CommandOutput {
     pub(super) out: String,
     err: String,
@@ -75,49 +58,30 @@ pub(super) async fn read_output(harness: &Harness, exec: &mut Exec) -> TestResul
         }
         Ok(())
     };
-    match tokio::time::timeout(harness.timeout(), reading).await {
-        Ok(read) => read?,
-        Err(_) => {
-            return Err(Violation::new(format!(
-                "the command did not end after {output:?}"
-            )));
-        }
-    }
+    within(harness.timeout(), "the command", reading).await??;
     Ok(output)
 }
 
 async fn commands_return_output_and_exit_code(harness: &Harness) -> TestResult {
     let container = start_container(harness, 0, TestProgram::Wait).await?;
+    let print = TestProgram::Print("to out", "to err");
     for (program, out, err, code) in [
-        (
-            TestProgram::Print("to out", "to err"),
-            "to out\n",
-            "to err\n",
-            0,
-        ),
+        (print, "to out\n", "to err\n", 0),
         (TestProgram::Exit(7), "", "", 7),
     ] {
-        let runtime = harness.runtime();
-        let mut exec = runtime
-            .exec(&container.name, &command(harness, program))
-            .await?;
+        let command = command(harness, program);
+        let mut exec = harness.runtime().exec(&container.name, &command).await?;
         let output = read_output(harness, &mut exec).await?;
-        let expected = CommandOutput {
-            out: out.to_owned(),
-            err: err.to_owned(),
-            code: Some(code),
-        };
-        ensure!(output == expected, "{program:?} returned {output:?}");
+        let found = (output.out.as_str(), output.err.as_str(), output.code);
+        expect_eq(&format!("{program:?}"), found, (out, err, Some(code)))?;
     }
     Ok(())
 }
 
 async fn dropping_the_input_closes_it(harness: &Harness) -> TestResult {
     let container = start_container(harness, 0, TestProgram::Wait).await?;
-    let runtime = harness.runtime();
-    let exec = runtime
-        .exec(&container.name, &command(harness, TestProgram::Cat))
-        .await?;
+    let command = command(harness, TestProgram::Cat);
+    let exec = harness.runtime().exec(&container.name, &command).await?;
     let Exec { input, output, .. } = exec;
     for part in ["one ", "two"] {
         let data = ExecInput::Data(Bytes::from_static(part.as_bytes()));
@@ -126,13 +90,10 @@ async fn dropping_the_input_closes_it(harness: &Harness) -> TestResult {
     }
     drop(input);
     // The sender of this channel replaces the dropped one.
-    let (nobody, _) = tokio::sync::mpsc::channel(1);
-    let output = read_output(harness, &mut Exec::new(nobody, output)).await?;
-    ensure!(
-        (output.out.as_str(), output.code) == ("one two", Some(0)),
-        "the command returned {output:?}"
-    );
-    Ok(())
+    let (unused, _) = tokio::sync::mpsc::channel(1);
+    let output = read_output(harness, &mut Exec::new(unused, output)).await?;
+    expect_eq("output", output.out, "one two")?;
+    expect_eq("exit code", output.code, Some(0))
 }
 
 async fn adds_variables_to_the_container_environment(harness: &Harness) -> TestResult {
@@ -146,10 +107,7 @@ async fn adds_variables_to_the_container_environment(harness: &Harness) -> TestR
         }
         let mut exec = harness.runtime().exec(&container.name, &command).await?;
         let output = read_output(harness, &mut exec).await?;
-        ensure!(
-            output.out == expected,
-            "with the variable {own:?}, the command returned {output:?}"
-        );
+        expect_eq("the variable", output.out, expected)?;
     }
     Ok(())
 }
@@ -157,27 +115,21 @@ async fn adds_variables_to_the_container_environment(harness: &Harness) -> TestR
 async fn only_running_containers_run_commands(harness: &Harness) -> TestResult {
     let command = command(harness, TestProgram::Exit(0));
     let runtime = harness.runtime();
-    let unknown = runtime.exec(&super::name(1)?, &command).await;
-    expect_error(
-        "exec in an unknown container",
-        unknown,
-        &[ErrorKind::NotFound],
-    )?;
-    let container = runtime
-        .create(&spec(harness, 0, TestProgram::Wait)?)
-        .await?;
+    let unknown = runtime.exec(&name(1)?, &command).await;
+    expect_error("exec in an unknown container", unknown, NotFound)?;
+    let container = create_container(harness, 0, TestProgram::Wait).await?;
     let created = runtime.exec(&container.name, &command).await;
-    expect_error("exec before the start", created, &[ErrorKind::Unavailable])?;
+    expect_error("exec before the start", created, Unavailable)?;
     runtime.start(&container.name).await?;
     runtime.exec(&container.name, &command).await?;
     runtime.stop(&container.name).await?;
     let ended = runtime.exec(&container.name, &command).await;
-    expect_error("exec after the end", ended, &[ErrorKind::Unavailable]).map(drop)
+    expect_error("exec after the end", ended, Unavailable).map(drop)
 }
 
 async fn reports_a_missing_command(harness: &Harness) -> TestResult {
     let container = start_container(harness, 0, TestProgram::Wait).await?;
     let command = command(harness, TestProgram::Missing);
-    let answer = harness.runtime().exec(&container.name, &command).await;
-    expect_error("exec", answer, &[ErrorKind::InvalidInput]).map(drop)
+    let result = harness.runtime().exec(&container.name, &command).await;
+    expect_error("exec", result, InvalidInput).map(drop)
 }

@@ -2,55 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use super::{Harness, TestProgram, name, spec};
+use super::{Harness, TestProgram, check_no_containers, name, spec};
 use crate::conformance::contract_test::{
-    ContractTest, POLLS_BEFORE_DROP, TestResult, contract_test, ensure, expect_error,
+    ContractTest, POLLS_BEFORE_DROP, TestResult, contract_tests, ensure, expect_eq, expect_error,
 };
-use arpanet_core::ErrorKind;
+use arpanet_core::ErrorKind::{InvalidInput, NotFound};
 use arpanet_core::runtime::{PullPolicy, PullProgress, PullRequest, PulledImage};
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            does_not_pull_existing_images,
-            "Existing images are not pulled again unless the policy is Always.",
-            |harness| {
-                let is_supported =
-                    harness.runtime().capabilities().images && harness.image().is_some();
-                (!is_supported).then_some("the backend or harness has no images")
-            }
-        ),
-        contract_test!(
-            reports_the_progress_and_result_of_a_pull,
-            "Starts to pull an image. The returned Pull reports the progress and the result.",
-            needs_registry
-        ),
-        contract_test!(
-            continues_a_cancelled_pull,
-            "Dropping the Pull cancels it. Downloaded data can remain, and the next call continues with it.",
-            needs_registry
-        ),
-        contract_test!(
-            reports_missing_images,
-            "NotFound if the registry does not have the image,",
-            needs_registry
-        ),
-        contract_test!(
-            applies_the_policy_never,
-            "or if it is missing and the policy is Never.",
-            needs_registry
-        ),
-        contract_test!(
-            applies_the_pull_policy_of_a_container,
-            "Pulls the image first, according to ContainerSpec::pull and without credentials.",
-            needs_registry
-        ),
-        contract_test!(
-            rejects_invalid_image_names,
-            "InvalidInput for an invalid image name.",
-            needs_registry
-        ),
-    ]
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    does_not_pull_existing_images [needs_image]:
+        "Existing images are not pulled again unless the policy is Always.",
+    reports_the_progress_and_result_of_a_pull [needs_registry]:
+        "Starts to pull an image. The returned Pull reports the progress and the result.",
+    continues_a_cancelled_pull [needs_registry]:
+        "Dropping the Pull cancels it. Downloaded data can remain, and the next call continues with it.",
+    reports_missing_images [needs_registry]:
+        "NotFound if the registry does not have the image,",
+    applies_the_policy_never [needs_registry]:
+        "or if it is missing and the policy is Never.",
+    applies_the_pull_policy_of_a_container [needs_registry]:
+        "Pulls the image first, according to ContainerSpec::pull and without credentials.",
+    rejects_invalid_image_names [needs_registry]:
+        "InvalidInput for an invalid image name.",
+};
+
+fn needs_image(harness: &Harness) -> Option<&'static str> {
+    let is_supported = harness.runtime().capabilities().images && harness.image().is_some();
+    (!is_supported).then_some("the backend or harness has no images")
 }
 
 fn needs_registry(harness: &Harness) -> Option<&'static str> {
@@ -105,20 +83,14 @@ async fn reports_the_progress_and_result_of_a_pull(harness: &Harness) -> TestRes
     let request = remote_request(harness, PullPolicy::Missing);
     let (layers, image) = pull_with_progress(harness, &request).await?;
     ensure!(!layers.is_empty(), "no progress was reported");
-    let open: Vec<&PullProgress> = layers
-        .values()
-        .filter(|layer| !layer.phase.is_final())
-        .collect();
-    ensure!(
-        open.is_empty(),
-        "the pull succeeded with unfinished layers {open:?}"
-    );
+    let unfinished = layers.values().find(|layer| !layer.phase.is_final());
+    expect_eq("unfinished layer", unfinished, None)?;
     ensure!(
         image.is_new && !image.id.is_empty() && image.image == request.image,
         "the result of the pull is {image:?}"
     );
-    let here = pull(harness, &remote_request(harness, PullPolicy::Never)).await?;
-    ensure!(here.id == image.id, "{image:?} became {here:?}");
+    let local = pull(harness, &remote_request(harness, PullPolicy::Never)).await?;
+    ensure!(local.id == image.id, "{image:?} became {local:?}");
     Ok(())
 }
 
@@ -131,8 +103,8 @@ async fn continues_a_cancelled_pull(harness: &Harness) -> TestResult {
         }
     }
     let image = pull(harness, &request).await?;
-    let here = pull(harness, &remote_request(harness, PullPolicy::Never)).await?;
-    ensure!(here.id == image.id, "{image:?} became {here:?}");
+    let local = pull(harness, &remote_request(harness, PullPolicy::Never)).await?;
+    ensure!(local.id == image.id, "{image:?} became {local:?}");
     Ok(())
 }
 
@@ -143,7 +115,7 @@ async fn reports_missing_images(harness: &Harness) -> TestResult {
         let mut pull = harness.runtime().pull(&request).await?;
         while pull.next().await.is_some() {}
         let what = format!("a pull of {unknown} when {policy}");
-        expect_error(&what, pull.finish().await, &[ErrorKind::NotFound])?;
+        expect_error(&what, pull.finish().await, NotFound)?;
     }
     Ok(())
 }
@@ -151,47 +123,43 @@ async fn reports_missing_images(harness: &Harness) -> TestResult {
 async fn applies_the_policy_never(harness: &Harness) -> TestResult {
     let never = remote_request(harness, PullPolicy::Never);
     for _ in 0..2 {
-        let answer = pull(harness, &never).await;
-        expect_error(
-            "a pull with the policy never",
-            answer,
-            &[ErrorKind::NotFound],
-        )?;
+        let result = pull(harness, &never).await;
+        expect_error("a pull with the policy never", result, NotFound)?;
     }
     pull(harness, &remote_request(harness, PullPolicy::Missing)).await?;
-    let here = pull(harness, &never).await?;
-    ensure!(!here.is_new, "the image was pulled: {here:?}");
+    let local = pull(harness, &never).await?;
+    ensure!(!local.is_new, "the image was pulled: {local:?}");
     Ok(())
 }
 
 async fn applies_the_pull_policy_of_a_container(harness: &Harness) -> TestResult {
-    let (runtime, not_found) = (harness.runtime(), [ErrorKind::NotFound]);
+    let runtime = harness.runtime();
     let mut spec = spec(harness, 0, TestProgram::Wait)?;
     spec.image = harness.remote_image();
     let never = spec.clone().pull(PullPolicy::Never);
-    expect_error("create", runtime.create(&never).await, &not_found)?;
+    expect_error("create", runtime.create(&never).await, NotFound)?;
     let mut unknown = spec.clone();
     unknown.image = harness.unknown_image();
-    expect_error("create", runtime.create(&unknown).await, &not_found)?;
-    let remaining = runtime.list().await?;
-    ensure!(remaining.is_empty(), "{remaining:?} were left behind");
+    expect_error("create", runtime.create(&unknown).await, NotFound)?;
+    check_no_containers(harness).await?;
     for policy in [PullPolicy::Missing, PullPolicy::Always, PullPolicy::Never] {
         let spec = spec.clone().pull(policy);
-        let made = runtime.create(&spec).await?;
-        ensure!(made.spec == spec, "the spec is {:?}", made.spec);
+        let created = runtime.create(&spec).await?;
+        ensure!(created.spec == spec, "the spec is {:?}", created.spec);
         let repeated = runtime.create(&spec).await?;
-        ensure!(made.id == repeated.id, "{} became {}", made.id, repeated.id);
+        ensure!(
+            created.id == repeated.id,
+            "{} became {}",
+            created.id,
+            repeated.id
+        );
         runtime.remove(&name(0)?).await?;
     }
     Ok(())
 }
 
 async fn rejects_invalid_image_names(harness: &Harness) -> TestResult {
-    let answer = harness.runtime().pull(&PullRequest::new("")).await;
-    expect_error(
-        "a pull without an image name",
-        answer,
-        &[ErrorKind::InvalidInput],
-    )?;
+    let result = harness.runtime().pull(&PullRequest::new("")).await;
+    expect_error("a pull without an image name", result, InvalidInput)?;
     Ok(())
 }

@@ -2,24 +2,16 @@
 
 use super::{Harness, TestProgram, name, needs_crashes, spec, start_container};
 use crate::conformance::contract_test::{
-    ContractTest, TestResult, contract_test, ensure, expect_error, retry_until,
+    ContractTest, TestResult, contract_tests, ensure, expect_eq, expect_error, retry_until,
 };
-use arpanet_core::ErrorKind;
+use arpanet_core::ErrorKind::NotFound;
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            changes_labels,
-            "All other calls return the new label until the container is removed.",
-            needs_relabel
-        ),
-        contract_test!(
-            keeps_labels_after_the_agent_ends,
-            "Containers continue to run when the process that created them ends.",
-            |harness| needs_relabel(harness).or_else(|| needs_crashes(harness))
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    changes_labels [needs_relabel]:
+        "All other calls return the new label until the container is removed.",
+    keeps_labels_after_the_agent_ends [needs_relabel, needs_crashes]:
+        "Containers continue to run when the process that created them ends.",
+};
 
 fn needs_relabel(harness: &Harness) -> Option<&'static str> {
     (!harness.runtime().capabilities().relabel)
@@ -29,7 +21,7 @@ fn needs_relabel(harness: &Harness) -> Option<&'static str> {
 async fn changes_labels(harness: &Harness) -> TestResult {
     let (runtime, name) = (harness.runtime(), name(0)?);
     let unknown = runtime.set_label(&name, "team", None).await;
-    expect_error("set_label", unknown, &[ErrorKind::NotFound])?;
+    expect_error("set_label", unknown, NotFound)?;
     let spec = spec(harness, 0, TestProgram::Wait)?
         .label("team", "one")
         .label("tier", "front");
@@ -46,17 +38,10 @@ async fn changes_labels(harness: &Harness) -> TestResult {
     let listed = runtime.list().await?;
     ensure!(listed.contains(&found), "{found:?} is listed as {listed:?}");
     let repeated = runtime.create(&spec).await?;
-    ensure!(
-        repeated == found,
-        "create with the original spec returned {repeated:?} instead of {found:?}"
-    );
+    expect_eq("create with the original spec", repeated, found)?;
     runtime.remove(&name).await?;
     let recreated = runtime.create(&spec).await?.spec.labels;
-    ensure!(
-        recreated == spec.labels,
-        "a new container has labels of a removed one: {recreated:?}"
-    );
-    Ok(())
+    expect_eq("labels of a new container", recreated, spec.labels)
 }
 
 async fn keeps_labels_after_the_agent_ends(harness: &Harness) -> TestResult {
@@ -70,8 +55,7 @@ async fn keeps_labels_after_the_agent_ends(harness: &Harness) -> TestResult {
     retry_until(harness.timeout(), async || {
         let found = harness.runtime().inspect(&container.name).await?;
         let label = found.spec.labels.get("team").map(String::as_str);
-        ensure!(label == Some("two"), "the label is {label:?}");
-        Ok(())
+        expect_eq("label", label, Some("two"))
     })
     .await
 }

@@ -4,37 +4,26 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::mpsc;
 
-use super::{Harness, TestProgram, name, spec, start_container, wait_for_state};
+use super::{Harness, TestProgram, create_container, name, spec, start_container, wait_for_state};
 use crate::conformance::contract_test::{
-    ContractTest, TestResult, Violation, contract_test, ensure, retry_until,
+    ContractTest, TestResult, contract_tests, ensure, expect_eq, retry_until, within,
 };
 use arpanet_core::ContainerName;
-use arpanet_core::runtime::{ContainerState, LogOptions, Output, OutputStream};
+use arpanet_core::runtime::ContainerState::Exited;
+use arpanet_core::runtime::{LogOptions, Output, OutputStream};
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            stores_both_output_streams,
-            "Returns the output of a container."
-        ),
-        contract_test!(
-            passes_the_environment,
-            "Environment variables in addition to those of the runtime."
-        ),
-        contract_test!(
-            returns_the_last_lines,
-            "Returns only this number of lines from the end of the existing output."
-        ),
-        contract_test!(
-            filters_output_by_time,
-            "Returns only output that was written at or after this time."
-        ),
-        contract_test!(
-            follows_output_until_the_removal,
-            "Waits for new output until the container is removed or the receiver is dropped."
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    stores_both_output_streams:
+        "Returns the output of a container.",
+    passes_the_environment:
+        "Environment variables in addition to those of the runtime.",
+    returns_the_last_lines:
+        "Returns only this number of lines from the end of the existing output.",
+    filters_output_by_time:
+        "Returns only output that was written at or after this time.",
+    follows_output_until_the_removal:
+        "Waits for new output until the container is removed or the receiver is dropped.",
+};
 
 /// Reads both streams to the end.
 async fn read_to_end(mut from: mpsc::Receiver<Output>) -> (String, String) {
@@ -54,9 +43,7 @@ async fn read_logs(
     options: LogOptions,
 ) -> TestResult<(String, String)> {
     let from = harness.runtime().logs(name, options).await?;
-    tokio::time::timeout(harness.timeout(), read_to_end(from))
-        .await
-        .map_err(|_| Violation::new("reading logs without following them did not end"))
+    within(harness.timeout(), "reading logs", read_to_end(from)).await
 }
 
 /// Waits until a container has written exactly this output.
@@ -68,12 +55,7 @@ pub(super) async fn wait_for_output(
 ) -> TestResult {
     retry_until(harness.timeout(), async || {
         let found = read_logs(harness, name, LogOptions::all()).await?;
-        ensure!(
-            (found.0.as_str(), found.1.as_str()) == (out, err),
-            "its logs are {found:?} instead of {:?}",
-            (out, err)
-        );
-        Ok(())
+        expect_eq("logs", (found.0.as_str(), found.1.as_str()), (out, err))
     })
     .await
 }
@@ -82,7 +64,7 @@ async fn stores_both_output_streams(harness: &Harness) -> TestResult {
     let container = start_container(harness, 0, TestProgram::Print("to out", "to err")).await?;
     wait_for_output(harness, &container.name, "to out\n", "to err\n").await?;
     // The output is available after the container has ended.
-    wait_for_state(harness, &container.name, ContainerState::Exited { code: 0 }).await?;
+    wait_for_state(harness, &container.name, Exited { code: 0 }).await?;
     wait_for_output(harness, &container.name, "to out\n", "to err\n").await
 }
 
@@ -109,8 +91,8 @@ async fn filters_output_by_time(harness: &Harness) -> TestResult {
     let container = start_container(harness, 0, TestProgram::Print("now", "now")).await?;
     wait_for_output(harness, &container.name, "now\n", "now\n").await?;
     // The creation time shows the clock of the container's host.
-    let made: SystemTime = harness.runtime().inspect(&container.name).await?.created;
-    for (since, expected) in [(made - DAY, "now\n"), (made + DAY, "")] {
+    let created: SystemTime = harness.runtime().inspect(&container.name).await?.created;
+    for (since, expected) in [(created - DAY, "now\n"), (created + DAY, "")] {
         let (out, _) = read_logs(harness, &container.name, LogOptions::all().since(since)).await?;
         ensure!(out == expected, "the output since {since:?} is {out:?}");
     }
@@ -118,40 +100,18 @@ async fn filters_output_by_time(harness: &Harness) -> TestResult {
 }
 
 async fn follows_output_until_the_removal(harness: &Harness) -> TestResult {
-    let container = harness
-        .runtime()
-        .create(&spec(harness, 0, TestProgram::Print("late", "late"))?)
-        .await?;
+    let name = name(0)?;
+    create_container(harness, 0, TestProgram::Print("late", "late")).await?;
     let follow = LogOptions::all().follow();
     // Another reader that is dropped has no influence.
-    drop(
-        harness
-            .runtime()
-            .logs(&container.name, follow.clone())
-            .await?,
-    );
-    let mut reader = harness.runtime().logs(&container.name, follow).await?;
-    harness.runtime().start(&container.name).await?;
-    let mut pieces = 0;
-    while pieces < 2 {
-        match tokio::time::timeout(harness.timeout(), reader.recv()).await {
-            Ok(Some(piece)) => {
-                ensure!(piece.bytes == "late\n", "the output is {:?}", piece.bytes);
-                pieces += 1;
-            }
-            Ok(None) => {
-                return Err(Violation::new(
-                    "the channel was closed before all output arrived",
-                ));
-            }
-            Err(_) => return Err(Violation::new("the output did not arrive")),
-        }
+    drop(harness.runtime().logs(&name, follow.clone()).await?);
+    let mut reader = harness.runtime().logs(&name, follow).await?;
+    let mut next = async || within(harness.timeout(), "waiting for output", reader.recv()).await;
+    harness.runtime().start(&name).await?;
+    for _ in 0..2 {
+        let bytes = next().await?.map(|output| output.bytes);
+        expect_eq("output", bytes, Some("late\n".into()))?;
     }
-    harness.runtime().remove(&name(0)?).await?;
-    let end = tokio::time::timeout(harness.timeout(), reader.recv()).await;
-    ensure!(
-        matches!(end, Ok(None)),
-        "after the removal, the channel returned {end:?}"
-    );
-    Ok(())
+    harness.runtime().remove(&name).await?;
+    expect_eq("output after the removal", next().await?, None)
 }

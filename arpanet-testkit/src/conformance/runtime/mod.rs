@@ -8,13 +8,12 @@ mod logs;
 mod resolvers;
 mod watches;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::contract_test::{ContractTest, TestResult, ensure, retry_until, run_test};
+use super::contract_test::{ContractTest, TestResult, expect_eq, retry_until, run_test};
 use super::report::SuiteReport;
 use arpanet_core::runtime::{Container, ContainerSpec, ContainerState};
 use arpanet_core::{ContainerName, Runtime};
@@ -103,18 +102,14 @@ type Harness = dyn RuntimeHarness;
 
 /// Tests a [`Runtime`] backend. `make` creates a harness for each test. The suite removes its containers after each
 /// test.
-pub async fn runtime<R, F>(make: impl Fn() -> F) -> SuiteReport
-where
-    R: RuntimeHarness,
-    F: Future<Output = R>,
-{
-    let mut backend = "unknown";
-    let mut checks = Vec::new();
-    for check in suite() {
-        let harness = make().await;
-        backend = harness.runtime().name();
+pub async fn runtime<F: Future<Output: RuntimeHarness>>(make: impl Fn() -> F) -> SuiteReport {
+    let mut report = SuiteReport::new("runtime");
+    for test in SUITE.iter().copied().flatten() {
+        let harness: &Harness = &make().await;
+        report.backend = harness.runtime().name();
         // A test waits several times.
-        checks.push(run_test::<Harness>(&check, &harness, harness.timeout() * 8).await);
+        let limit = harness.timeout() * 8;
+        report.tests.push(run_test(test, harness, limit).await);
         for container in harness.runtime().list().await.unwrap_or_default() {
             if NAMES.contains(&container.name.as_str()) {
                 // The test has already reported containers that cannot be removed.
@@ -122,24 +117,21 @@ where
             }
         }
     }
-    SuiteReport::new("runtime", backend, checks)
+    report
 }
 
 /// The names of all containers that the suite creates.
 const NAMES: [&str; 3] = ["conformance-a", "conformance-b", "conformance-c"];
 
-fn suite() -> Vec<ContractTest<Harness>> {
-    let parts = [
-        lifecycle::checks(),
-        labels::checks(),
-        watches::checks(),
-        logs::checks(),
-        execs::checks(),
-        resolvers::checks(),
-        images::checks(),
-    ];
-    parts.into_iter().flatten().collect()
-}
+const SUITE: &[&[ContractTest<Harness>]] = &[
+    lifecycle::TESTS,
+    labels::TESTS,
+    watches::TESTS,
+    logs::TESTS,
+    execs::TESTS,
+    resolvers::TESTS,
+    images::TESTS,
+];
 
 fn needs_crashes(harness: &Harness) -> Option<&'static str> {
     (!harness.can_crash()).then_some("the harness cannot kill a process")
@@ -156,16 +148,26 @@ fn spec(harness: &Harness, number: usize, program: TestProgram<'_>) -> TestResul
     Ok(spec)
 }
 
+async fn create_container(
+    harness: &Harness,
+    number: usize,
+    program: TestProgram<'_>,
+) -> TestResult<Container> {
+    let spec = spec(harness, number, program)?;
+    Ok(harness.runtime().create(&spec).await?)
+}
+
+async fn check_no_containers(harness: &Harness) -> TestResult {
+    expect_eq("containers", harness.runtime().list().await?, [])
+}
+
 /// Creates and starts a container.
 async fn start_container(
     harness: &Harness,
     number: usize,
     program: TestProgram<'_>,
 ) -> TestResult<Container> {
-    let container = harness
-        .runtime()
-        .create(&spec(harness, number, program)?)
-        .await?;
+    let container = create_container(harness, number, program).await?;
     harness.runtime().start(&container.name).await?;
     Ok(container)
 }
@@ -178,25 +180,17 @@ async fn wait_for_state(
 ) -> TestResult {
     retry_until(harness.timeout(), async || {
         let found = harness.runtime().inspect(name).await?.state;
-        ensure!(found == state, "{name} is {found:?} instead of {state:?}");
-        Ok(())
+        expect_eq(&format!("state of {name}"), found, state)
     })
     .await
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_test_quotes_the_contract() {
-        crate::conformance::contract_test::assert_quoted(
-            concat!(
-                include_str!("../../../../arpanet-core/src/runtime/mod.rs"),
-                include_str!("../../../../arpanet-core/src/runtime/pull.rs"),
-                include_str!("../../../../arpanet-core/src/runtime/spec.rs")
-            ),
-            &suite(),
-        );
-    }
+#[test]
+fn every_test_quotes_the_contract() {
+    let source = concat!(
+        include_str!("../../../../arpanet-core/src/runtime/mod.rs"),
+        include_str!("../../../../arpanet-core/src/runtime/pull.rs"),
+        include_str!("../../../../arpanet-core/src/runtime/spec.rs")
+    );
+    super::contract_test::assert_quoted(source, SUITE);
 }

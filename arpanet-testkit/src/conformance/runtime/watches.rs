@@ -1,30 +1,22 @@
 //! Tests for watches of containers.
 
-use super::{Harness, TestProgram, name, needs_crashes, spec};
+use super::{Harness, TestProgram, create_container, name, needs_crashes, start_container};
 use crate::conformance::contract_test::{
-    ContractTest, TestResult, Violation, contract_test, ensure, retry_until,
+    ContractTest, TestResult, Violation, contract_tests, ensure, expect_eq, retry_until,
 };
 use arpanet_core::ContainerName;
+use arpanet_core::runtime::ContainerState::{Created, Exited, Running};
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::watch::{Change, Watch};
 
-pub(super) fn checks() -> Vec<ContractTest<Harness>> {
-    vec![
-        contract_test!(
-            watches_start_with_a_snapshot,
-            "Watches all containers. The first change is a snapshot."
-        ),
-        contract_test!(
-            reports_every_state,
-            "Watches all containers. The first change is a snapshot."
-        ),
-        contract_test!(
-            a_new_process_receives_a_snapshot,
-            "so that no change is missed.",
-            needs_crashes
-        ),
-    ]
-}
+pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
+    watches_start_with_a_snapshot:
+        "Watches all containers. The first change is a snapshot.",
+    reports_every_state:
+        "Watches all containers. The first change is a snapshot.",
+    a_new_process_receives_a_snapshot [needs_crashes]:
+        "so that no change is missed.",
+};
 
 type Containers = Watch<ContainerName, Container>;
 
@@ -69,23 +61,13 @@ async fn watches_start_with_a_snapshot(harness: &Harness) -> TestResult {
     let mut watch = harness.runtime().watch().await?;
     let found = snapshot(&mut watch).await?;
     ensure!(found.is_empty(), "the first snapshot has {found:?}");
-    harness
-        .runtime()
-        .create(&spec(harness, 0, TestProgram::Wait)?)
-        .await?;
-    harness
-        .runtime()
-        .create(&spec(harness, 1, TestProgram::Wait)?)
-        .await?;
+    create_container(harness, 0, TestProgram::Wait).await?;
+    create_container(harness, 1, TestProgram::Wait).await?;
     harness.runtime().start(&name(1)?).await?;
     retry_until(harness.timeout(), async || {
         let found = snapshot(&mut harness.runtime().watch().await?).await?;
         let listed = harness.runtime().list().await?;
-        ensure!(
-            found == listed,
-            "the snapshot has {found:?}, but {listed:?} are listed"
-        );
-        Ok(())
+        expect_eq("snapshot", found, listed)
     })
     .await
 }
@@ -94,41 +76,26 @@ async fn reports_every_state(harness: &Harness) -> TestResult {
     let mut watch = harness.runtime().watch().await?;
     snapshot(&mut watch).await?;
     let name = name(0)?;
-    harness
-        .runtime()
-        .create(&spec(harness, 0, TestProgram::Wait)?)
-        .await?;
-    wait_for_change(harness, &mut watch, &name, Some(ContainerState::Created)).await?;
+    create_container(harness, 0, TestProgram::Wait).await?;
+    wait_for_change(harness, &mut watch, &name, Some(Created)).await?;
     harness.runtime().start(&name).await?;
-    wait_for_change(harness, &mut watch, &name, Some(ContainerState::Running)).await?;
+    wait_for_change(harness, &mut watch, &name, Some(Running)).await?;
     let code = harness.runtime().stop(&name).await?;
-    wait_for_change(
-        harness,
-        &mut watch,
-        &name,
-        Some(ContainerState::Exited { code }),
-    )
-    .await?;
+    wait_for_change(harness, &mut watch, &name, Some(Exited { code })).await?;
     harness.runtime().remove(&name).await?;
     wait_for_change(harness, &mut watch, &name, None).await?;
     // The watch also reports a container that ends by itself.
-    super::start_container(harness, 0, TestProgram::Exit(7)).await?;
-    let ended = ContainerState::Exited { code: 7 };
+    start_container(harness, 0, TestProgram::Exit(7)).await?;
+    let ended = Exited { code: 7 };
     wait_for_change(harness, &mut watch, &name, Some(ended)).await
 }
 
 async fn a_new_process_receives_a_snapshot(harness: &Harness) -> TestResult {
-    super::start_container(harness, 0, TestProgram::Wait).await?;
+    start_container(harness, 0, TestProgram::Wait).await?;
     harness.crash().await;
     let mut watch = harness.runtime().watch().await?;
     let name = name(0)?;
-    wait_for_change(harness, &mut watch, &name, Some(ContainerState::Running)).await?;
+    wait_for_change(harness, &mut watch, &name, Some(Running)).await?;
     let code = harness.runtime().stop(&name).await?;
-    wait_for_change(
-        harness,
-        &mut watch,
-        &name,
-        Some(ContainerState::Exited { code }),
-    )
-    .await
+    wait_for_change(harness, &mut watch, &name, Some(Exited { code })).await
 }

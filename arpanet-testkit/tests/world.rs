@@ -23,8 +23,8 @@ fn instance(node: u16, number: u16) -> Instance {
 /// Returns the processor time of this thread, if available. Unlike the elapsed time, it is independent of other
 /// processes.
 fn cpu_time() -> Option<Duration> {
-    let watched = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let nanoseconds = watched.split_whitespace().next()?.parse().ok()?;
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let nanoseconds = statistics.split_whitespace().next()?.parse().ok()?;
     Some(Duration::from_nanos(nanoseconds))
 }
 
@@ -93,35 +93,26 @@ async fn applies_routes_and_isolation_to_packets() {
     ] {
         let addr: arpanet_core::AppAddr = addr.parse().unwrap();
         let namespace = world.namespace(node);
-        world
-            .overlay(node)
-            .attach(&Attachment::new(
-                container.parse().unwrap(),
-                namespace,
-                AttachAddr::Application(addr),
-            ))
-            .await
-            .unwrap();
+        let attached = AttachAddr::Application(addr);
+        let attachment = Attachment::new(container.parse().unwrap(), namespace, attached);
+        world.overlay(node).attach(&attachment).await.unwrap();
         locations.push((node.parse::<NodeAddr>().unwrap(), addr));
     }
-    let kind = |result: arpanet_core::Result<Duration>| result.map_err(|error| error.kind());
     let ip = |text: &str| text.parse().unwrap();
-    assert_eq!(
-        kind(world.ping(("0.1", "a"), ip("10.1.0.2")).await),
-        Err(ErrorKind::NotFound)
-    );
+    let failure = async |from, to| world.ping(from, ip(to)).await.unwrap_err().kind();
+    assert_eq!(failure(("0.1", "a"), "10.1.0.2").await, ErrorKind::NotFound);
     let peers = world.peer_specs();
     for node in ["0.1", "0.2", "0.3"] {
         for peer in &peers {
             if peer.node.to_string() == node {
                 continue;
             }
-            let holds = locations
+            let allowed_ips = locations
                 .iter()
                 .filter(|(home, _)| *home == peer.node)
                 .map(|(_, addr)| *addr)
                 .collect();
-            let peer: PeerSpec = peer.clone().with_allowed_ips(holds);
+            let peer: PeerSpec = peer.clone().with_allowed_ips(allowed_ips);
             world.overlay(node).connect(peer).await.unwrap();
         }
         world
@@ -141,21 +132,12 @@ async fn applies_routes_and_isolation_to_packets() {
         "10.253.0.1",
         "10.9.0.9",
     ] {
-        assert_eq!(
-            kind(world.ping(("0.2", "b"), ip(destination)).await),
-            Err(ErrorKind::PermissionDenied),
-            "{destination}"
-        );
+        let kind = failure(("0.2", "b"), destination).await;
+        assert_eq!(kind, ErrorKind::PermissionDenied, "{destination}");
     }
-    assert_eq!(
-        kind(world.ping(("0.3", "w"), ip("10.1.0.2")).await),
-        Err(ErrorKind::Timeout)
-    );
+    assert_eq!(failure(("0.3", "w"), "10.1.0.2").await, ErrorKind::Timeout);
     world.cut_between("0.1", "0.2");
-    assert_eq!(
-        kind(world.ping(("0.1", "a"), ip("10.1.0.2")).await),
-        Err(ErrorKind::Timeout)
-    );
+    assert_eq!(failure(("0.1", "a"), "10.1.0.2").await, ErrorKind::Timeout);
 }
 
 #[tokio::test(start_paused = true)]

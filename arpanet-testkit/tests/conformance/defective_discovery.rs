@@ -1,6 +1,5 @@
 //! A discovery backend with one defect.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{ClusterKeys, Membership, PasswordVerifier};
@@ -9,10 +8,14 @@ use arpanet_core::discovery::{
     WriteResult,
 };
 use arpanet_core::roster::{Roster, RosterEntry};
-use arpanet_core::watch::{Watch, WatchHub};
+use arpanet_core::watch::{Change, Watch, WatchHub};
 use arpanet_core::{Discovery, Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
+use arpanet_testkit::simulation::MemoryDiscovery;
 use async_trait::async_trait;
 use bytes::Bytes;
+
+use self::DiscoveryDefect::*;
+use crate::defective::Defective;
 
 /// The defect of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,85 +43,53 @@ pub(crate) enum DiscoveryDefect {
     KeepsKeyAfterRemoval,
 }
 
-impl DiscoveryDefect {
-    pub(crate) const ALL: &[(Self, &str)] = &[
-        (Self::WorksBeforeStart, "calls_fail_before_the_start"),
-        (Self::StartsEmpty, "a_started_node_has_existing_data"),
-        (Self::RestartsOnASecondStart, "a_second_start_does_nothing"),
-        (
-            Self::AcceptsInstancesOfOthers,
-            "rejects_instances_of_other_nodes",
-        ),
-        (Self::DropsTags, "replicates_all_fields_of_an_instance"),
-        (
-            Self::IgnoresDeregistration,
-            "deregisters_an_instance_everywhere",
-        ),
-        (
-            Self::FailsSecondDeregistration,
-            "deregisters_an_instance_everywhere",
-        ),
-        (
-            Self::ReturnsUnhealthyInstances,
-            "looks_up_healthy_instances_sorted_by_id",
-        ),
-        (
-            Self::ReturnsUnsortedInstances,
-            "looks_up_healthy_instances_sorted_by_id",
-        ),
-        (Self::SendsNoChanges, "watches_start_with_a_snapshot"),
-        (Self::IgnoresSelectors, "watches_a_single_service"),
-        (Self::AcceptsLongRecords, "rejects_invalid_records"),
-        (Self::AcceptsInvalidKeys, "rejects_invalid_records"),
-        (
-            Self::IgnoresRetractions,
-            "publishes_replaces_and_retracts_records",
-        ),
-        (Self::IgnoresPrefixes, "watches_records_by_prefix"),
-        (
-            Self::LeavesWithoutNotification,
-            "removes_a_leaving_node_everywhere",
-        ),
-        (
-            Self::RemovesAliveMembers,
-            "does_not_remove_alive_or_unknown_members",
-        ),
-        (
-            Self::FailsSecondRemoval,
-            "removes_a_dead_member_permanently",
-        ),
-        (
-            Self::AdmitsWithoutApproval,
-            "rejects_taken_addresses_and_names",
-        ),
-        (Self::IgnoresKeyRotation, "distributes_a_new_key"),
-        (
-            Self::KeepsKeyAfterRemoval,
-            "rotates_the_key_after_a_removal",
-        ),
-    ];
-}
-
-#[derive(Debug)]
-pub(crate) struct DefectiveDiscovery {
-    inner: Arc<dyn Discovery>,
-    defect: DiscoveryDefect,
-}
-
-impl DefectiveDiscovery {
-    pub(crate) fn new(inner: Arc<dyn Discovery>, defect: DiscoveryDefect) -> Self {
-        Self { inner, defect }
-    }
-
-    fn has(&self, defect: DiscoveryDefect) -> bool {
-        self.defect == defect
-    }
-}
+/// Each defect, and the test that must detect it.
+pub(crate) const DEFECTS: &[(DiscoveryDefect, &str)] = &[
+    (WorksBeforeStart, "calls_fail_before_the_start"),
+    (StartsEmpty, "a_started_node_has_existing_data"),
+    (RestartsOnASecondStart, "a_second_start_does_nothing"),
+    (AcceptsInstancesOfOthers, "rejects_instances_of_other_nodes"),
+    (DropsTags, "replicates_all_fields_of_an_instance"),
+    (IgnoresDeregistration, "deregisters_an_instance_everywhere"),
+    (
+        FailsSecondDeregistration,
+        "deregisters_an_instance_everywhere",
+    ),
+    (
+        ReturnsUnhealthyInstances,
+        "looks_up_healthy_instances_sorted_by_id",
+    ),
+    (
+        ReturnsUnsortedInstances,
+        "looks_up_healthy_instances_sorted_by_id",
+    ),
+    (SendsNoChanges, "watches_start_with_a_snapshot"),
+    (IgnoresSelectors, "watches_a_single_service"),
+    (AcceptsLongRecords, "rejects_invalid_records"),
+    (AcceptsInvalidKeys, "rejects_invalid_records"),
+    (
+        IgnoresRetractions,
+        "publishes_replaces_and_retracts_records",
+    ),
+    (IgnoresPrefixes, "watches_records_by_prefix"),
+    (
+        LeavesWithoutNotification,
+        "removes_a_leaving_node_everywhere",
+    ),
+    (
+        RemovesAliveMembers,
+        "does_not_remove_alive_or_unknown_members",
+    ),
+    (FailsSecondRemoval, "removes_a_dead_member_permanently"),
+    (AdmitsWithoutApproval, "rejects_taken_addresses_and_names"),
+    (IgnoresKeyRotation, "distributes_a_new_key"),
+    (KeepsKeyAfterRemoval, "rotates_the_key_after_a_removal"),
+];
 
 #[async_trait]
-impl Discovery for DefectiveDiscovery {
+impl Discovery for Defective<MemoryDiscovery, DiscoveryDefect> {
     fn name(&self) -> &'static str {
-        "broken"
+        "defective"
     }
 
     fn capabilities(&self) -> DiscoveryCapabilities {
@@ -126,44 +97,31 @@ impl Discovery for DefectiveDiscovery {
     }
 
     async fn start(&self, membership: &Membership) -> Result<()> {
-        if self.has(DiscoveryDefect::StartsEmpty) && self.inner.members().await.is_err() {
+        if self.has(StartsEmpty) && self.inner.members().await.is_err() {
             let _ = tokio::time::timeout(Duration::ZERO, self.inner.start(membership)).await;
             return Ok(());
         }
-        if self.has(DiscoveryDefect::RestartsOnASecondStart) {
+        if self.has(RestartsOnASecondStart) {
             self.inner.stop().await?;
         }
         self.inner.start(membership).await
     }
 
-    async fn start_after_overlay(&self, resuming: bool) -> Result<()> {
-        self.inner.start_after_overlay(resuming).await
-    }
-
-    async fn register(&self, instance: Instance) -> Result<WriteResult> {
-        match self.inner.register(instance.clone()).await {
-            Err(error)
-                if self.has(DiscoveryDefect::AcceptsInstancesOfOthers)
-                    && error.kind() == ErrorKind::InvalidInput =>
-            {
-                Ok(WriteResult::default())
-            }
-            Ok(_) if self.has(DiscoveryDefect::DropsTags) => {
-                let mut without_tags = instance;
-                without_tags.tags.clear();
-                self.inner.register(without_tags).await
-            }
-            answer => answer,
+    async fn register(&self, mut instance: Instance) -> Result<WriteResult> {
+        if self.has(DropsTags) {
+            instance.tags.clear();
         }
+        let result = self.inner.register(instance).await;
+        self.hide_error(AcceptsInstancesOfOthers, ErrorKind::InvalidInput, result)
     }
 
     async fn deregister(&self, id: &InstanceId) -> Result<()> {
-        if self.has(DiscoveryDefect::IgnoresDeregistration) {
+        if self.has(IgnoresDeregistration) {
             return self.inner.services().await.map(drop);
         }
-        if self.has(DiscoveryDefect::FailsSecondDeregistration) {
+        if self.has(FailsSecondDeregistration) {
             let mut watch = self.inner.watch(Selector::All).await?;
-            if let Some(arpanet_core::watch::Change::Snapshot(all)) = watch.next().await
+            if let Some(Change::Snapshot(all)) = watch.next().await
                 && !all.contains_key(id)
             {
                 return Err(Error::new(ErrorKind::NotFound, "no such instance"));
@@ -174,21 +132,19 @@ impl Discovery for DefectiveDiscovery {
 
     async fn lookup(&self, service: &ServiceName) -> Result<Vec<Instance>> {
         match self.inner.lookup(service).await {
-            Err(_) if self.has(DiscoveryDefect::WorksBeforeStart) => Ok(Vec::new()),
-            Ok(mut found) if self.has(DiscoveryDefect::ReturnsUnsortedInstances) => {
+            Err(_) if self.has(WorksBeforeStart) => Ok(Vec::new()),
+            Ok(mut found) if self.has(ReturnsUnsortedInstances) => {
                 found.reverse();
                 Ok(found)
             }
-            Ok(_) if self.has(DiscoveryDefect::ReturnsUnhealthyInstances) => {
+            Ok(_) if self.has(ReturnsUnhealthyInstances) => {
                 let mut watch = self.inner.watch(Selector::Service(service.clone())).await?;
                 match watch.next().await {
-                    Some(arpanet_core::watch::Change::Snapshot(all)) => {
-                        Ok(all.into_values().collect())
-                    }
+                    Some(Change::Snapshot(all)) => Ok(all.into_values().collect()),
                     _ => Ok(Vec::new()),
                 }
             }
-            answer => answer,
+            result => result,
         }
     }
 
@@ -202,7 +158,7 @@ impl Discovery for DefectiveDiscovery {
 
     async fn watch(&self, selector: Selector) -> Result<Watch<InstanceId, Instance>> {
         match self.defect {
-            DiscoveryDefect::SendsNoChanges => {
+            SendsNoChanges => {
                 self.inner.watch(selector).await?;
                 let hub = WatchHub::new();
                 let watch = hub.watch();
@@ -210,7 +166,7 @@ impl Discovery for DefectiveDiscovery {
                 std::mem::forget(hub);
                 Ok(watch)
             }
-            DiscoveryDefect::IgnoresSelectors => self.inner.watch(Selector::All).await,
+            IgnoresSelectors => self.inner.watch(Selector::All).await,
             _ => self.inner.watch(selector).await,
         }
     }
@@ -220,23 +176,15 @@ impl Discovery for DefectiveDiscovery {
     }
 
     async fn publish(&self, key: &str, value: Bytes) -> Result<WriteResult> {
-        let long = value.len() > 16 * 1024;
-        match self.inner.publish(key, value).await {
-            Err(_) if self.has(DiscoveryDefect::AcceptsLongRecords) && long => {
-                Ok(WriteResult::default())
-            }
-            Err(error)
-                if self.has(DiscoveryDefect::AcceptsInvalidKeys)
-                    && error.kind() == ErrorKind::InvalidInput =>
-            {
-                Ok(WriteResult::default())
-            }
-            answer => answer,
+        if self.has(AcceptsLongRecords) && value.len() > 16 * 1024 {
+            return Ok(WriteResult::default());
         }
+        let result = self.inner.publish(key, value).await;
+        self.hide_error(AcceptsInvalidKeys, ErrorKind::InvalidInput, result)
     }
 
     async fn retract(&self, key: &str) -> Result<()> {
-        if self.has(DiscoveryDefect::IgnoresRetractions) {
+        if self.has(IgnoresRetractions) {
             return self.inner.services().await.map(drop);
         }
         self.inner.retract(key).await
@@ -244,22 +192,15 @@ impl Discovery for DefectiveDiscovery {
 
     async fn watch_records(&self, prefix: &str) -> Result<Watch<(NodeAddr, RecordKey), Record>> {
         let prefix = match self.defect {
-            DiscoveryDefect::IgnoresPrefixes => "",
+            IgnoresPrefixes => "",
             _ => prefix,
         };
         self.inner.watch_records(prefix).await
     }
 
     async fn admit(&self, entry: RosterEntry) -> Result<()> {
-        match self.inner.admit(entry).await {
-            Err(error)
-                if self.has(DiscoveryDefect::AdmitsWithoutApproval)
-                    && error.kind() == ErrorKind::AlreadyExists =>
-            {
-                Ok(())
-            }
-            answer => answer,
-        }
+        let result = self.inner.admit(entry).await;
+        self.hide_error(AdmitsWithoutApproval, ErrorKind::AlreadyExists, result)
     }
 
     async fn roster(&self) -> Result<Roster> {
@@ -267,25 +208,18 @@ impl Discovery for DefectiveDiscovery {
     }
 
     async fn remove_member(&self, node: NodeAddr) -> Result<()> {
-        if self.has(DiscoveryDefect::FailsSecondRemoval)
+        if self.has(FailsSecondRemoval)
             && let Some(entry) = self.inner.roster().await?.entry(node)
             && entry.removed
         {
             return Err(Error::new(ErrorKind::NotFound, "no such member"));
         }
-        match self.inner.remove_member(node).await {
-            Err(error)
-                if self.has(DiscoveryDefect::RemovesAliveMembers)
-                    && error.kind() == ErrorKind::Conflict =>
-            {
-                Ok(())
-            }
-            answer => answer,
-        }
+        let result = self.inner.remove_member(node).await;
+        self.hide_error(RemovesAliveMembers, ErrorKind::Conflict, result)
     }
 
     async fn rotate_key(&self, verifier: Option<PasswordVerifier>) -> Result<WriteResult> {
-        if self.has(DiscoveryDefect::IgnoresKeyRotation) {
+        if self.has(IgnoresKeyRotation) {
             return self.inner.services().await.map(|_| WriteResult::default());
         }
         self.inner.rotate_key(verifier).await
@@ -293,19 +227,16 @@ impl Discovery for DefectiveDiscovery {
 
     async fn watch_keys(&self) -> Result<tokio::sync::watch::Receiver<ClusterKeys>> {
         let keys = self.inner.watch_keys().await?;
-        if self.has(DiscoveryDefect::KeepsKeyAfterRemoval) {
-            let has_removals = self.inner.roster().await?.removal_count() > 0;
-            if has_removals {
-                let mut before = keys.borrow().clone();
-                before.key.removal_count = 0;
-                return Ok(tokio::sync::watch::channel(before).1);
-            }
+        if self.has(KeepsKeyAfterRemoval) && self.inner.roster().await?.removal_count() > 0 {
+            let mut before = keys.borrow().clone();
+            before.key.removal_count = 0;
+            return Ok(tokio::sync::watch::channel(before).1);
         }
         Ok(keys)
     }
 
     async fn leave(&self, limit: Duration) -> Result<()> {
-        if self.has(DiscoveryDefect::LeavesWithoutNotification) {
+        if self.has(LeavesWithoutNotification) {
             return self.inner.stop().await;
         }
         self.inner.leave(limit).await

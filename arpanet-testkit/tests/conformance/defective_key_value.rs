@@ -1,13 +1,16 @@
 //! A key-value store with one defect.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::kv::{Entry, HeldLock, Key, Revision, SessionId};
 use arpanet_core::watch::Watch;
 use arpanet_core::{Error, ErrorKind, KeyValue, Result};
+use arpanet_testkit::simulation::MemoryKeyValue;
 use async_trait::async_trait;
 use bytes::Bytes;
+
+use self::KeyValueDefect::*;
+use crate::defective::Defective;
 
 /// The defect of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,48 +28,24 @@ pub(crate) enum KeyValueDefect {
     WorksInMinority,
 }
 
-impl KeyValueDefect {
-    pub(crate) const ALL: &[(Self, &str)] = &[
-        (
-            Self::IgnoresRevisions,
-            "accepts_one_of_several_concurrent_swaps",
-        ),
-        (Self::IgnoresDeletions, "deletes_an_entry"),
-        (Self::IgnoresListPrefix, "lists_keys_by_prefix"),
-        (Self::IgnoresWatchPrefix, "watches_entries_by_prefix"),
-        (Self::SharesLocks, "a_lock_has_one_holder"),
-        (Self::UnlocksForOthers, "only_the_holder_releases_a_lock"),
-        (Self::ConstantFencingToken, "fencing_tokens_increase"),
-        (
-            Self::RenewsExpiredSessions,
-            "sessions_expire_without_renewal",
-        ),
-        (
-            Self::KeepsClosedSessions,
-            "closing_a_session_releases_its_locks",
-        ),
-        (Self::CampaignDoesNotWait, "a_campaign_waits_for_the_lock"),
-        (Self::WorksInMinority, "calls_fail_in_a_minority"),
-    ];
-}
+/// Each defect, and the test that must detect it.
+pub(crate) const DEFECTS: &[(KeyValueDefect, &str)] = &[
+    (IgnoresRevisions, "accepts_one_of_several_concurrent_swaps"),
+    (IgnoresDeletions, "deletes_an_entry"),
+    (IgnoresListPrefix, "lists_keys_by_prefix"),
+    (IgnoresWatchPrefix, "watches_entries_by_prefix"),
+    (SharesLocks, "a_lock_has_one_holder"),
+    (UnlocksForOthers, "only_the_holder_releases_a_lock"),
+    (ConstantFencingToken, "fencing_tokens_increase"),
+    (RenewsExpiredSessions, "sessions_expire_without_renewal"),
+    (KeepsClosedSessions, "closing_a_session_releases_its_locks"),
+    (CampaignDoesNotWait, "a_campaign_waits_for_the_lock"),
+    (WorksInMinority, "calls_fail_in_a_minority"),
+];
 
-#[derive(Debug)]
-pub(crate) struct DefectiveKeyValue {
-    inner: Arc<dyn KeyValue>,
-    defect: KeyValueDefect,
-}
-
-impl DefectiveKeyValue {
-    pub(crate) fn new(inner: Arc<dyn KeyValue>, defect: KeyValueDefect) -> Self {
-        Self { inner, defect }
-    }
-
-    fn has(&self, defect: KeyValueDefect) -> bool {
-        self.defect == defect
-    }
-
+impl Defective<MemoryKeyValue, KeyValueDefect> {
     fn adjust(&self, mut held: HeldLock) -> HeldLock {
-        if self.has(KeyValueDefect::ConstantFencingToken) {
+        if self.has(ConstantFencingToken) {
             held.fencing_token = 1;
         }
         held
@@ -74,16 +53,14 @@ impl DefectiveKeyValue {
 }
 
 #[async_trait]
-impl KeyValue for DefectiveKeyValue {
+impl KeyValue for Defective<MemoryKeyValue, KeyValueDefect> {
     fn name(&self) -> &'static str {
-        "broken"
+        "defective"
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
-        match self.inner.get(key).await {
-            Err(_) if self.has(KeyValueDefect::WorksInMinority) => Ok(None),
-            answer => answer,
-        }
+        let result = self.inner.get(key).await;
+        self.hide_error(WorksInMinority, ErrorKind::Unavailable, result)
     }
 
     async fn put(&self, key: &Key, value: Bytes) -> Result<Revision> {
@@ -96,21 +73,21 @@ impl KeyValue for DefectiveKeyValue {
         expected: Option<Revision>,
         value: Bytes,
     ) -> Result<Revision> {
-        if self.has(KeyValueDefect::IgnoresRevisions) {
+        if self.has(IgnoresRevisions) {
             return self.inner.put(key, value).await;
         }
         self.inner.compare_and_swap(key, expected, value).await
     }
 
     async fn delete(&self, key: &Key) -> Result<()> {
-        if self.has(KeyValueDefect::IgnoresDeletions) {
+        if self.has(IgnoresDeletions) {
             return self.inner.get(key).await.map(drop);
         }
         self.inner.delete(key).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Key>> {
-        let prefix = if self.has(KeyValueDefect::IgnoresListPrefix) {
+        let prefix = if self.has(IgnoresListPrefix) {
             ""
         } else {
             prefix
@@ -119,7 +96,7 @@ impl KeyValue for DefectiveKeyValue {
     }
 
     async fn watch(&self, prefix: &str) -> Result<Watch<Key, Entry>> {
-        let prefix = if self.has(KeyValueDefect::IgnoresWatchPrefix) {
+        let prefix = if self.has(IgnoresWatchPrefix) {
             ""
         } else {
             prefix
@@ -132,36 +109,29 @@ impl KeyValue for DefectiveKeyValue {
     }
 
     async fn renew_session(&self, session: &SessionId) -> Result<()> {
-        match self.inner.renew_session(session).await {
-            Err(_) if self.has(KeyValueDefect::RenewsExpiredSessions) => Ok(()),
-            answer => answer,
-        }
+        let result = self.inner.renew_session(session).await;
+        self.hide_error(RenewsExpiredSessions, ErrorKind::NotFound, result)
     }
 
     async fn close_session(&self, session: &SessionId) -> Result<()> {
-        if self.has(KeyValueDefect::KeepsClosedSessions) {
+        if self.has(KeepsClosedSessions) {
             return Ok(());
         }
         self.inner.close_session(session).await
     }
 
     async fn try_lock(&self, key: &Key, session: &SessionId) -> Result<Option<HeldLock>> {
-        if self.has(KeyValueDefect::SharesLocks) {
+        if self.has(SharesLocks) {
             self.inner.renew_session(session).await?;
             return Ok(Some(HeldLock::new(key.clone(), session.clone(), 1)));
         }
-        Ok(self
-            .inner
-            .try_lock(key, session)
-            .await?
-            .map(|held| self.adjust(held)))
+        let held = self.inner.try_lock(key, session).await?;
+        Ok(held.map(|held| self.adjust(held)))
     }
 
     async fn unlock(&self, key: &Key, session: &SessionId) -> Result<()> {
         match self.inner.holder(key).await? {
-            Some(held) if self.has(KeyValueDefect::UnlocksForOthers) => {
-                self.inner.unlock(key, &held.session).await
-            }
+            Some(held) if self.has(UnlocksForOthers) => self.inner.unlock(key, &held.session).await,
             _ => self.inner.unlock(key, session).await,
         }
     }
@@ -171,13 +141,10 @@ impl KeyValue for DefectiveKeyValue {
     }
 
     async fn campaign(&self, key: &Key, session: &SessionId) -> Result<HeldLock> {
-        if self.has(KeyValueDefect::CampaignDoesNotWait) {
+        if self.has(CampaignDoesNotWait) {
             let held = self.inner.try_lock(key, session).await?;
             return held.ok_or_else(|| Error::new(ErrorKind::Conflict, "the lock is held"));
         }
-        self.inner
-            .campaign(key, session)
-            .await
-            .map(|held| self.adjust(held))
+        Ok(self.adjust(self.inner.campaign(key, session).await?))
     }
 }

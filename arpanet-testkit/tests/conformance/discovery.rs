@@ -1,24 +1,28 @@
 //! Tests of the conformance suite for discovery.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arpanet_core::admission::Membership;
 use arpanet_core::discovery::{DiscoveryCapabilities, LayeredDiscovery};
 use arpanet_core::roster::{NodePublicKey, Role, RosterEntry};
 use arpanet_core::{Discovery, NodeAddr};
-use arpanet_testkit::conformance::{self, DiscoveryHarness, SuiteReport, TestOutcome};
+use arpanet_testkit::conformance::{self, DiscoveryHarness, SuiteReport};
 use arpanet_testkit::simulation::World;
 use async_trait::async_trait;
 
-use crate::defective_discovery::{DefectiveDiscovery, DiscoveryDefect};
+use crate::defective::{Defective, assert_detected};
+use crate::defective_discovery::{DEFECTS, DiscoveryDefect};
+
+const ALL_FEATURES: DiscoveryCapabilities = DiscoveryCapabilities::all().with_key_rotation();
 
 struct SimulatedDiscovery {
     world: World,
     memberships: Vec<Membership>,
     capabilities: DiscoveryCapabilities,
     defect: Option<DiscoveryDefect>,
-    joining_nodes: std::sync::atomic::AtomicU8,
+    joining_nodes: AtomicU8,
 }
 
 impl SimulatedDiscovery {
@@ -47,10 +51,10 @@ impl DiscoveryHarness for SimulatedDiscovery {
 
     fn discovery(&self, node: usize) -> Arc<dyn Discovery> {
         let discovery = self.world.discovery(self.node(node));
-        let discovery = Arc::new(discovery.with_capabilities(self.capabilities));
+        let inner = discovery.with_capabilities(self.capabilities);
         match self.defect {
-            Some(defect) => Arc::new(DefectiveDiscovery::new(discovery, defect)),
-            None => discovery,
+            Some(defect) => Arc::new(Defective { inner, defect }),
+            None => Arc::new(inner),
         }
     }
 
@@ -75,9 +79,7 @@ impl DiscoveryHarness for SimulatedDiscovery {
     }
 
     fn joining_node(&self, node: NodeAddr, name: &str) -> Option<RosterEntry> {
-        let number = self
-            .joining_nodes
-            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let number = self.joining_nodes.fetch_add(1, Ordering::Relaxed);
         let public_key = NodePublicKey::from_bytes([200 + number; 32]);
         let name = name.parse().unwrap();
         Some(RosterEntry::new(node, name, Role::Server, public_key, 1))
@@ -93,14 +95,10 @@ async fn report(
 
 #[tokio::test(start_paused = true)]
 async fn simulation_passes_the_suite() {
-    let report = report(DiscoveryCapabilities::all().with_key_rotation(), None).await;
+    let report = report(ALL_FEATURES, None).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
-    assert_eq!(
-        skipped,
-        ["missing_key_rotation_returns_unsupported"],
-        "{report}"
-    );
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
+    assert_eq!(skipped, ["missing_key_rotation_returns_unsupported"]);
     assert!(report.tests().len() > 40);
 }
 
@@ -119,12 +117,12 @@ impl DiscoveryHarness for LayeredDiscoveryHarness {
 
     fn discovery(&self, node: usize) -> Arc<dyn Discovery> {
         let mut layered = self.layered.lock().unwrap();
-        let there = layered.entry(node).or_insert_with(|| {
+        let discovery = layered.entry(node).or_insert_with(|| {
             let (members, catalog) = (&self.members, &self.catalog);
             let layered = LayeredDiscovery::new(members.discovery(node), catalog.discovery(node));
             Arc::new(layered)
         });
-        Arc::clone(there) as _
+        Arc::clone(discovery) as _
     }
 
     async fn kill(&self, node: usize) {
@@ -163,19 +161,14 @@ async fn layered_discovery_passes_the_suite() {
         .without_records()
         .without_admission();
     let report = conformance::discovery(async || LayeredDiscoveryHarness {
-        members: SimulatedDiscovery::new(DiscoveryCapabilities::all().with_key_rotation(), None)
-            .await,
+        members: SimulatedDiscovery::new(ALL_FEATURES, None).await,
         catalog: SimulatedDiscovery::new(limited, None).await,
         layered: Mutex::default(),
     })
     .await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
-    assert_eq!(
-        skipped,
-        ["missing_key_rotation_returns_unsupported"],
-        "{report}"
-    );
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
+    assert_eq!(skipped, ["missing_key_rotation_returns_unsupported"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,7 +178,7 @@ async fn skips_and_reports_unsupported_features() {
         .without_admission();
     let report = report(limited, None).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
     assert!(skipped.contains(&"rejects_invalid_records"), "{report}");
     assert!(skipped.contains(&"a_node_can_remove_itself"), "{report}");
     assert!(!skipped.contains(&"missing_features_return_unsupported"));
@@ -200,22 +193,5 @@ async fn skips_and_reports_unsupported_features() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_every_defect() {
-    for (defect, name) in DiscoveryDefect::ALL {
-        let report = report(
-            DiscoveryCapabilities::all().with_key_rotation(),
-            Some(*defect),
-        )
-        .await;
-        let check = report
-            .failed()
-            .find(|check| check.name() == *name)
-            .unwrap_or_else(|| panic!("{name} did not detect {defect:?}: {report}"));
-        assert!(matches!(check.outcome(), TestOutcome::Failed(seen) if !seen.is_empty()));
-        assert!(report.to_string().contains(check.requirement()));
-        // A defect affects only some of the tests.
-        assert!(
-            report.failed().count() < report.tests().len() / 2,
-            "{defect:?}: {report}"
-        );
-    }
+    assert_detected(DEFECTS, |defect| report(ALL_FEATURES, Some(defect))).await;
 }

@@ -7,7 +7,8 @@ use arpanet_testkit::conformance::{self, KeyValueHarness, SuiteReport};
 use arpanet_testkit::simulation::World;
 use async_trait::async_trait;
 
-use crate::defective_key_value::{DefectiveKeyValue, KeyValueDefect};
+use crate::defective::{Defective, assert_detected};
+use crate::defective_key_value::{DEFECTS, KeyValueDefect};
 
 const NODES: [&str; 3] = ["0.1", "0.2", "0.3"];
 
@@ -23,10 +24,10 @@ impl KeyValueHarness for SimulatedKeyValue {
     }
 
     fn key_value(&self, node: usize) -> Arc<dyn KeyValue> {
-        let inner = Arc::new(self.world.key_value(NODES[node]));
+        let inner = self.world.key_value(NODES[node]);
         match self.defect {
-            Some(defect) => Arc::new(DefectiveKeyValue::new(inner, defect)),
-            None => inner,
+            Some(defect) => Arc::new(Defective { inner, defect }),
+            None => Arc::new(inner),
         }
     }
 
@@ -65,13 +66,5 @@ async fn simulation_passes_the_suite() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_every_defect() {
-    for (defect, name) in KeyValueDefect::ALL {
-        let report = report(Some(*defect)).await;
-        let found = report.failed().any(|check| check.name() == *name);
-        assert!(found, "{name} did not detect {defect:?}: {report}");
-        assert!(
-            report.failed().count() < report.tests().len() / 2,
-            "{defect:?}: {report}"
-        );
-    }
+    assert_detected(DEFECTS, |defect| report(Some(defect))).await;
 }

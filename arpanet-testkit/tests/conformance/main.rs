@@ -1,6 +1,7 @@
 //! The simulated backends pass the conformance suites, and the suites detect backends with defects.
 #![allow(clippy::unwrap_used)]
 
+mod defective;
 mod defective_discovery;
 mod defective_key_value;
 mod defective_overlay;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{NetNamespace, OverlayCapabilities};
 use arpanet_core::{ErrorKind, NodeAddr, Overlay};
-use arpanet_testkit::conformance::{
-    self, OverlayHarness, PingResult, PingSource, SuiteReport, TestOutcome,
-};
+use arpanet_testkit::conformance::{self, OverlayHarness, PingResult, PingSource, SuiteReport};
 use arpanet_testkit::simulation::World;
 use async_trait::async_trait;
 
-use crate::defective_overlay::{DefectiveOverlay, OverlayDefect};
+use crate::defective::{Defective, assert_detected};
+use crate::defective_overlay::{DEFECTS, OverlayDefect};
+
+const ALL_FEATURES: OverlayCapabilities = OverlayCapabilities::all();
 
 struct SimulatedOverlay {
     world: World,
@@ -46,10 +47,10 @@ impl OverlayHarness for SimulatedOverlay {
 
     fn overlay(&self, node: usize) -> Arc<dyn Overlay> {
         let overlay = self.world.overlay(self.node(node));
-        let overlay = Arc::new(overlay.with_capabilities(self.capabilities));
+        let inner = overlay.with_capabilities(self.capabilities);
         match self.defect {
-            Some(defect) => Arc::new(DefectiveOverlay::new(overlay, defect)),
-            None => overlay,
+            Some(defect) => Arc::new(Defective { inner, defect }),
+            None => Arc::new(inner),
         }
     }
 
@@ -112,9 +113,9 @@ async fn report(capabilities: OverlayCapabilities, defect: Option<OverlayDefect>
 
 #[tokio::test(start_paused = true)]
 async fn simulation_passes_the_suite() {
-    let report = report(OverlayCapabilities::all(), None).await;
+    let report = report(ALL_FEATURES, None).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
     assert_eq!(skipped, ["missing_attach_returns_unsupported"]);
     assert!(report.tests().len() > 30);
 }
@@ -123,7 +124,7 @@ async fn simulation_passes_the_suite() {
 async fn skips_and_reports_unsupported_features() {
     let report = report(OverlayCapabilities::all().without_attach(), None).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
     assert!(
         skipped.contains(&"an_attached_address_is_reachable"),
         "{report}"
@@ -133,16 +134,5 @@ async fn skips_and_reports_unsupported_features() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_every_defect() {
-    for (defect, name) in OverlayDefect::ALL {
-        let report = report(OverlayCapabilities::all(), Some(*defect)).await;
-        let check = report
-            .failed()
-            .find(|check| check.name() == *name)
-            .unwrap_or_else(|| panic!("{name} did not detect {defect:?}: {report}"));
-        assert!(matches!(check.outcome(), TestOutcome::Failed(seen) if !seen.is_empty()));
-        assert!(
-            report.failed().count() < report.tests().len() / 2,
-            "{defect:?}: {report}"
-        );
-    }
+    assert_detected(DEFECTS, |defect| report(ALL_FEATURES, Some(defect))).await;
 }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use arpanet_core::Runtime;
 use arpanet_core::runtime::RuntimeCapabilities;
-use arpanet_testkit::conformance::{self, RuntimeHarness, SuiteReport, TestOutcome, TestProgram};
+use arpanet_testkit::conformance::{self, RuntimeHarness, SuiteReport, TestProgram};
 use arpanet_testkit::simulation::World;
 use async_trait::async_trait;
 
-use crate::defective_runtime::{DefectiveRuntime, RuntimeDefect};
+use crate::defective::{Defective, assert_detected};
+use crate::defective_runtime::{DEFECTS, RuntimeDefect};
+
+const ALL_FEATURES: RuntimeCapabilities = RuntimeCapabilities::all();
 
 struct SimulatedRuntime {
     world: World,
@@ -20,10 +23,10 @@ struct SimulatedRuntime {
 impl RuntimeHarness for SimulatedRuntime {
     fn runtime(&self) -> Arc<dyn Runtime> {
         let runtime = self.world.runtime("0.1");
-        let runtime = Arc::new(runtime.with_capabilities(self.capabilities));
+        let inner = runtime.with_capabilities(self.capabilities);
         match self.defect {
-            Some(defect) => Arc::new(DefectiveRuntime::new(runtime, defect)),
-            None => runtime,
+            Some(defect) => Arc::new(Defective { inner, defect }),
+            None => Arc::new(inner),
         }
     }
 
@@ -78,7 +81,7 @@ async fn report(capabilities: RuntimeCapabilities, defect: Option<RuntimeDefect>
 
 #[tokio::test(start_paused = true)]
 async fn simulation_passes_the_suite() {
-    let report = report(RuntimeCapabilities::all(), None).await;
+    let report = report(ALL_FEATURES, None).await;
     report.assert_passed();
     assert_eq!(report.skipped().count(), 0, "{report}");
     assert!(report.tests().len() > 30);
@@ -93,7 +96,7 @@ async fn skips_and_reports_unsupported_features() {
         .without_resolver();
     let report = report(limited, None).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
     assert!(skipped.contains(&"reports_a_missing_command"), "{report}");
     assert!(
         skipped.contains(&"does_not_pull_existing_images"),
@@ -104,16 +107,5 @@ async fn skips_and_reports_unsupported_features() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_every_defect() {
-    for (defect, name) in RuntimeDefect::ALL {
-        let report = report(RuntimeCapabilities::all(), Some(*defect)).await;
-        let check = report
-            .failed()
-            .find(|check| check.name() == *name)
-            .unwrap_or_else(|| panic!("{name} did not detect {defect:?}: {report}"));
-        assert!(matches!(check.outcome(), TestOutcome::Failed(seen) if !seen.is_empty()));
-        assert!(
-            report.failed().count() < report.tests().len() / 2,
-            "{defect:?}: {report}"
-        );
-    }
+    assert_detected(DEFECTS, |defect| report(ALL_FEATURES, Some(defect))).await;
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::time::Instant;
 
 use super::state::{HostHandle, WorldState};
 use super::underlay_state::HostIndex;
@@ -55,11 +54,11 @@ impl MemoryAdmission {
                 Error::new(ErrorKind::Unavailable, message)
                     .with_hint("is arpanet2 running there? a seed must be a boot or server node")
             })?;
-            let seed_is = &process.membership.local_node;
-            if !seed_is.role.admits() {
+            let seed_node = &process.membership.local_node;
+            if !seed_node.role.admits() {
                 let message = format!(
                     "{} is a client and does not admit other nodes",
-                    seed_is.node
+                    seed_node.node
                 );
                 return Err(Error::new(ErrorKind::PermissionDenied, message)
                     .with_hint("use the boot node or a server as the seed"));
@@ -71,8 +70,8 @@ impl MemoryAdmission {
                     "the password is wrong",
                 ));
             }
-            if seed_is.node != seed.node {
-                let message = format!("{} is {}, not {}", seed.endpoint, seed_is.node, seed.node);
+            if seed_node.node != seed.node {
+                let message = format!("{} is {}, not {}", seed.endpoint, seed_node.node, seed.node);
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
             let public_key = state.hosts[host].public_key;
@@ -91,10 +90,8 @@ impl MemoryAdmission {
 
     fn round_trip(&self, seed: Seed) -> Result<Duration> {
         self.handle.with_state(|state, host| {
-            Ok(state
-                .host_by_endpoint(seed.endpoint)
-                .filter(|at| state.network.is_linked(host, *at))
-                .map_or(CONNECT_TIMEOUT, |at| state.network.delay(host, at) * 2))
+            let seed = find_seed(state, host, seed);
+            Ok(seed.map_or(CONNECT_TIMEOUT, |at| state.network.delay(host, at) * 2))
         })
     }
 }
@@ -153,15 +150,15 @@ impl Admission for MemoryAdmission {
         seed: Seed,
         replace: bool,
     ) -> Result<Membership> {
-        let named = |error: Error| error.operation("join").backend(BACKEND);
+        let with_context = |error: Error| error.operation("join").backend(BACKEND);
         let _busy = self.handle.track_operation();
         tokio::time::sleep(self.round_trip(seed)?).await;
-        let proven = self.connect(password, me, seed).map_err(named)?;
-        let roster = proven
+        let accepted = self.connect(password, me, seed).map_err(with_context)?;
+        let roster = accepted
             .policy
-            .admit(proven.joining_node, replace)
+            .admit(accepted.joining_node, replace)
             .await
-            .map_err(named)?;
+            .map_err(with_context)?;
         self.handle
             .with_state(|state, host| {
                 find_seed(state, host, seed)?;
@@ -170,18 +167,17 @@ impl Admission for MemoryAdmission {
                 }
                 Ok(())
             })
-            .map_err(named)?;
-        let Membership {
-            cluster,
-            key,
-            password_verifier: verifier,
-            ..
-        } = proven.membership;
-        let verifier = verifier.filter(|_| me.role.admits());
-        Ok(
-            Membership::new(me.clone(), proven.public_key, cluster, key, roster)
-                .with_password_verifier(verifier),
-        )
+            .map_err(with_context)?;
+        let seed = accepted.membership;
+        let verifier = seed.password_verifier.filter(|_| me.role.admits());
+        let membership = Membership::new(
+            me.clone(),
+            accepted.public_key,
+            seed.cluster,
+            seed.key,
+            roster,
+        );
+        Ok(membership.with_password_verifier(verifier))
     }
 
     async fn create_password_verifier(&self, password: &Password) -> Result<PasswordVerifier> {
@@ -241,7 +237,7 @@ impl MembershipStore for MemoryStore {
     async fn save(&self, membership: &Membership) -> Result<()> {
         let _busy = self.handle.track_operation();
         // Simulates the duration of a write. A cancelled call stores nothing.
-        tokio::time::sleep_until(Instant::now() + Duration::from_millis(1)).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
         self.handle.with_state(|state, host| {
             if state.hosts[host].saved_membership.as_ref() != Some(membership) {
                 state.hosts[host].saved_membership = Some(membership.clone());

@@ -34,12 +34,12 @@ pub(super) enum SimulatedProgram {
 
 impl SimulatedProgram {
     pub(super) fn parse(command: &[String], env: &Environment) -> Result<Self> {
-        let all_published: Vec<&str> = command.iter().map(String::as_str).collect();
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
         let lines = |count: &str| -> String {
             let count = count.parse::<usize>().unwrap_or(0);
             (1..=count).map(|line| format!("line {line}\n")).collect()
         };
-        Ok(match all_published.as_slice() {
+        Ok(match words.as_slice() {
             ["exit", code] => Self::Print(String::new(), String::new(), parse_exit_code(code)?),
             ["print", text] => Self::Print(format!("{text}\n"), String::new(), 0),
             ["print-both", out, err] => Self::Print(format!("{out}\n"), format!("{err}\n"), 0),
@@ -90,8 +90,8 @@ pub(super) fn not_running(name: &ContainerName) -> Error {
 impl SimulatedContainer {
     /// Runs a shell command. Unknown commands succeed or fail according to the container's fault.
     fn run_shell(&self, line: &str, env: &Environment) -> Result<SimulatedProgram> {
-        let all_published: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Ok(match SimulatedProgram::parse(&all_published, env)? {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        Ok(match SimulatedProgram::parse(&words, env)? {
             SimulatedProgram::Forever => match &self.fault {
                 None => SimulatedProgram::Print(String::new(), String::new(), 0),
                 Some(ContainerFault::Fails(why)) => {
@@ -160,16 +160,15 @@ impl ContainerEngine {
         self.hub.get_or_insert_default().clone()
     }
 
-    /// Stops or starts the engine. Returns whether its state changed.
-    pub(super) fn set_stopped(&mut self, away: bool) -> bool {
-        let before = std::mem::replace(&mut self.is_stopped, away);
+    /// Stops or starts the engine.
+    pub(super) fn set_stopped(&mut self, is_stopped: bool) {
+        self.is_stopped = is_stopped;
         if let Some(hub) = &self.hub
-            && away
+            && is_stopped
         {
             hub.set_stale(true);
         }
         self.publish_all();
-        before != away
     }
 
     /// Publishes all containers, unless the engine is stopped.
@@ -220,18 +219,13 @@ impl ContainerEngine {
             let message = format!("the container {name} has neither image nor command");
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        if let Some(held) = self.containers.get(name) {
-            if held.requested_spec == *spec {
-                return Ok((held.container.clone(), false));
+        if let Some(existing) = self.containers.get(name) {
+            if existing.requested_spec == *spec {
+                return Ok((existing.container.clone(), false));
             }
             let message = format!("the container {name} exists with another spec");
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        let program = match SimulatedProgram::parse(&spec.command, &spec.env) {
-            Ok(program) => program,
-            // Like a real engine, reports an invalid command at the start.
-            Err(_) => SimulatedProgram::Forever,
-        };
         self.created_count += 1;
         let container = Container::new(
             name.clone(),
@@ -239,12 +233,13 @@ impl ContainerEngine {
             spec.clone(),
             now,
         )
-        .namespace(Some(router.make_namespace(host)));
+        .namespace(Some(router.make_namespace()));
         let simulated = SimulatedContainer {
             container: container.clone(),
             requested_spec: spec.clone(),
             resolver: None,
-            program,
+            // Like a real engine, parses the command at the start.
+            program: SimulatedProgram::Forever,
             output: Vec::new(),
             fault: None,
         };
@@ -313,7 +308,6 @@ impl ContainerEngine {
     /// Starts a container. Returns whether it was not running.
     pub(super) fn start(
         &mut self,
-        host: HostIndex,
         router: &mut SimulatedRouter,
         name: &ContainerName,
         now: SystemTime,
@@ -325,7 +319,7 @@ impl ContainerEngine {
         let spec = &simulated.container.spec;
         simulated.program = SimulatedProgram::parse(&spec.command, &spec.env)?;
         if simulated.container.namespace.is_none() {
-            simulated.container.namespace = Some(router.make_namespace(host));
+            simulated.container.namespace = Some(router.make_namespace());
         }
         simulated.container.state = ContainerState::Running;
         if simulated.program == SimulatedProgram::IgnoreTerm {
@@ -389,12 +383,7 @@ impl ContainerEngine {
     }
 
     /// Starts the containers with the restart policy `Always`.
-    pub(super) fn regain_power(
-        &mut self,
-        host: HostIndex,
-        router: &mut SimulatedRouter,
-        now: SystemTime,
-    ) {
+    pub(super) fn regain_power(&mut self, router: &mut SimulatedRouter, now: SystemTime) {
         let names: Vec<ContainerName> = self
             .containers
             .values()
@@ -406,14 +395,13 @@ impl ContainerEngine {
             .collect();
         for name in names {
             // Cannot fail, because the container ran before.
-            let _ = self.start(host, router, &name, now);
+            let _ = self.start(router, &name, now);
         }
     }
 
     /// Restarts a container that exited, if its restart policy requires it.
     pub(super) fn restart_by_policy(
         &mut self,
-        host: HostIndex,
         router: &mut SimulatedRouter,
         name: &ContainerName,
         code: i32,
@@ -425,7 +413,7 @@ impl ContainerEngine {
             _ => true,
         };
         if again {
-            self.start(host, router, name, now)?;
+            self.start(router, name, now)?;
         }
         Ok(())
     }

@@ -208,14 +208,12 @@ impl Discovery for MemoryDiscovery {
             {
                 return Ok(now);
             }
-            let detection = state.detection;
             let at = &mut state.hosts[host];
             at.discovery_starts += 1;
             at.discovery = Some(DiscoveryProcess::new(
                 (host, at.endpoint),
                 membership,
                 at.discovery_starts,
-                detection,
             ));
             Ok(state.announce_start(host, now))
         })?;
@@ -233,17 +231,13 @@ impl Discovery for MemoryDiscovery {
     }
 
     async fn register(&self, instance: Instance) -> Result<WriteResult> {
-        self.with_member_process("register", |process, _| process.membership.local_node.node)
-            .and_then(|me| {
-                if instance.node == me {
-                    return Ok(());
-                }
-                let message = format!(
-                    "{} runs on {}, but {me} can register only its own instances",
-                    instance.id, instance.node
-                );
-                Err(Error::new(ErrorKind::InvalidInput, message).backend(BACKEND))
-            })?;
+        let (_, me) = self.with_member_process("register", |process, _| process.identity())?;
+        if instance.node != me {
+            let Instance { id, node, .. } = instance;
+            let message =
+                format!("{id} runs on {node}, but {me} can register only its own instances");
+            return Err(Error::new(ErrorKind::InvalidInput, message).backend(BACKEND));
+        }
         self.check_record_limit("register", |own| own.instances.contains_key(&instance.id))?;
         let pending_ack = self.update_own_state("register", |own| {
             if own.instances.get(&instance.id) == Some(&instance) {
@@ -262,12 +256,7 @@ impl Discovery for MemoryDiscovery {
     }
 
     async fn lookup(&self, service: &ServiceName) -> Result<Vec<Instance>> {
-        self.with_member_process("lookup", |process, now| {
-            process
-                .passing_instances(now, |instance| instance.service == *service)
-                .into_values()
-                .collect()
-        })
+        self.with_member_process("lookup", |process, now| process.lookup(service, now))
     }
 
     async fn services(&self) -> Result<Vec<ServiceSummary>> {
@@ -385,7 +374,7 @@ impl Discovery for MemoryDiscovery {
                 }
                 Ok(acknowledged_at)
             })
-            .map_err(|error| error.operation("forget").backend(BACKEND))?;
+            .map_err(|error| error.operation("remove a member").backend(BACKEND))?;
         let _busy = self.handle.track_operation();
         tokio::time::sleep_until(acknowledged_at).await;
         Ok(())

@@ -3,17 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::state::Detection;
 use super::underlay_state::HostIndex;
 use arpanet_core::admission::{ClusterKeys, Membership};
 use arpanet_core::discovery::{Health, Instance, Member, MemberState, Record, RecordKey};
 use arpanet_core::roster::{MergeResult, NodePublicKey, Roster, RosterEntry};
 use arpanet_core::watch::WatchHub;
-use arpanet_core::{Error, ErrorKind, InstanceId, NodeAddr, Result};
+use arpanet_core::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
+
+/// Times after which an unreachable node is suspect and down.
+pub(super) const SUSPECT_AFTER: Duration = Duration::from_millis(500);
+pub(super) const DOWN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// All data that a node publishes. The highest (incarnation, version) is the latest.
 #[derive(Debug, Clone, Default)]
@@ -62,8 +66,8 @@ pub(super) struct PeerView {
 enum Visibility {
     /// The node left, or it does not hold its address.
     Hidden,
-    Alive(NodeAddr),
-    Suspended(NodeAddr),
+    Alive,
+    Suspended,
 }
 
 /// The discovery process of a host.
@@ -77,7 +81,6 @@ pub(super) struct DiscoveryProcess {
     /// Admissions that wait for the approval of other members.
     pub(super) pending_admissions: Vec<RosterEntry>,
     pub(super) keys: tokio::sync::watch::Sender<ClusterKeys>,
-    detection: Detection,
     instances: Option<WatchHub<InstanceId, Instance>>,
     members: Option<WatchHub<NodeAddr, Member>>,
     records: Option<WatchHub<(NodeAddr, RecordKey), Record>>,
@@ -88,7 +91,6 @@ impl DiscoveryProcess {
         (me, endpoint): (HostIndex, SocketAddr),
         membership: &Membership,
         incarnation: u64,
-        detection: Detection,
     ) -> Self {
         let own = PeerView {
             public_key: membership.public_key,
@@ -108,7 +110,6 @@ impl DiscoveryProcess {
             views: BTreeMap::from([(me, own)]),
             pending_admissions: Vec::new(),
             keys: tokio::sync::watch::Sender::new(membership.keys()),
-            detection,
             instances: None,
             members: None,
             records: None,
@@ -136,6 +137,11 @@ impl DiscoveryProcess {
 
     pub(super) fn own_state(&self) -> Arc<PublishedState> {
         Arc::clone(&self.views[&self.host].state)
+    }
+
+    /// Returns this node's public key and address.
+    pub(super) const fn identity(&self) -> (NodePublicKey, NodeAddr) {
+        (self.membership.public_key, self.membership.local_node.node)
     }
 
     /// Changes this node's published state. Returns `None` if nothing changed.
@@ -222,11 +228,11 @@ impl DiscoveryProcess {
         if Arc::ptr_eq(&self.roster, other) {
             return RosterUpdate::Unchanged;
         }
-        let is_new = other
+        let different = other
             .entries()
             .filter(|entry| self.roster.entry(entry.node) != Some(*entry));
         let mut merged = Roster::clone(&self.roster);
-        let updated: BTreeSet<NodeAddr> = is_new
+        let updated: BTreeSet<NodeAddr> = different
             .filter(|entry| merged.merge(RosterEntry::clone(entry)) == MergeResult::Applied)
             .map(|entry| entry.node)
             .collect();
@@ -258,12 +264,9 @@ impl DiscoveryProcess {
     }
 
     pub(super) fn member_state(&self, view: &PeerView, now: Instant) -> MemberState {
-        match view
-            .unreachable_since
-            .map(|unreachable_since| now.saturating_duration_since(unreachable_since))
-        {
-            Some(elapsed) if elapsed >= self.detection.down => MemberState::Down,
-            Some(elapsed) if elapsed >= self.detection.suspect => MemberState::Suspect,
+        match view.unreachable_since.map(|since| now - since) {
+            Some(elapsed) if elapsed >= DOWN_AFTER => MemberState::Down,
+            Some(elapsed) if elapsed >= SUSPECT_AFTER => MemberState::Suspect,
             _ => MemberState::Alive,
         }
     }
@@ -279,8 +282,8 @@ impl DiscoveryProcess {
         };
         match self.member_state(view, now) {
             _ if !holds => Visibility::Hidden,
-            MemberState::Down => Visibility::Suspended(view.node),
-            _ => Visibility::Alive(view.node),
+            MemberState::Down => Visibility::Suspended,
+            _ => Visibility::Alive,
         }
     }
 
@@ -313,21 +316,14 @@ impl DiscoveryProcess {
             }
         }
         if let Some(hub) = &self.records {
-            if let Visibility::Alive(node) | Visibility::Suspended(node) = was {
-                for key in before.records.keys() {
-                    if has_moved(was, is) || !view.state.records.contains_key(key) {
-                        hub.remove(&(node, key.clone()));
-                    }
+            for key in before.records.keys() {
+                let kept = is != Visibility::Hidden && view.state.records.contains_key(key);
+                if was != Visibility::Hidden && !kept {
+                    hub.remove(&(view.node, key.clone()));
                 }
             }
-            if let Visibility::Alive(node) | Visibility::Suspended(node) = is {
-                for (key, value) in &view.state.records {
-                    let suspended = matches!(is, Visibility::Suspended(_));
-                    hub.upsert(
-                        (node, key.clone()),
-                        Record::new(value.clone()).suspended(suspended),
-                    );
-                }
+            for (key, record) in visible_records(view, is) {
+                hub.upsert(key, record);
             }
         }
     }
@@ -403,15 +399,14 @@ impl DiscoveryProcess {
             .iter()
             .filter(|(owner, _)| **owner != self.host)
             .filter_map(move |(owner, view)| match self.visibility(view, now) {
-                Visibility::Alive(node) => Some((*owner, node)),
-                Visibility::Hidden | Visibility::Suspended(_) => None,
+                Visibility::Alive => Some((*owner, view.node)),
+                Visibility::Hidden | Visibility::Suspended => None,
             })
     }
 
     fn is_indirect(&self, view: &PeerView, now: Instant) -> bool {
-        view.indirect_since.is_some_and(|unreachable_since| {
-            now.saturating_duration_since(unreachable_since) >= self.detection.down
-        })
+        view.indirect_since
+            .is_some_and(|since| now - since >= DOWN_AFTER)
     }
 
     /// Returns all instances, regardless of their health.
@@ -428,43 +423,18 @@ impl DiscoveryProcess {
         all
     }
 
-    /// Returns the healthy instances that match a filter.
-    pub(super) fn passing_instances(
-        &self,
-        now: Instant,
-        matches_filter: impl Fn(&Instance) -> bool,
-    ) -> BTreeMap<InstanceId, Instance> {
+    /// Returns the healthy instances of a service, sorted by id.
+    pub(super) fn lookup(&self, service: &ServiceName, now: Instant) -> Vec<Instance> {
         let mut found = BTreeMap::new();
-        for view in self.views.values() {
-            let visibility = self.visibility(view, now);
+        let is_alive = |view: &&PeerView| self.visibility(view, now) == Visibility::Alive;
+        for view in self.views.values().filter(is_alive) {
             for (id, instance) in &view.state.instances {
-                if !matches_filter(instance) {
-                    continue;
-                }
-                if let Some(shown) = visible_instance(instance, visibility)
-                    && shown.health == Health::Passing
-                {
-                    found.entry(id.clone()).or_insert(shown);
+                if instance.service == *service && instance.health == Health::Passing {
+                    found.entry(id).or_insert(instance);
                 }
             }
         }
-        found
-    }
-
-    fn all_records(&self, now: Instant) -> BTreeMap<(NodeAddr, RecordKey), Record> {
-        let mut all = BTreeMap::new();
-        for view in self.views.values() {
-            let (node, suspended) = match self.visibility(view, now) {
-                Visibility::Hidden => continue,
-                Visibility::Alive(node) => (node, false),
-                Visibility::Suspended(node) => (node, true),
-            };
-            for (key, value) in &view.state.records {
-                let record = Record::new(value.clone()).suspended(suspended);
-                all.insert((node, key.clone()), record);
-            }
-        }
-        all
+        found.into_values().cloned().collect()
     }
 
     pub(super) fn instance_hub(&mut self, now: Instant) -> WatchHub<InstanceId, Instance> {
@@ -490,7 +460,8 @@ impl DiscoveryProcess {
             return hub.clone();
         }
         let hub = WatchHub::new();
-        hub.replace(self.all_records(now));
+        let records = |view| visible_records(view, self.visibility(view, now));
+        hub.replace(self.views.values().flat_map(records).collect());
         self.records.insert(hub).clone()
     }
 
@@ -498,8 +469,8 @@ impl DiscoveryProcess {
     pub(super) fn detect_failures(&mut self, now: Instant) {
         for (owner, view) in &self.views {
             // Repeated notifications have no effect, because the hubs compare values.
-            if let Visibility::Suspended(node) = self.visibility(view, now) {
-                self.notify_watches(*owner, &view.state, Visibility::Alive(node), now);
+            if self.visibility(view, now) == Visibility::Suspended {
+                self.notify_watches(*owner, &view.state, Visibility::Alive, now);
             }
             if view.unreachable_since.is_some() || view.indirect_since.is_some() {
                 self.notify_member(*owner, now);
@@ -526,18 +497,18 @@ impl Drop for DiscoveryProcess {
 fn visible_instance(instance: &Instance, visibility: Visibility) -> Option<Instance> {
     match visibility {
         Visibility::Hidden => None,
-        Visibility::Alive(_) => Some(instance.clone()),
-        Visibility::Suspended(_) => Some(instance.clone().health(Health::Suspended)),
+        Visibility::Alive => Some(instance.clone()),
+        Visibility::Suspended => Some(instance.clone().health(Health::Suspended)),
     }
 }
 
-fn has_moved(was: Visibility, is: Visibility) -> bool {
-    match (was, is) {
-        (_, Visibility::Hidden) => true,
-        (
-            Visibility::Alive(before) | Visibility::Suspended(before),
-            Visibility::Alive(after) | Visibility::Suspended(after),
-        ) => before != after,
-        (Visibility::Hidden, _) => false,
-    }
+fn visible_records(
+    view: &PeerView,
+    visibility: Visibility,
+) -> impl Iterator<Item = ((NodeAddr, RecordKey), Record)> {
+    let records = (visibility != Visibility::Hidden).then_some(&view.state.records);
+    records.into_iter().flatten().map(move |(key, value)| {
+        let record = Record::new(value.clone()).suspended(visibility == Visibility::Suspended);
+        ((view.node, key.clone()), record)
+    })
 }

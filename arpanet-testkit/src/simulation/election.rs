@@ -39,7 +39,7 @@ impl Drop for PendingAdmission<'_> {
 }
 
 pub(super) async fn admit(handle: &HostHandle, entry: RosterEntry) -> Result<()> {
-    let asked = handle.with_state(|state, host| {
+    let approved_at = handle.with_state(|state, host| {
         let now = Instant::now();
         let process = process(state, host)?;
         process.check_membership()?;
@@ -55,7 +55,7 @@ pub(super) async fn admit(handle: &HostHandle, entry: RosterEntry) -> Result<()>
             .max();
         Ok(Some(now + longest.unwrap_or_default() * 2))
     })?;
-    let Some(answered) = asked else {
+    let Some(approved_at) = approved_at else {
         return Ok(());
     };
     let request = PendingAdmission {
@@ -63,7 +63,7 @@ pub(super) async fn admit(handle: &HostHandle, entry: RosterEntry) -> Result<()>
         public_key: entry.public_key,
         node: entry.node,
     };
-    tokio::time::sleep_until(answered).await;
+    tokio::time::sleep_until(approved_at).await;
     wait_for_alive_members(handle).await?;
     let acknowledged_at = handle.with_state(|state, host| {
         let now = Instant::now();
@@ -89,37 +89,39 @@ pub(super) async fn admit(handle: &HostHandle, entry: RosterEntry) -> Result<()>
 }
 
 fn is_admitted(roster: &Roster, entry: &RosterEntry) -> bool {
-    roster.holder(entry.node).is_some_and(|held| {
-        held.public_key == entry.public_key && held.generation >= entry.generation
+    roster.holder(entry.node).is_some_and(|existing| {
+        existing.public_key == entry.public_key && existing.generation >= entry.generation
     })
 }
 
 /// Rejects a taken address or name. The address of a dead node is available to the next generation, and the address of
 /// a removed node to everyone else.
 fn check_available(process: &DiscoveryProcess, entry: &RosterEntry, now: Instant) -> Result<()> {
-    let taken_by = |what: String, held: &RosterEntry| {
-        let message = format!("{what} is taken by {} ({})", held.name, held.node);
+    let taken_by = |what: String, existing: &RosterEntry| {
+        let message = format!("{what} is taken by {} ({})", existing.name, existing.node);
         Err(Error::new(ErrorKind::AlreadyExists, message))
     };
-    if let Some(held) = process.roster.entry(entry.node) {
-        let is_newer = entry.generation > held.generation;
+    if let Some(existing) = process.roster.entry(entry.node) {
+        let is_newer = entry.generation > existing.generation;
         let down = process
             .all_members(now)
             .get(&entry.node)
             .is_none_or(|member| member.state == MemberState::Down);
-        if held.removed && held.public_key == entry.public_key {
+        if existing.removed && existing.public_key == entry.public_key {
             let message = format!("{} was removed from this cluster", entry.node);
             return Err(Error::new(ErrorKind::PermissionDenied, message)
                 .with_hint("reset this node and join again"));
         }
         // The holder can join again with another name or role.
-        let own = held.public_key == entry.public_key;
-        if !is_newer || !(held.removed || down || own) {
-            return taken_by(format!("the address {}", entry.node), held);
+        let own = existing.public_key == entry.public_key;
+        if !is_newer || !(existing.removed || down || own) {
+            return taken_by(format!("the address {}", entry.node), existing);
         }
     }
     match process.roster.by_name(&entry.name) {
-        Some(held) if held.node != entry.node => taken_by(format!("the name {}", entry.name), held),
+        Some(existing) if existing.node != entry.node => {
+            taken_by(format!("the name {}", entry.name), existing)
+        }
         _ => Ok(()),
     }
 }

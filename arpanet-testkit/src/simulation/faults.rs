@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use super::host_ref::HostRef;
 use super::prober::ContainerFault;
-use super::state::WorldState;
+use super::state::{SimulatedHost, WorldState};
 use super::underlay_state::HostIndex;
 use super::world::World;
 use arpanet_core::runtime::{Container, ContainerSpec, EngineHealth};
@@ -18,9 +18,9 @@ impl World {
         self.with_state(|state, now| {
             power_off(state, index, now);
             let host = &state.hosts[index];
-            let (label, name, endpoint) = (host.node, host.name.clone(), host.endpoint);
-            let anew = state.add_host(label, Some(endpoint));
-            state.hosts[anew].name = name;
+            let (node, name, endpoint) = (host.node, host.name.clone(), host.endpoint);
+            let reinstalled = state.add_host(node, Some(endpoint));
+            state.hosts[reinstalled].name = name;
         });
     }
 
@@ -40,12 +40,12 @@ impl World {
     /// return [`Unavailable`](arpanet_core::ErrorKind::Unavailable), and watches become stale. A second call does
     /// nothing.
     pub fn stop_engine(&self, host: impl HostRef) {
-        self.set_engine_stopped(host, true);
+        self.change_host(host, |host| host.engine.set_stopped(true));
     }
 
     /// Starts a host's container engine again. A second call does nothing.
     pub fn start_engine(&self, host: impl HostRef) {
-        self.set_engine_stopped(host, false);
+        self.change_host(host, |host| host.engine.set_stopped(false));
     }
 
     /// Sets the fraction of failing calls, from 0 to 1. It affects all calls to container engines and overlays, and
@@ -53,16 +53,20 @@ impl World {
     ///
     /// Failing calls return [`Unavailable`](arpanet_core::ErrorKind::Unavailable). Half of them still have an effect,
     /// as if only the response was lost.
-    pub fn set_error_rate(&self, part: f64) {
-        self.with_state(|state, _| state.error_rate = part.clamp(0.0, 1.0));
+    pub fn set_error_rate(&self, rate: f64) {
+        self.with_state(|state, _| state.error_rate = rate.clamp(0.0, 1.0));
     }
 
-    fn set_engine_stopped(&self, host: impl HostRef, away: bool) {
+    pub(super) fn change_host<R>(
+        &self,
+        host: impl HostRef,
+        change: impl FnOnce(&mut SimulatedHost) -> R,
+    ) -> R {
         let index = host.host_index(self);
         self.with_state(|state, _| {
-            let changed = state.hosts[index].engine.set_stopped(away);
-            state.activity += u64::from(changed);
-        });
+            state.activity += 1;
+            change(&mut state.hosts[index])
+        })
     }
 
     /// Powers a host on. The test must start the agent. A second call does nothing.
@@ -72,7 +76,7 @@ impl World {
             let clock = state.wall_clock(now);
             let host = &mut state.hosts[index];
             if !std::mem::replace(&mut host.is_powered, true) {
-                host.engine.regain_power(index, &mut host.router, clock);
+                host.engine.regain_power(&mut host.router, clock);
                 state.activity += 1;
                 state.notify_store_watches();
             }
@@ -102,28 +106,17 @@ impl World {
         self.with_state(|state, now| {
             let clock = state.wall_clock(now);
             let host = &mut state.hosts[index];
-            let (is_new, _) = host.engine.create(index, &mut host.router, spec, clock)?;
-            host.engine.get(&is_new.name)?.container.problems = problems;
-            host.engine
-                .start(index, &mut host.router, &is_new.name, clock)?;
+            let (created, _) = host.engine.create(index, &mut host.router, spec, clock)?;
+            host.engine.get(&created.name)?.container.problems = problems;
+            host.engine.start(&mut host.router, &created.name, clock)?;
             state.activity += 1;
-            Ok(state.hosts[index]
-                .engine
-                .get(&is_new.name)?
-                .container
-                .clone())
+            Ok(host.engine.get(&created.name)?.container.clone())
         })
     }
 
     /// Removes a container without the agent, like another client of the container engine. A second call does nothing.
     pub fn remove_external(&self, host: impl HostRef, name: &ContainerName) {
-        let index = host.host_index(self);
-        self.with_state(|state, _| {
-            let host = &mut state.hosts[index];
-            if host.engine.remove(&mut host.router, name) {
-                state.activity += 1;
-            }
-        });
+        self.change_host(host, |host| host.engine.remove(&mut host.router, name));
     }
 
     /// Removes a container's network namespace, as if it shared the one of the host.
@@ -135,12 +128,8 @@ impl World {
         host: impl HostRef,
         name: &ContainerName,
     ) -> Result<()> {
-        let index = host.host_index(self);
-        self.with_state(|state, _| {
-            let host = &mut state.hosts[index];
-            host.engine.remove_namespace(&mut host.router, name)?;
-            state.activity += 1;
-            Ok(())
+        self.change_host(host, |host| {
+            host.engine.remove_namespace(&mut host.router, name)
         })
     }
 
@@ -154,12 +143,7 @@ impl World {
         name: &ContainerName,
         health: Option<EngineHealth>,
     ) -> Result<()> {
-        let index = host.host_index(self);
-        self.with_state(|state, _| {
-            state.hosts[index].engine.set_health(name, health)?;
-            state.activity += 1;
-            Ok(())
-        })
+        self.change_host(host, |host| host.engine.set_health(name, health))
     }
 
     /// Makes a container's health checks fail, also after a restart, or pass again if `fault` is `None`.
@@ -172,10 +156,8 @@ impl World {
         name: &ContainerName,
         fault: Option<ContainerFault>,
     ) -> Result<()> {
-        let index = host.host_index(self);
-        self.with_state(|state, _| {
-            state.hosts[index].engine.get(name)?.fault = fault;
-            state.activity += 1;
+        self.change_host(host, |host| {
+            host.engine.get(name)?.fault = fault;
             Ok(())
         })
     }
@@ -199,7 +181,7 @@ impl World {
                 state.activity += 1;
                 let host = &mut state.hosts[index];
                 host.engine
-                    .restart_by_policy(index, &mut host.router, name, code, clock)?;
+                    .restart_by_policy(&mut host.router, name, code, clock)?;
             }
             Ok(())
         })

@@ -52,9 +52,9 @@ impl MemoryRuntime {
         let image = &request.image;
         let id = format!("memory:{image}");
         tokio::task::yield_now().await;
-        let here = self.has_image(image)?;
+        let is_present = self.has_image(image)?;
         match request.policy {
-            PullPolicy::Missing | PullPolicy::Never if here => {
+            PullPolicy::Missing | PullPolicy::Never if is_present => {
                 return Ok(PulledImage::new(image, id, false));
             }
             PullPolicy::Never => {
@@ -64,13 +64,13 @@ impl MemoryRuntime {
             _ => authorize(image, request.credentials.as_ref())?,
         }
         for layer in LAYERS {
-            if here {
+            if is_present {
                 reporter.report(PullProgress::new(layer, PullPhase::Present));
                 continue;
             }
-            for come in (0..=LAYER_BYTES).step_by(CHUNK_BYTES as usize) {
+            for received in (0..=LAYER_BYTES).step_by(CHUNK_BYTES as usize) {
                 let progress = PullProgress::new(layer, PullPhase::Downloading);
-                reporter.report(progress.bytes(come, Some(LAYER_BYTES)));
+                reporter.report(progress.bytes(received, Some(LAYER_BYTES)));
                 tokio::task::yield_now().await;
                 // Fails if the host was powered off.
                 self.has_image(image)?;

@@ -96,34 +96,19 @@ fn expired(session: &SessionId) -> Error {
 impl WorldState {
     /// Whether a host reaches more than half of all hosts, including itself.
     fn has_majority(&self, host: HostIndex) -> bool {
-        let powered = |host: &HostIndex| self.hosts[*host].is_powered;
-        let mut rest: Vec<HostIndex> = (0..self.hosts.len()).filter(powered).collect();
-        let mut reached = vec![host];
-        let mut position = 0;
-        while let Some(from) = reached.get(position).copied() {
-            position += 1;
-            rest.retain(|other| {
-                let near = self.network.is_linked(from, *other);
-                if near && *other != host {
-                    reached.push(*other);
-                }
-                !near
-            });
-        }
-        reached.len() * 2 > self.hosts.len()
+        let groups = self.groups_of(|host| host.is_powered);
+        let own = groups.get(&host);
+        groups.values().filter(|group| Some(*group) == own).count() * 2 > self.hosts.len()
     }
 
     /// Updates the watches of hosts in the majority, and marks the others as stale.
-    pub(super) fn notify_store_watches(&mut self) {
-        let hosts: Vec<HostIndex> = self.store.hubs.keys().copied().collect();
-        for host in hosts {
-            let majority = self.has_majority(host);
-            if let Some(hub) = self.store.hubs.get(&host) {
-                if majority {
-                    hub.replace(self.store.entries.clone());
-                }
-                hub.set_stale(!majority);
+    pub(super) fn notify_store_watches(&self) {
+        for (host, hub) in &self.store.hubs {
+            let has_majority = self.has_majority(*host);
+            if has_majority {
+                hub.replace(self.store.entries.clone());
             }
+            hub.set_stale(!has_majority);
         }
     }
 
@@ -256,10 +241,10 @@ impl KeyValue for MemoryKeyValue {
         self.with_majority("open a session", |store| {
             store.session_count += 1;
             let session = SessionId(format!("session-{}", store.session_count));
-            let ends = Instant::now() + ttl;
+            let expires = Instant::now() + ttl;
             store
                 .sessions
-                .insert(session.clone(), Session { ttl, expires: ends });
+                .insert(session.clone(), Session { ttl, expires });
             Ok(session)
         })
         .await
@@ -313,7 +298,7 @@ impl KeyValue for MemoryKeyValue {
     async fn campaign(&self, key: &Key, session: &SessionId) -> Result<HeldLock> {
         loop {
             let changed = self.handle.shared.changed.notified();
-            let (held, ends) = self
+            let (held, expires) = self
                 .with_majority("campaign", |store| {
                     let held = store.lock(key, session)?;
                     let own = store.sessions.get(session).map(|session| session.expires);
@@ -326,10 +311,10 @@ impl KeyValue for MemoryKeyValue {
             if let Some(held) = held {
                 return Ok(held);
             }
-            let ends = ends.unwrap_or_else(Instant::now);
+            let expires = expires.unwrap_or_else(Instant::now);
             tokio::select! {
                 () = changed => {}
-                () = tokio::time::sleep_until(ends) => {}
+                () = tokio::time::sleep_until(expires) => {}
             }
         }
     }

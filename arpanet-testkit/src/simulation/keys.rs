@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::discovery_process::DiscoveryProcess;
-use super::state::{Event, WorldState};
+use super::state::WorldState;
 use super::underlay_state::HostIndex;
 use arpanet_core::admission::{ClusterKey, ClusterKeys, PasswordVerifier, Secret};
 use arpanet_core::roster::NodePublicKey;
@@ -22,20 +22,20 @@ impl DiscoveryProcess {
     /// Accepts keys with a higher precedence.
     fn accept_keys(&mut self, keys: &ClusterKeys) -> KeyUpdate {
         let admits = self.membership.local_node.role.admits();
-        let held = self.keys.borrow().clone();
-        if keys.key.precedence() <= held.key.precedence() {
+        let current = self.keys.borrow().clone();
+        if keys.key.precedence() <= current.key.precedence() {
             return KeyUpdate::Ignored;
         }
-        let later = held.key.password_key_id > keys.key.password_key_id;
-        let verifier = if keys.key.password_key_id > held.key.password_key_id {
+        let has_newer_password = current.key.password_key_id > keys.key.password_key_id;
+        let verifier = if keys.key.password_key_id > current.key.password_key_id {
             keys.password_verifier.clone().filter(|_| admits)
         } else {
-            held.password_verifier
+            current.password_verifier
         };
         self.keys
             .send_replace(ClusterKeys::new(keys.key.clone(), verifier.clone()));
         match verifier {
-            Some(verifier) if later => KeyUpdate::AcceptedWithOldPassword(verifier),
+            Some(verifier) if has_newer_password => KeyUpdate::AcceptedWithOldPassword(verifier),
             _ => KeyUpdate::Accepted,
         }
     }
@@ -46,12 +46,12 @@ impl DiscoveryProcess {
         let mut keys = self.keys.borrow().clone();
         let me = &self.membership.local_node;
         let entry = self.roster.holder(node)?;
-        let may = me.role.admits()
+        let may_grant = me.role.admits()
             && self.check_membership().is_ok()
             && self.roster.removal_count() >= keys.key.removal_count
             && entry.public_key == public_key;
         keys.password_verifier = keys.password_verifier.filter(|_| entry.role.admits());
-        may.then_some(keys)
+        may_grant.then_some(keys)
     }
 
     fn next_keys(
@@ -59,16 +59,19 @@ impl DiscoveryProcess {
         secret: Secret<32>,
         verifier: Option<PasswordVerifier>,
     ) -> Result<ClusterKeys> {
-        let held = self.keys.borrow();
-        let turn = (held.key.id.max(held.key.password_key_id) >> 16) + 1;
-        if turn > u32::from(u16::MAX) {
+        let current = self.keys.borrow();
+        let rotation = (current.key.id.max(current.key.password_key_id) >> 16) + 1;
+        if rotation > u32::from(u16::MAX) {
             let message = "the cluster's key was rotated 65,535 times";
             return Err(Error::new(ErrorKind::Exhausted, message));
         }
-        let id = turn << 16 | u32::from(self.membership.local_node.node.index());
+        let id = rotation << 16 | u32::from(self.membership.local_node.node.index());
         let (password, verifier) = match verifier {
             Some(verifier) => (id, Some(verifier)),
-            None => (held.key.password_key_id, held.password_verifier.clone()),
+            None => (
+                current.key.password_key_id,
+                current.password_verifier.clone(),
+            ),
         };
         let key = ClusterKey::new(id, secret)
             .with_removal_count(self.roster.removal_count())
@@ -97,21 +100,13 @@ impl WorldState {
         let keys = process.next_keys(secret, verifier)?;
         process.keys.send_replace(keys);
         self.activity += 1;
-        Ok(self.broadcast_keys(host, now))
-    }
-
-    fn broadcast_keys(&mut self, host: HostIndex, now: Instant) -> Instant {
-        let peers = self.reachable_peers(host);
-        let mut acknowledged_at = now;
-        for (after, to) in self.group_by_delay(host, &peers) {
-            acknowledged_at = acknowledged_at.max(now + after * 2);
-            self.schedule(now + after, Event::Keys { from: host, to });
-        }
-        acknowledged_at
+        Ok(self.send_to_peers(host, now, move |world, to, now| {
+            world.deliver_keys(host, to, now);
+        }))
     }
 
     /// Delivers a node's keys to others.
-    pub(super) fn deliver_keys(&mut self, from: HostIndex, to: &[HostIndex], now: Instant) {
+    fn deliver_keys(&mut self, from: HostIndex, to: &[HostIndex], now: Instant) {
         for to in to {
             if self.can_exchange(from, *to) && self.same_cluster(from, *to) {
                 self.send_keys(from, *to, now);
@@ -120,20 +115,17 @@ impl WorldState {
     }
 
     pub(super) fn send_keys(&mut self, from: HostIndex, to: HostIndex, now: Instant) {
-        let Some(reader) = self.discovery(to) else {
+        let Some(receiver) = self.discovery(to) else {
             return;
         };
-        let (public_key, node) = (
-            reader.membership.public_key,
-            reader.membership.local_node.node,
-        );
+        let (public_key, node) = receiver.identity();
         let keys = self
             .discovery(from)
             .and_then(|sender| sender.keys_for(public_key, node));
-        let (Some(keys), Some(reader)) = (keys, self.hosts[to].discovery.as_mut()) else {
+        let (Some(keys), Some(receiver)) = (keys, self.hosts[to].discovery.as_mut()) else {
             return;
         };
-        match reader.accept_keys(&keys) {
+        match receiver.accept_keys(&keys) {
             KeyUpdate::Ignored => {}
             KeyUpdate::Accepted => {
                 self.activity += 1;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::discovery_process::DiscoveryProcess;
 use super::host_ref::{HostRef, PacketSource};
 use super::world::World;
 use arpanet_core::discovery::Instance;
@@ -56,13 +55,8 @@ impl World {
         };
         let index = host.host_index(self);
         self.with_state(|state, now| {
-            let process: Option<&DiscoveryProcess> = state.discovery(index);
-            process.map_or_else(Vec::new, |process| {
-                process
-                    .passing_instances(now, |instance| instance.service == service)
-                    .into_values()
-                    .collect()
-            })
+            let process = state.discovery(index);
+            process.map_or_else(Vec::new, |process| process.lookup(&service, now))
         })
     }
 

@@ -29,6 +29,12 @@ pub(super) struct ConfiguredPeer {
     since: Instant,
 }
 
+impl ConfiguredPeer {
+    pub(super) fn allows(&self, ip: Ipv4Addr) -> bool {
+        self.spec.allowed_ips.iter().any(|addr| addr.ip() == ip)
+    }
+}
+
 /// The overlay process of a host.
 #[derive(Debug)]
 pub(super) struct OverlayProcess {
@@ -48,28 +54,28 @@ impl WorldState {
 
     /// Returns the host of a peer and the time since which it is connected, or `None` if it is not.
     pub(super) fn tunnel(&self, host: HostIndex, node: NodeAddr) -> Option<(HostIndex, Instant)> {
-        let mine = self.overlay(host)?;
-        let configured = mine.peers.get(&node)?;
+        let local = self.overlay(host)?;
+        let configured = local.peers.get(&node)?;
         let peer = (0..self.hosts.len()).find(|other| {
             self.overlay(*other).is_some_and(|overlay| {
                 overlay.node == node && overlay.announcement == configured.spec.announcement
             })
         })?;
-        let theirs = self.overlay(peer)?;
-        let back = theirs.peers.get(&mine.node)?;
+        let remote = self.overlay(peer)?;
+        let back = remote.peers.get(&local.node)?;
         let knows_endpoint = |spec: &PeerSpec, other: HostIndex, overlay: &OverlayProcess| {
             spec.endpoint.is_some_and(|endpoint| {
                 endpoint == self.hosts[other].endpoint
                     || Some(endpoint) == overlay.membership.local_node.advertise
             })
         };
-        let synchronized_at = back.spec.announcement == mine.announcement
+        let is_connected = back.spec.announcement == local.announcement
             && self.network.is_linked(host, peer)
-            && (knows_endpoint(&configured.spec, peer, theirs)
-                || knows_endpoint(&back.spec, host, mine));
+            && (knows_endpoint(&configured.spec, peer, remote)
+                || knows_endpoint(&back.spec, host, local));
         let since = [
-            mine.launched_at,
-            theirs.launched_at,
+            local.launched_at,
+            remote.launched_at,
             configured.since,
             back.since,
         ];
@@ -77,7 +83,7 @@ impl WorldState {
             .into_iter()
             .chain(self.network.healed_at(host, peer))
             .max()?;
-        synchronized_at.then_some((peer, since))
+        is_connected.then_some((peer, since))
     }
 }
 
@@ -140,9 +146,9 @@ impl MemoryOverlay {
 }
 
 fn process(state: &mut WorldState, host: HostIndex) -> Result<&mut OverlayProcess> {
-    let label = state.hosts[host].node;
+    let node = state.hosts[host].node;
     state.hosts[host].overlay.as_mut().ok_or_else(|| {
-        let message = format!("the overlay of {label} is not launched");
+        let message = format!("the overlay of {node} is not launched");
         Error::new(ErrorKind::Unavailable, message)
     })
 }
@@ -186,10 +192,10 @@ impl Overlay for MemoryOverlay {
 
     async fn connect(&self, peer: PeerSpec) -> Result<()> {
         let announced = &peer.announcement.0;
-        let readable = announced.len() == ANNOUNCEMENT_PREFIX.len() + 8
+        let is_valid = announced.len() == ANNOUNCEMENT_PREFIX.len() + 8
             && announced.starts_with(ANNOUNCEMENT_PREFIX);
         self.with_state("connect", |state, host| {
-            if !readable {
+            if !is_valid {
                 let message = format!("the announcement of {} is invalid", peer.node);
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
@@ -214,19 +220,25 @@ impl Overlay for MemoryOverlay {
     }
 
     async fn reconnect(&self, _: NodeAddr) -> Result<()> {
-        self.with_state("nudge", |_, _| Ok(()))
+        self.with_state("reconnect", |_, _| Ok(()))
     }
 
     async fn remove_peer(&self, node: NodeAddr) -> Result<()> {
-        self.update("forget", |process| process.peers.remove(&node).is_some())
+        self.update("remove a peer", |process| {
+            process.peers.remove(&node).is_some()
+        })
     }
 
     async fn enable_address(&self, subnet: SystemSubnet) -> Result<()> {
-        self.update("expose", |process| process.enabled_subnets.insert(subnet))
+        self.update("enable an address", |process| {
+            process.enabled_subnets.insert(subnet)
+        })
     }
 
     async fn disable_address(&self, subnet: SystemSubnet) -> Result<()> {
-        self.update("hide", |process| process.enabled_subnets.remove(&subnet))
+        self.update("disable an address", |process| {
+            process.enabled_subnets.remove(&subnet)
+        })
     }
 
     async fn attach(&self, attachment: &Attachment) -> Result<()> {
@@ -297,7 +309,7 @@ impl Overlay for MemoryOverlay {
     }
 
     async fn wait_reachable(&self, node: NodeAddr, limit: Duration) -> Result<()> {
-        let named = |error: Error| error.operation("wait for a peer").backend(BACKEND);
+        let with_context = |error: Error| error.operation("wait for a peer").backend(BACKEND);
         let reached = self.handle.wait_for(|state, host| {
             if !process(state, host)?.peers.contains_key(&node) {
                 let message = format!("{node} is not a peer of this node");
@@ -309,12 +321,12 @@ impl Overlay for MemoryOverlay {
         });
         match tokio::time::timeout(limit, reached).await {
             Ok(reached) => {
-                tokio::time::sleep(reached.map_err(named)?).await;
+                tokio::time::sleep(reached.map_err(with_context)?).await;
                 Ok(())
             }
             Err(_) => {
                 let message = format!("no response from {node} in {limit:?}");
-                Err(named(Error::new(ErrorKind::Timeout, message)))
+                Err(with_context(Error::new(ErrorKind::Timeout, message)))
             }
         }
     }

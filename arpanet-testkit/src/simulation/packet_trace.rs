@@ -28,13 +28,16 @@ fn scope(addr: AttachAddr) -> AddressScope {
     }
 }
 
-fn prohibited(to: Ipv4Addr, why: &str) -> Error {
-    let message = format!("{to} is not allowed: {why}");
+fn prohibited(to: Ipv4Addr, reason: &str) -> Error {
+    let message = format!("{to} is not allowed: {reason}");
     Error::new(ErrorKind::PermissionDenied, message)
 }
 
-fn no_reply(to: Ipv4Addr, why: &str) -> Error {
-    Error::new(ErrorKind::Timeout, format!("no response from {to}: {why}"))
+fn no_reply(to: Ipv4Addr, reason: &str) -> Error {
+    Error::new(
+        ErrorKind::Timeout,
+        format!("no response from {to}: {reason}"),
+    )
 }
 
 fn no_route(to: Ipv4Addr) -> Error {
@@ -57,8 +60,8 @@ impl WorldState {
         let system = NodeAddr::owner_of(to);
         match source {
             AddressScope::Isolated(net) if !net.contains(to) => {
-                let why = format!("it is outside of {net}");
-                return Err(prohibited(to, &why));
+                let reason = format!("it is outside of {net}");
+                return Err(prohibited(to, &reason));
             }
             _ => {}
         }
@@ -120,13 +123,7 @@ impl WorldState {
             None => overlay
                 .peers
                 .values()
-                .find(|configured| {
-                    configured
-                        .spec
-                        .allowed_ips
-                        .iter()
-                        .any(|held| held.ip() == to)
-                })
+                .find(|peer| peer.allows(to))
                 .map(|configured| configured.spec.node),
         };
         let peer = peer.ok_or_else(|| no_route(to))?;
@@ -160,17 +157,14 @@ impl WorldState {
             let overlay = self
                 .overlay(host)
                 .ok_or_else(|| no_reply(to, "its node is not on the overlay"))?;
-            let held = match NodeAddr::owner_of(from) {
+            let is_allowed = match NodeAddr::owner_of(from) {
                 Some((owner, _)) => owner == sender_node,
-                None => overlay.peers.get(&sender_node).is_some_and(|configured| {
-                    configured
-                        .spec
-                        .allowed_ips
-                        .iter()
-                        .any(|held| held.ip() == from)
-                }),
+                None => overlay
+                    .peers
+                    .get(&sender_node)
+                    .is_some_and(|peer| peer.allows(from)),
             };
-            if !held {
+            if !is_allowed {
                 return Err(no_reply(to, "its node has no route back"));
             }
             if source == AddressScope::Flat && !overlay.flat_ips.contains(&from) {
@@ -180,10 +174,10 @@ impl WorldState {
         match system {
             Some((_, SystemSubnet::Overlay)) => Ok(()),
             Some((_, subnet)) => {
-                let exposed = self
+                let is_enabled = self
                     .overlay(host)
                     .is_some_and(|overlay| overlay.enabled_subnets.contains(&subnet));
-                if exposed || self.attachment(host, node, to).is_some() {
+                if is_enabled || self.attachment(host, node, to).is_some() {
                     return Ok(());
                 }
                 Err(no_route(to))

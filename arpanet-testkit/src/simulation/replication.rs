@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::discovery_process::{DiscoveryProcess, PublishedState, RosterUpdate};
-use super::state::{Event, WorldState};
+use super::discovery_process::{
+    DOWN_AFTER, DiscoveryProcess, PublishedState, RosterUpdate, SUSPECT_AFTER,
+};
+use super::state::WorldState;
 use super::underlay_state::HostIndex;
 use arpanet_core::NodeAddr;
-use arpanet_core::roster::Roster;
+use arpanet_core::roster::{NodePublicKey, Roster};
 
 /// Maximum time that a node waits for acknowledgements.
 pub(super) const ACK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -72,8 +74,7 @@ impl WorldState {
         state: &Arc<PublishedState>,
         now: Instant,
     ) -> Instant {
-        let peers = self.reachable_peers(host);
-        self.send_state(host, host, state, &peers, now)
+        self.send_state(host, host, state, now)
     }
 
     fn send_state(
@@ -81,64 +82,47 @@ impl WorldState {
         from: HostIndex,
         owner: HostIndex,
         state: &Arc<PublishedState>,
-        to: &[HostIndex],
         now: Instant,
     ) -> Instant {
-        let mut acknowledged_at = now;
-        for (after, to) in self.group_by_delay(from, to) {
-            acknowledged_at = acknowledged_at.max(now + after * 2);
-            let state = Arc::clone(state);
-            self.schedule(
-                now + after,
-                Event::Deliver {
-                    from,
-                    to,
-                    owner,
-                    state,
-                },
-            );
-        }
-        acknowledged_at
+        let state = Arc::clone(state);
+        self.send_to_peers(from, now, move |world, to, now| {
+            world.deliver(from, to, owner, &state, now);
+        })
     }
 
     pub(super) fn broadcast_roster(&mut self, host: HostIndex, now: Instant) -> Instant {
-        let Some(roster) = self
-            .discovery(host)
-            .map(|process| Arc::clone(&process.roster))
-        else {
+        let Some(process) = self.discovery(host) else {
             return now;
         };
-        let peers = self.reachable_peers(host);
+        let roster = Arc::clone(&process.roster);
+        self.send_to_peers(host, now, move |world, to, now| {
+            world.deliver_roster(host, to, &roster, now);
+        })
+    }
+
+    /// Schedules a message to all reachable nodes. `deliver` runs once for all receivers with the same delay. Returns
+    /// the time of the last acknowledgement.
+    pub(super) fn send_to_peers(
+        &mut self,
+        from: HostIndex,
+        now: Instant,
+        deliver: impl Fn(&mut Self, &[HostIndex], Instant) + Clone + Send + 'static,
+    ) -> Instant {
+        let mut by_delay: BTreeMap<Duration, Vec<HostIndex>> = BTreeMap::new();
+        for to in self.reachable_peers(from) {
+            let delay = self.delivery_time(from, to);
+            by_delay.entry(delay).or_default().push(to);
+        }
         let mut acknowledged_at = now;
-        for (after, to) in self.group_by_delay(host, &peers) {
-            acknowledged_at = acknowledged_at.max(now + after * 2);
-            let roster = Arc::clone(&roster);
-            self.schedule(
-                now + after,
-                Event::Roster {
-                    from: host,
-                    to,
-                    roster,
-                },
-            );
+        for (delay, to) in by_delay {
+            acknowledged_at = now + delay * 2;
+            let deliver = deliver.clone();
+            self.schedule(now + delay, move |world, now| deliver(world, &to, now));
         }
         acknowledged_at
     }
 
-    pub(super) fn group_by_delay(
-        &mut self,
-        from: HostIndex,
-        to: &[HostIndex],
-    ) -> BTreeMap<Duration, Vec<HostIndex>> {
-        let mut grouped: BTreeMap<Duration, Vec<HostIndex>> = BTreeMap::new();
-        for to in to {
-            let after = self.delivery_time(from, *to);
-            grouped.entry(after).or_default().push(*to);
-        }
-        grouped
-    }
-
-    pub(super) fn deliver(
+    fn deliver(
         &mut self,
         from: HostIndex,
         to: &[HostIndex],
@@ -149,13 +133,13 @@ impl WorldState {
         let Some(publisher) = self.publisher(from, owner) else {
             return;
         };
-        let whole = self.network.is_intact();
+        let is_intact = self.network.is_intact();
         for to in to {
             if !self.same_cluster(from, *to) && self.discovery(from).is_some() {
                 continue;
             }
             // Messages of a node that died are still delivered, but messages across a cut are not.
-            if !whole && self.discovery(from).is_some() && !self.can_exchange(from, *to) {
+            if !is_intact && self.discovery(from).is_some() && !self.can_exchange(from, *to) {
                 continue;
             }
             let unreachable_since = (self.discovery(owner).is_none()).then_some(now);
@@ -169,30 +153,20 @@ impl WorldState {
                 .is_some_and(|view| view.unreachable_since.is_some());
             if is_new && publisher_ended {
                 // The publisher has ended, so its state is forwarded by those that received it.
-                let peers = self.reachable_peers(*to);
-                self.send_state(*to, owner, state, &peers, now);
+                self.send_state(*to, owner, state, now);
             }
         }
     }
 
-    fn publisher(
-        &self,
-        from: HostIndex,
-        owner: HostIndex,
-    ) -> Option<(arpanet_core::roster::NodePublicKey, NodeAddr)> {
-        let known = self.discovery(owner).map(|process| {
-            (
-                process.membership.public_key,
-                process.membership.local_node.node,
-            )
-        });
+    fn publisher(&self, from: HostIndex, owner: HostIndex) -> Option<(NodePublicKey, NodeAddr)> {
+        let known = self.discovery(owner).map(DiscoveryProcess::identity);
         known.or_else(|| {
             let view = self.discovery(from)?.views.get(&owner)?;
             Some((view.public_key, view.node))
         })
     }
 
-    pub(super) fn deliver_roster(
+    fn deliver_roster(
         &mut self,
         from: HostIndex,
         to: &[HostIndex],
@@ -219,37 +193,27 @@ impl WorldState {
     }
 
     /// Exchanges the whole state of two nodes.
-    pub(super) fn sync(&mut self, a: HostIndex, b: HostIndex, now: Instant) {
+    fn sync(&mut self, a: HostIndex, b: HostIndex, now: Instant) {
         if !self.can_exchange(a, b) || !self.same_cluster(a, b) {
             return;
         }
         for (from, to) in [(a, b), (b, a)] {
-            self.greet(from, to, now);
+            self.send_own_state(from, to, now);
         }
         for (from, to) in [(a, b), (b, a)] {
             let Some(sender) = self.discovery(from) else {
                 continue;
             };
             let roster = Arc::clone(&sender.roster);
-            let all_published: Vec<_> = sender
-                .views
-                .iter()
-                .map(|(owner, view)| {
-                    (
-                        *owner,
-                        (view.public_key, view.node),
-                        Arc::clone(&view.state),
-                        view.unreachable_since,
-                    )
-                })
-                .collect();
+            let views = sender.views.clone();
             let Some(receiver) = self.discovery_mut(to) else {
                 continue;
             };
             let update = receiver.merge_roster(&roster, now);
-            for (owner, publisher, state, unreachable_since) in all_published {
+            for (owner, view) in views {
                 if owner != to {
-                    receiver.receive(owner, publisher, &state, unreachable_since, now);
+                    let publisher = (view.public_key, view.node);
+                    receiver.receive(owner, publisher, &view.state, view.unreachable_since, now);
                 }
             }
             if update != RosterUpdate::Unchanged {
@@ -263,15 +227,12 @@ impl WorldState {
     }
 
     /// Delivers a node's own state to another node and marks it as reachable.
-    fn greet(&mut self, sender: HostIndex, receiver: HostIndex, now: Instant) {
+    fn send_own_state(&mut self, sender: HostIndex, receiver: HostIndex, now: Instant) {
         let direct = self.network.is_linked(sender, receiver);
         let Some(process) = self.discovery(sender) else {
             return;
         };
-        let publisher = (
-            process.membership.public_key,
-            process.membership.local_node.node,
-        );
+        let publisher = process.identity();
         let own = process.own_state();
         if let Some(process) = self.discovery_mut(receiver) {
             process.receive(sender, publisher, &own, None, now);
@@ -279,12 +240,6 @@ impl WorldState {
                 view.unreachable_since = None;
                 view.indirect_since = (!direct).then(|| view.indirect_since.unwrap_or(now));
             });
-        }
-    }
-
-    pub(super) fn detect_failures(&mut self, host: HostIndex, now: Instant) {
-        if let Some(process) = self.discovery_mut(host) {
-            process.detect_failures(now);
         }
     }
 
@@ -298,7 +253,7 @@ impl WorldState {
         for other in self.reachable_peers(host) {
             let after = self.delivery_time(host, other);
             synchronized_at = synchronized_at.max(now + after * 2);
-            self.schedule(now + after, Event::Sync(host, other));
+            self.schedule(now + after, move |world, now| world.sync(host, other, now));
         }
         synchronized_at
     }
@@ -309,25 +264,25 @@ impl WorldState {
         self.notify_store_watches();
         let groups = self.groups();
         let running: Vec<HostIndex> = groups.keys().copied().collect();
-        for (position, a) in running.iter().enumerate() {
-            for b in &running[position + 1..] {
-                if groups[a] == groups[b] && self.same_cluster(*a, *b) && self.needs_sync(*a, *b) {
-                    let after = self.delivery_time(*a, *b);
-                    self.schedule(now + after, Event::Sync(*a, *b));
+        for (position, &a) in running.iter().enumerate() {
+            for &b in &running[position + 1..] {
+                if groups[&a] == groups[&b] && self.same_cluster(a, b) && self.needs_sync(a, b) {
+                    let after = self.delivery_time(a, b);
+                    self.schedule(now + after, move |world, now| world.sync(a, b, now));
                 }
             }
-            self.mark_unreachable(*a, &groups, now);
+            self.mark_unreachable(a, &groups, now);
         }
     }
 
     /// Whether two nodes need to exchange their state, because they are new to each other or were disconnected.
     fn needs_sync(&self, a: HostIndex, b: HostIndex) -> bool {
         let direct = self.network.is_linked(a, b);
-        let stranger = |observer: HostIndex, other: HostIndex| {
+        let is_outdated = |observer: HostIndex, other: HostIndex| {
             let view = self.discovery(observer)?.views.get(&other)?;
             Some(view.unreachable_since.is_some() || (direct && view.indirect_since.is_some()))
         };
-        stranger(a, b).unwrap_or(true) || stranger(b, a).unwrap_or(true)
+        is_outdated(a, b).unwrap_or(true) || is_outdated(b, a).unwrap_or(true)
     }
 
     fn mark_unreachable(
@@ -354,7 +309,6 @@ impl WorldState {
         if changes.is_empty() {
             return;
         }
-        let detection = self.detection;
         if let Some(process) = self.discovery_mut(observer) {
             for (other, unreachable) in changes {
                 process.update_view(other, now, |view| {
@@ -365,7 +319,12 @@ impl WorldState {
                 });
             }
         }
-        self.schedule(now + detection.suspect, Event::DetectFailures(observer));
-        self.schedule(now + detection.down, Event::DetectFailures(observer));
+        for timeout in [SUSPECT_AFTER, DOWN_AFTER] {
+            self.schedule(now + timeout, move |world, now| {
+                if let Some(process) = world.discovery_mut(observer) {
+                    process.detect_failures(now);
+                }
+            });
+        }
     }
 }

@@ -19,26 +19,32 @@ pub(super) struct AttachedAddr {
 #[derive(Debug, Default)]
 pub(super) struct SimulatedRouter {
     namespaces: BTreeSet<u64>,
-    namespace_count: u64,
+    /// The id of the last namespace. Its upper half identifies the host.
+    last_namespace: u64,
     attached: Vec<AttachedAddr>,
 }
 
 impl SimulatedRouter {
-    /// Creates a namespace with an id that is unique in the simulation.
-    pub(super) fn make_namespace(&mut self, host: HostIndex) -> NetNamespace {
-        self.namespace_count += 1;
-        let id = ((host as u64 + 1) << 32) | self.namespace_count;
-        self.namespaces.insert(id);
-        NetNamespace::Simulated(id)
+    pub(super) fn new(host: HostIndex) -> Self {
+        Self {
+            last_namespace: (host as u64 + 1) << 32,
+            ..Self::default()
+        }
     }
 
-    /// Removes a namespace with its addresses. Returns whether it existed.
-    pub(super) fn remove_namespace(&mut self, namespace: &NetNamespace) -> bool {
-        let NetNamespace::Simulated(id) = namespace else {
-            return false;
-        };
-        self.attached.retain(|attached| attached.namespace != *id);
-        self.namespaces.remove(id)
+    /// Creates a namespace with an id that is unique in the simulation.
+    pub(super) fn make_namespace(&mut self) -> NetNamespace {
+        self.last_namespace += 1;
+        self.namespaces.insert(self.last_namespace);
+        NetNamespace::Simulated(self.last_namespace)
+    }
+
+    /// Removes a namespace with its addresses.
+    pub(super) fn remove_namespace(&mut self, namespace: &NetNamespace) {
+        if let NetNamespace::Simulated(id) = namespace {
+            self.attached.retain(|attached| attached.namespace != *id);
+            self.namespaces.remove(id);
+        }
     }
 
     /// Removes everything after a power failure.
@@ -65,27 +71,29 @@ impl SimulatedRouter {
             return Err(Error::new(ErrorKind::NotFound, message));
         }
         let ip = attachment.addr.ip(node);
-        let expected = AttachedAddr {
+        let requested = AttachedAddr {
             container: attachment.container.clone(),
             addr: attachment.addr,
             namespace: id,
         };
-        let held = self
+        let existing = self
             .attached
             .iter_mut()
             .find(|attached| attached.addr.ip(node) == ip);
-        match held {
-            Some(held) if held.container != expected.container => {
-                let message = format!("{ip} belongs to the container {}", held.container);
+        match existing {
+            Some(existing) if existing.container != requested.container => {
+                let message = format!("{ip} belongs to the container {}", existing.container);
                 Err(Error::new(ErrorKind::Conflict, message))
             }
-            Some(held) if held.addr == expected.addr && held.namespace == id => Ok(false),
-            Some(held) => {
-                *held = expected;
+            Some(existing) if existing.addr == requested.addr && existing.namespace == id => {
+                Ok(false)
+            }
+            Some(existing) => {
+                *existing = requested;
                 Ok(true)
             }
             None => {
-                self.attached.push(expected);
+                self.attached.push(requested);
                 Ok(true)
             }
         }

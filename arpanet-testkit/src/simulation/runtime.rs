@@ -113,10 +113,10 @@ impl Runtime for MemoryRuntime {
             return Err(Error::new(ErrorKind::InvalidInput, message).backend(BACKEND));
         }
         tokio::task::yield_now().await;
-        let held = self.with_engine("create", |state, host| {
+        let exists = self.with_engine("create", |state, host| {
             Ok(state.hosts[host].engine.contains(spec.name.as_ref()))
         })?;
-        if let Some(image) = spec.image.as_ref().filter(|_| !held) {
+        if let Some(image) = spec.image.as_ref().filter(|_| !exists) {
             let request = PullRequest::new(image).policy(spec.pull);
             let pulled = self.fetch(&request, &PullReporter::default()).await;
             pulled.map_err(|error| error.operation("create").backend(BACKEND))?;
@@ -136,7 +136,7 @@ impl Runtime for MemoryRuntime {
         self.with_engine("start", |state, host| {
             let now = state.wall_clock(Instant::now());
             let at = &mut state.hosts[host];
-            let started = at.engine.start(host, &mut at.router, name, now)?;
+            let started = at.engine.start(&mut at.router, name, now)?;
             state.activity += u64::from(started);
             Ok(())
         })
@@ -300,8 +300,8 @@ impl OutputReader {
             };
             position += written.len();
             for (at, output) in written {
-                let expected = options.since.is_none_or(|since| at >= since);
-                if expected && to.send(output).await.is_err() {
+                let is_included = options.since.is_none_or(|since| at >= since);
+                if is_included && to.send(output).await.is_err() {
                     return;
                 }
             }

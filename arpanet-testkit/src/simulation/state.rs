@@ -1,6 +1,7 @@
 //! The shared state of the simulation and its clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 
 use super::admission::AdmissionProcess;
 use super::containers::ContainerEngine;
-use super::discovery_process::{DiscoveryProcess, PublishedState};
+use super::discovery_process::DiscoveryProcess;
 use super::key_value::ReplicatedStore;
 use super::overlay::OverlayProcess;
 use super::router::SimulatedRouter;
@@ -18,7 +19,7 @@ use super::underlay_state::{HostIndex, UnderlayState};
 use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::admission::{Membership, Password};
 use arpanet_core::random::SeededRng;
-use arpanet_core::roster::{NodePublicKey, Roster};
+use arpanet_core::roster::NodePublicKey;
 use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
 /// The hosts' addresses are in 198.18.0.0/15, which is reserved for network tests (RFC 2544).
@@ -27,28 +28,14 @@ const FIRST_ENDPOINT: u32 = u32::from_be_bytes([198, 18, 0, 0]);
 /// Start time of the simulated clock: 2026-01-01 00:00 UTC.
 const CLOCK_START: Duration = Duration::from_secs(1_767_225_600);
 
-/// A scheduled event.
-#[derive(Debug)]
-pub(super) enum Event {
-    /// Delivers a node's published state.
-    Deliver {
-        from: HostIndex,
-        to: Vec<HostIndex>,
-        owner: HostIndex,
-        state: Arc<PublishedState>,
-    },
-    /// Delivers a roster.
-    Roster {
-        from: HostIndex,
-        to: Vec<HostIndex>,
-        roster: Arc<Roster>,
-    },
-    /// Delivers a node's keys.
-    Keys { from: HostIndex, to: Vec<HostIndex> },
-    /// Exchanges the whole state of two nodes.
-    Sync(HostIndex, HostIndex),
-    /// Applies the failure detection timeouts on a node.
-    DetectFailures(HostIndex),
+/// A scheduled change of the state, such as the delivery of a message. It receives the current time.
+struct Event(Box<EventAction>);
+type EventAction = dyn FnOnce(&mut WorldState, Instant) + Send;
+
+impl fmt::Debug for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Event")
+    }
 }
 
 /// A host with its disk and processes.
@@ -75,20 +62,12 @@ pub(super) struct SimulatedHost {
     pub(super) engine: ContainerEngine,
 }
 
-/// Timeouts of the failure detection.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Detection {
-    pub(super) suspect: Duration,
-    pub(super) down: Duration,
-}
-
 #[derive(Debug)]
 pub(super) struct WorldState {
     pub(super) random: SeededRng,
     pub(super) hosts: Vec<SimulatedHost>,
-    pub(super) labels: BTreeMap<NodeAddr, HostIndex>,
+    pub(super) hosts_by_node: BTreeMap<NodeAddr, HostIndex>,
     pub(super) network: UnderlayState,
-    pub(super) detection: Detection,
     pub(super) store: ReplicatedStore,
     /// Fraction of failing calls.
     pub(super) error_rate: f64,
@@ -106,12 +85,8 @@ impl WorldState {
         Self {
             random: SeededRng::new(seed),
             hosts: Vec::new(),
-            labels: BTreeMap::new(),
+            hosts_by_node: BTreeMap::new(),
             network: UnderlayState::new(),
-            detection: Detection {
-                suspect: Duration::from_millis(500),
-                down: Duration::from_millis(1_500),
-            },
             store: ReplicatedStore::default(),
             error_rate: 0.0,
             queue: BTreeMap::new(),
@@ -141,7 +116,7 @@ impl WorldState {
     }
 
     /// Adds a host that is powered on and has an empty disk. Its address refers to it from now on.
-    pub(super) fn add_host(&mut self, label: NodeAddr, at: Option<SocketAddr>) -> HostIndex {
+    pub(super) fn add_host(&mut self, node: NodeAddr, at: Option<SocketAddr>) -> HostIndex {
         let index = self.hosts.len();
         let number = u32::try_from(index).unwrap_or(u32::MAX);
         let endpoint = at.unwrap_or_else(|| {
@@ -150,14 +125,14 @@ impl WorldState {
         });
         let mut public_key = self.random.bytes::<32>();
         public_key[28..].copy_from_slice(&number.to_be_bytes());
-        let same_address = self.hosts.iter().filter(|host| host.node == label).count();
-        let [a, b] = label.octets();
+        let same_address = self.hosts.iter().filter(|host| host.node == node).count();
+        let [a, b] = node.octets();
         let name = match same_address {
             0 => format!("node-{a}-{b}"),
             others => format!("node-{a}-{b}-{}", others + 1),
         };
         self.hosts.push(SimulatedHost {
-            node: label,
+            node,
             // The name contains only letters, digits and hyphens.
             name: name
                 .parse()
@@ -172,10 +147,10 @@ impl WorldState {
             admission: None,
             discovery: None,
             overlay: None,
-            router: SimulatedRouter::default(),
+            router: SimulatedRouter::new(index),
             engine: ContainerEngine::default(),
         });
-        self.labels.insert(label, index);
+        self.hosts_by_node.insert(node, index);
         self.activity += 1;
         index
     }
@@ -199,10 +174,15 @@ impl WorldState {
         SystemTime::UNIX_EPOCH + CLOCK_START + now.saturating_duration_since(self.started_at)
     }
 
-    pub(super) fn schedule(&mut self, at: Instant, event: Event) {
+    pub(super) fn schedule(
+        &mut self,
+        at: Instant,
+        action: impl FnOnce(&mut Self, Instant) + Send + 'static,
+    ) {
         self.sequence += 1;
         self.activity += 1;
-        self.queue.insert((at, self.sequence), event);
+        self.queue
+            .insert((at, self.sequence), Event(Box::new(action)));
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
@@ -215,26 +195,24 @@ impl WorldState {
                 break;
             }
             self.activity += 1;
-            match entry.remove() {
-                Event::Deliver {
-                    from,
-                    to,
-                    owner,
-                    state,
-                } => self.deliver(from, &to, owner, &state, now),
-                Event::Roster { from, to, roster } => self.deliver_roster(from, &to, &roster, now),
-                Event::Keys { from, to } => self.deliver_keys(from, &to, now),
-                Event::Sync(a, b) => self.sync(a, b, now),
-                Event::DetectFailures(host) => self.detect_failures(host, now),
-            }
+            let Event(action) = entry.remove();
+            action(self, now);
         }
     }
 
     /// Assigns each host with running discovery to a group. Hosts of the same group are connected directly or
     /// indirectly.
     pub(super) fn groups(&self) -> BTreeMap<HostIndex, usize> {
+        self.groups_of(|host| host.discovery.is_some())
+    }
+
+    /// Like [`groups`](Self::groups), for the hosts that match a filter.
+    pub(super) fn groups_of(
+        &self,
+        filter: fn(&SimulatedHost) -> bool,
+    ) -> BTreeMap<HostIndex, usize> {
         let running: BTreeSet<HostIndex> = (0..self.hosts.len())
-            .filter(|host| self.hosts[*host].discovery.is_some())
+            .filter(|host| filter(&self.hosts[*host]))
             .collect();
         if self.network.is_intact() {
             return running.into_iter().map(|host| (host, 0)).collect();
@@ -246,15 +224,7 @@ impl WorldState {
             let mut frontier = vec![first];
             while let Some(host) = frontier.pop() {
                 groups.insert(host, group);
-                let near: Vec<HostIndex> = rest
-                    .iter()
-                    .copied()
-                    .filter(|other| self.network.is_linked(host, *other))
-                    .collect();
-                for other in near {
-                    rest.remove(&other);
-                    frontier.push(other);
-                }
+                frontier.extend(rest.extract_if(.., |other| self.network.is_linked(host, *other)));
             }
             group += 1;
         }

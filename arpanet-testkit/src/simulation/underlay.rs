@@ -12,10 +12,10 @@ impl World {
     pub fn change_endpoint(&self, host: impl HostRef) -> SocketAddr {
         let index = host.host_index(self);
         self.with_state(|state, now| {
-            let updated: Vec<SocketAddr> = state.hosts.iter().map(|host| host.endpoint).collect();
+            let in_use: Vec<SocketAddr> = state.hosts.iter().map(|host| host.endpoint).collect();
             let mut endpoint = state.hosts[index].endpoint;
             while let SocketAddr::V4(old) = endpoint
-                && updated.contains(&endpoint)
+                && in_use.contains(&endpoint)
             {
                 // Addresses in 198.19.0.0/16 are never assigned initially.
                 let ip = Ipv4Addr::from_bits(old.ip().to_bits() | 0x0001_0000);

@@ -54,15 +54,10 @@ impl UnderlayState {
         if self.cut.remove(&host) {
             self.healed.insert(host, now);
         }
-        let healed: Vec<_> = self
+        let healed = self
             .cut_pairs
-            .iter()
-            .copied()
-            .filter(|(a, b)| *a == host || *b == host)
-            .collect();
-        for (a, b) in healed {
-            self.heal_between(a, b, now);
-        }
+            .extract_if(.., |(a, b)| *a == host || *b == host);
+        self.healed_pairs.extend(healed.map(|pair| (pair, now)));
     }
 
     pub(super) fn cut_between(&mut self, a: HostIndex, b: HostIndex) {

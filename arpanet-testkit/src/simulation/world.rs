@@ -117,10 +117,10 @@ impl World {
         })
     }
 
-    pub(super) fn host_index(&self, label: NodeAddr) -> HostIndex {
+    pub(super) fn host_index(&self, node: NodeAddr) -> HostIndex {
         self.shared.with(|state| {
-            let known = state.labels.get(&label).copied();
-            known.unwrap_or_else(|| state.add_host(label, None))
+            let known = state.hosts_by_node.get(&node).copied();
+            known.unwrap_or_else(|| state.add_host(node, None))
         })
     }
 
@@ -130,21 +130,6 @@ impl World {
         WorldHost {
             world: self.clone(),
             index: host.host_index(self),
-        }
-    }
-
-    /// Adds another host for a node address, to simulate a conflict. The address still refers to the first host.
-    #[must_use]
-    pub fn add_duplicate_host(&self, label: NodeAddr) -> WorldHost {
-        let index = self.shared.with(|state| {
-            let first = state.labels.get(&label).copied();
-            let index = state.add_host(label, None);
-            state.labels.insert(label, first.unwrap_or(index));
-            index
-        });
-        WorldHost {
-            world: self.clone(),
-            index,
         }
     }
 
@@ -215,16 +200,11 @@ impl World {
     #[must_use]
     pub fn namespace(&self, host: impl HostRef) -> NetNamespace {
         let index = host.host_index(self);
-        self.with_state(|state, _| state.hosts[index].router.make_namespace(index))
+        self.with_state(|state, _| state.hosts[index].router.make_namespace())
     }
 
     /// Removes a network namespace with its addresses. A second call does nothing.
     pub fn remove_namespace(&self, host: impl HostRef, namespace: &NetNamespace) {
-        let index = host.host_index(self);
-        self.with_state(|state, _| {
-            if state.hosts[index].router.remove_namespace(namespace) {
-                state.activity += 1;
-            }
-        });
+        self.change_host(host, |host| host.router.remove_namespace(namespace));
     }
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use arpanet_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
 /// Timings and limits of gossip. All durations are in milliseconds.
@@ -78,22 +79,17 @@ impl GossipConfig {
 
     /// Disables key rotation.
     #[must_use]
-    pub const fn with_fixed_key(mut self, keep: bool) -> Self {
-        self.has_fixed_key = keep;
+    pub const fn with_fixed_key(mut self, is_fixed: bool) -> Self {
+        self.has_fixed_key = is_fixed;
         self
     }
 
     /// Checks that the timings are consistent.
     ///
     /// # Errors
-    /// [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) names the invalid setting.
-    pub fn validate(&self) -> arpanet_core::Result<()> {
-        let invalid = |message: &str| {
-            Err(arpanet_core::Error::new(
-                arpanet_core::ErrorKind::InvalidInput,
-                message,
-            ))
-        };
+    /// [`InvalidInput`](ErrorKind::InvalidInput) names the invalid setting.
+    pub fn validate(&self) -> Result<()> {
+        let invalid = |message: &str| Err(Error::new(ErrorKind::InvalidInput, message));
         if self.probe_timeout_ms == 0 || self.probe_period_ms <= 2 * self.probe_timeout_ms {
             return invalid(
                 "probe_period_ms must be more than twice probe_timeout_ms, which must be above 0",

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use crate::config::GossipConfig;
 use crate::discovery_view::{encode_instance, instance_key, record_key};
-use crate::engine::{GossipEngine, OperationId, OperationResult, RejectionCounters};
+use crate::engine::{GossipEngine, OperationId, RejectionCounters};
 use crate::running_gossip::RunningGossip;
 use crate::state_file::StateFile;
 
@@ -122,14 +122,7 @@ impl GossipDiscovery {
         operation: &'static str,
         call: impl FnOnce(&mut GossipEngine, Duration) -> Result<OperationId>,
     ) -> Result<WriteResult> {
-        let result = async {
-            match self.running_member()?.driver.run_operation(call).await? {
-                OperationResult::Completed { unacknowledged } => {
-                    Ok(WriteResult::unacknowledged_by(unacknowledged))
-                }
-                OperationResult::Rejected(error) => Err(error),
-            }
-        };
+        let result = async { self.running_member()?.driver.run_operation(call).await };
         result.await.map_err(|error| with_context(operation, error))
     }
 
@@ -165,7 +158,7 @@ impl Discovery for GossipDiscovery {
     }
 
     async fn start(&self, membership: &Membership) -> Result<()> {
-        let _turn = self.start_stop_lock.lock().await;
+        let _guard = self.start_stop_lock.lock().await;
         let previous = self.running_slot().clone();
         let running = match previous {
             // This includes a previous start whose caller was cancelled.
@@ -317,16 +310,14 @@ impl Discovery for GossipDiscovery {
     async fn remove_member(&self, node: NodeAddr) -> Result<()> {
         let result = async {
             let running = self.running()?;
-            match running
+            let removal = running
                 .driver
-                .run_operation(|engine, now| engine.remove_member(now, node))
-                .await?
-            {
-                OperationResult::Completed { .. } => Ok(()),
-                OperationResult::Rejected(error) => Err(error),
-            }
+                .run_operation(|engine, now| engine.remove_member(now, node));
+            removal.await.map(drop)
         };
-        result.await.map_err(|error| with_context("forget", error))
+        result
+            .await
+            .map_err(|error| with_context("remove a member", error))
     }
 
     async fn rotate_key(&self, password_verifier: Option<PasswordVerifier>) -> Result<WriteResult> {
@@ -343,7 +334,7 @@ impl Discovery for GossipDiscovery {
     }
 
     async fn leave(&self, limit: Duration) -> Result<()> {
-        let _turn = self.start_stop_lock.lock().await;
+        let _guard = self.start_stop_lock.lock().await;
         let Some(running) = self.running_slot().clone() else {
             return Ok(());
         };
@@ -360,7 +351,7 @@ impl Discovery for GossipDiscovery {
     }
 
     async fn stop(&self) -> Result<()> {
-        let _turn = self.start_stop_lock.lock().await;
+        let _guard = self.start_stop_lock.lock().await;
         let Some(running) = self.running_slot().clone() else {
             return Ok(());
         };

@@ -72,9 +72,11 @@ pub(crate) fn encode_instance(instance: &Instance) -> Bytes {
 }
 
 /// Returns `None` for values of an unknown format, which newer versions may write.
-fn decode_instance(node: NodeAddr, id: &InstanceId, value: &[u8]) -> Option<Instance> {
-    let encoded: EncodedInstance = decode(value)?;
-    let health = if encoded.is_critical {
+fn decode_instance(node: NodeAddr, id: &InstanceId, record: &Record) -> Option<Instance> {
+    let encoded: EncodedInstance = decode(&record.value)?;
+    let health = if record.suspended {
+        Health::Suspended
+    } else if encoded.is_critical {
         Health::Critical
     } else {
         Health::Passing
@@ -100,39 +102,25 @@ pub(crate) struct DiscoveryView {
 /// Instances by id and by node, and the nodes that the local node does not reach.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceIndex {
-    by_id: BTreeMap<InstanceId, BTreeMap<NodeAddr, ReportedInstance>>,
+    /// The instances of a node that is down are suspended.
+    by_id: BTreeMap<InstanceId, BTreeMap<NodeAddr, Instance>>,
     by_node: BTreeMap<NodeAddr, BTreeSet<InstanceId>>,
     unreachable_nodes: BTreeSet<NodeAddr>,
-}
-
-/// An instance as its node published it.
-#[derive(Debug)]
-struct ReportedInstance {
-    instance: Instance,
-    is_suspended: bool,
 }
 
 impl InstanceIndex {
     /// Returns the instance to show. If several nodes have published the same id, a reachable node takes precedence,
     /// then the lowest address. All nodes choose alike.
     fn visible_instance(&self, id: &InstanceId) -> Option<Instance> {
-        let (node, published) = self.by_id.get(id)?.iter().min_by_key(|(node, published)| {
-            (
-                published.is_suspended || self.unreachable_nodes.contains(node),
-                **node,
-            )
-        })?;
-        let instance = published.instance.clone();
-        Some(
-            if published.is_suspended || self.unreachable_nodes.contains(node) {
-                instance.health(Health::Suspended)
-            } else {
-                instance
-            },
-        )
+        let published = self.by_id.get(id)?;
+        let reachable = published.values().find(|instance| {
+            instance.health != Health::Suspended && !self.unreachable_nodes.contains(&instance.node)
+        });
+        let suspended = || Some(published.values().next()?.clone().health(Health::Suspended));
+        reachable.cloned().or_else(suspended)
     }
 
-    fn update(&mut self, node: NodeAddr, id: &InstanceId, published: Option<ReportedInstance>) {
+    fn update(&mut self, node: NodeAddr, id: &InstanceId, published: Option<Instance>) {
         match published {
             Some(published) => {
                 self.by_id
@@ -209,12 +197,7 @@ impl DiscoveryView {
         let Ok(id) = id.parse::<InstanceId>() else {
             return;
         };
-        let published = record.and_then(|record| {
-            Some(ReportedInstance {
-                instance: decode_instance(owner, &id, &record.value)?,
-                is_suspended: record.suspended,
-            })
-        });
+        let published = record.and_then(|record| decode_instance(owner, &id, record));
         index.update(owner, &id, published);
         self.refresh_instance(index, &id);
     }

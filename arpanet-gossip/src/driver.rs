@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use arpanet_core::discovery::WriteResult;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use bytes::Bytes;
 use rand::TryRng;
@@ -120,7 +121,7 @@ impl EngineDriver {
     pub(crate) async fn run_operation(
         &self,
         operation: impl FnOnce(&mut GossipEngine, Duration) -> Result<OperationId>,
-    ) -> Result<OperationResult> {
+    ) -> Result<WriteResult> {
         let ended = {
             let mut inner = self.shared.lock();
             if inner.event_handler.is_none() {
@@ -139,7 +140,12 @@ impl EngineDriver {
             receiver
         };
         self.shared.wake.notify_one();
-        ended.await.map_err(|_| stopped_error())
+        match ended.await.map_err(|_| stopped_error())? {
+            OperationResult::Completed { unacknowledged } => {
+                Ok(WriteResult::unacknowledged_by(unacknowledged))
+            }
+            OperationResult::Rejected(error) => Err(error),
+        }
     }
 
     /// Sends all pending datagrams and stops. A second call does nothing.
@@ -297,9 +303,9 @@ async fn receive_batch<'a>(
         let (datagram, from) = received?;
         shared.handle_datagram(&datagram, from);
         *receiving = transport.recv();
-        match poll_once(receiving).await {
-            Some(next) => received = next,
-            None => return Ok(()),
+        match futures_util::poll!(&mut *receiving) {
+            Poll::Ready(next) => received = next,
+            Poll::Pending => return Ok(()),
         }
     }
     // The future has completed and must not be polled again.
@@ -307,17 +313,6 @@ async fn receive_batch<'a>(
     shared.handle_datagram(&datagram, from);
     *receiving = transport.recv();
     Ok(())
-}
-
-/// Polls a future once. Returns `None` if it is pending.
-async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
-    std::future::poll_fn(|context| {
-        Poll::Ready(match Pin::new(&mut *future).poll(context) {
-            Poll::Ready(output) => Some(output),
-            Poll::Pending => None,
-        })
-    })
-    .await
 }
 
 async fn send_all(shared: &SharedDriver, transport: &dyn DatagramTransport) {

@@ -62,20 +62,14 @@ impl ReassemblyBuffer {
             .retain(|_, partial| now < partial.updated_at + REASSEMBLY_TIMEOUT);
         let key = (sender, message_id);
         if !self.partial_messages.contains_key(&key) {
-            let oldest_of_sender = self
+            let of_sender = self
                 .partial_messages
-                .range((sender, 0)..=(sender, u64::MAX))
-                .min_by_key(|(_, partial)| partial.updated_at)
-                .map(|(key, _)| *key);
-            let count_of_sender = self
-                .partial_messages
-                .range((sender, 0)..=(sender, u64::MAX))
-                .count();
+                .range((sender, 0)..=(sender, u64::MAX));
             if self.partial_messages.len() >= MAX_PARTIAL_MESSAGES {
                 return None;
             }
-            if count_of_sender >= MAX_PARTIAL_PER_SENDER
-                && let Some(oldest) = oldest_of_sender
+            if of_sender.clone().count() >= MAX_PARTIAL_PER_SENDER
+                && let Some((&oldest, _)) = of_sender.min_by_key(|(_, partial)| partial.updated_at)
             {
                 self.partial_messages.remove(&oldest);
             }

@@ -281,18 +281,12 @@ fn derive_cipher(
 mod tests {
     use arpanet_core::admission::Secret;
     use ed25519_dalek::VerifyingKey;
-    use rand::SeedableRng;
 
     use super::*;
+    use crate::engine::test_support::{CLUSTER, entry, sign_grant, signing_key};
 
-    const CLUSTER: ClusterId = ClusterId::from_bytes([9; 16]);
-
-    fn signing_key(byte: u8) -> SigningKey {
-        SigningKey::from_bytes(&[byte; 32])
-    }
-
-    fn public_key(byte: u8) -> NodePublicKey {
-        NodePublicKey::from_bytes(signing_key(byte).verifying_key().to_bytes())
+    fn public_key(index: u16) -> NodePublicKey {
+        entry(index).public_key
     }
 
     fn granted_key() -> GrantedKey {
@@ -306,15 +300,7 @@ mod tests {
     }
 
     fn key_grant() -> KeyGrant {
-        let mut rng = StdRng::seed_from_u64(1);
-        let recipient = public_key(2);
-        let address = GrantRoute {
-            cluster: &CLUSTER,
-            from: 1,
-            to: 2,
-            recipient_public_key: &recipient,
-        };
-        KeyGrant::sign(&address, &granted_key(), &signing_key(1), &mut rng).unwrap()
+        sign_grant((1, 2), 1, &public_key(2), &granted_key()).unwrap()
     }
 
     #[test]
@@ -334,16 +320,8 @@ mod tests {
 
     #[test]
     fn repeated_random_numbers_do_not_repeat_the_ephemeral_key() {
-        let recipient = public_key(2);
-        let address = GrantRoute {
-            cluster: &CLUSTER,
-            from: 1,
-            to: 2,
-            recipient_public_key: &recipient,
-        };
         let ephemeral_public = |content: &GrantedKey| {
-            let mut rng = StdRng::seed_from_u64(1);
-            let grant = KeyGrant::sign(&address, content, &signing_key(1), &mut rng);
+            let grant = sign_grant((1, 2), 1, &public_key(2), content);
             grant.unwrap().ephemeral_key
         };
         let mut other = granted_key();
@@ -404,18 +382,11 @@ mod tests {
 
     #[test]
     fn rejects_public_keys_of_low_order() {
-        let mut rng = StdRng::seed_from_u64(1);
         let mut weak = [0; 32];
         weak[0] = 1;
         for public_key in [weak, [0; 32], [2; 32]].map(NodePublicKey::from_bytes) {
-            let address = GrantRoute {
-                cluster: &CLUSTER,
-                from: 1,
-                to: 2,
-                recipient_public_key: &public_key,
-            };
             let weak = VerifyingKey::from_bytes(public_key.as_bytes());
-            let grant = KeyGrant::sign(&address, &granted_key(), &signing_key(1), &mut rng);
+            let grant = sign_grant((1, 2), 1, &public_key, &granted_key());
             assert!(grant.is_none() || weak.is_ok_and(|key| !key.is_weak()));
         }
         let mut grant = key_grant();

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::roster::{ClusterId, NodePublicKey};
+use arpanet_core::roster::{ClusterId, NodePublicKey, RosterEntry};
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use hkdf::Hkdf;
 use hkdf::hmac::{Hmac, Mac};
@@ -40,6 +40,15 @@ pub(crate) fn diffie_hellman(
 pub(crate) struct NodeId {
     pub(crate) node: NodeAddr,
     pub(crate) public_key: NodePublicKey,
+}
+
+impl From<&RosterEntry> for NodeId {
+    fn from(entry: &RosterEntry) -> Self {
+        Self {
+            node: entry.node,
+            public_key: entry.public_key,
+        }
+    }
 }
 
 /// The key of one direction of a link.
@@ -107,22 +116,12 @@ impl LinkKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::test_support::{CLUSTER, node_id, signing_key};
 
-    fn key(byte: u8) -> SigningKey {
-        SigningKey::from_bytes(&[byte; 32])
-    }
-
-    fn peer_id(byte: u8) -> NodeId {
-        NodeId {
-            node: NodeAddr::from_index(byte.into()).unwrap(),
-            public_key: NodePublicKey::from_bytes(key(byte).verifying_key().to_bytes()),
-        }
-    }
-
-    fn link(holder: u8, other: u8, from: u8, to: u8, token: LinkToken) -> LinkKey {
-        let shared = diffie_hellman(&key(holder), peer_id(other).public_key.as_bytes()).unwrap();
-        let cluster = ClusterId::from_bytes([1; 16]);
-        LinkKey::derive(&cluster, &shared, &peer_id(from), &peer_id(to), &token)
+    fn link(holder: u16, other: u16, from: u16, to: u16, token: LinkToken) -> LinkKey {
+        let shared =
+            diffie_hellman(&signing_key(holder), node_id(other).public_key.as_bytes()).unwrap();
+        LinkKey::derive(&CLUSTER, &shared, &node_id(from), &node_id(to), &token)
     }
 
     #[test]
@@ -147,7 +146,7 @@ mod tests {
     fn rejects_public_keys_of_low_order() {
         let mut weak = [0; 32];
         weak[0] = 1;
-        assert!(diffie_hellman(&key(1), &weak).is_none());
-        assert!(diffie_hellman(&key(1), &[0; 32]).is_none());
+        assert!(diffie_hellman(&signing_key(1), &weak).is_none());
+        assert!(diffie_hellman(&signing_key(1), &[0; 32]).is_none());
     }
 }

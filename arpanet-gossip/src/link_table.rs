@@ -404,24 +404,17 @@ impl LinkTable {
         let non_members = self.peers.iter();
         let non_members =
             non_members.filter_map(|(other, peer)| Some((peer.non_member?.1, *other)));
-        let (count, oldest) = non_members.fold((0, None), |(count, oldest), other| {
-            let oldest = oldest.map_or(other, |oldest| other.min(oldest));
-            (count + 1, Some(oldest))
-        });
-        if let Some((_, oldest)) = oldest.filter(|_| count > MAX_NON_MEMBERS) {
+        if non_members.clone().count() > MAX_NON_MEMBERS
+            && let Some((_, oldest)) = non_members.min()
+        {
             self.peers.remove(&oldest);
         }
     }
 
     /// Finds a peer with this node address that is not in the roster.
     pub(crate) fn find_non_member(&self, node: NodeAddr) -> Option<(NodeId, SocketAddr)> {
-        let all = SenderId {
-            node,
-            key_prefix: 0,
-        }..=SenderId {
-            node,
-            key_prefix: u32::MAX,
-        };
+        let sender = |key_prefix| SenderId { node, key_prefix };
+        let all = sender(0)..=sender(u32::MAX);
         self.peers.range(all).find_map(|(_, peer)| {
             let public_key = peer.public_key;
             Some((NodeId { node, public_key }, peer.non_member?.0))

@@ -1,4 +1,6 @@
+use super::ReplayCheck::{Accepted, NewLink, Replayed, UnknownLink};
 use super::*;
+use crate::engine::test_support::{CLUSTER, endpoint, node_id, signing_key};
 
 const NOW: Duration = Duration::from_secs(100);
 
@@ -10,15 +12,11 @@ struct TestPeer {
 }
 
 fn test_peer(node: u8) -> TestPeer {
-    let key = SigningKey::from_bytes(&[node; 32]);
-    let peer_id = NodeId {
-        node: NodeAddr::from_index(node.into()).unwrap(),
-        public_key: NodePublicKey::from_bytes(key.verifying_key().to_bytes()),
-    };
+    let index = node.into();
     TestPeer {
-        links: LinkTable::new(ClusterId::from_bytes([1; 16]), peer_id, key),
-        id: peer_id,
-        address: SocketAddr::from(([192, 168, 8, node], 51820)),
+        links: LinkTable::new(CLUSTER, node_id(index), signing_key(index)),
+        id: node_id(index),
+        address: endpoint(index),
         next_random: node * 10,
     }
 }
@@ -74,9 +72,7 @@ fn link(a: &mut TestPeer, b: &mut TestPeer, now: Duration) -> LinkHeader {
     let hello = a.hello(b, now).unwrap();
     let (header, token) = b.answer_hello(a, hello, now);
     let check = a.check_replay(b, &header, &token, now);
-    assert!(
-        matches!(check, ReplayCheck::NewLink { verified_address, .. } if verified_address == b.address)
-    );
+    assert!(matches!(check, NewLink { verified_address, .. } if verified_address == b.address));
     assert!(a.links.handle_welcome((&b.id).into(), token, now));
     let first = a.next_header(b, b"first");
     let check = b.check_replay(a, &first, b"first", now);
@@ -84,7 +80,7 @@ fn link(a: &mut TestPeer, b: &mut TestPeer, now: Duration) -> LinkHeader {
     let replaces_outbound = true;
     assert_eq!(
         check,
-        ReplayCheck::NewLink {
+        NewLink {
             verified_address,
             replaces_outbound
         }
@@ -98,33 +94,15 @@ fn accepts_a_datagram_once_and_only_at_its_receiver() {
     assert_eq!(a.links.next_header(&b.id, b""), None);
     let first = link(&mut a, &mut b, NOW);
     link(&mut a, &mut c, NOW);
-    assert_eq!(
-        b.check_replay(&a, &first, b"first", NOW),
-        ReplayCheck::Replayed
-    );
+    assert_eq!(b.check_replay(&a, &first, b"first", NOW), Replayed);
     let next = a.next_header(&b, b"next");
-    assert_eq!(
-        c.check_replay(&a, &next, b"next", NOW),
-        ReplayCheck::UnknownLink
-    );
+    assert_eq!(c.check_replay(&a, &next, b"next", NOW), UnknownLink);
     // It is rejected with another sender or other content, too.
-    assert_eq!(
-        b.check_replay(&c, &next, b"next", NOW),
-        ReplayCheck::UnknownLink
-    );
-    assert_eq!(
-        b.check_replay(&a, &next, b"text", NOW),
-        ReplayCheck::UnknownLink
-    );
-    assert_eq!(
-        b.check_replay(&a, &next, b"next", NOW),
-        ReplayCheck::Accepted
-    );
+    assert_eq!(b.check_replay(&c, &next, b"next", NOW), UnknownLink);
+    assert_eq!(b.check_replay(&a, &next, b"text", NOW), UnknownLink);
+    assert_eq!(b.check_replay(&a, &next, b"next", NOW), Accepted);
     let back = b.next_header(&a, b"back");
-    assert_eq!(
-        a.check_replay(&b, &back, b"back", NOW),
-        ReplayCheck::Accepted
-    );
+    assert_eq!(a.check_replay(&b, &back, b"back", NOW), Accepted);
 }
 
 #[test]
@@ -133,20 +111,20 @@ fn rejects_datagrams_from_before_a_restart() {
     let first = link(&mut a, &mut b, NOW);
     let unseen = a.next_header(&b, b"unseen");
     // The receiver restarts and makes a new link.
-    let mut again = test_peer(2);
-    again.next_random = 99;
+    let mut receiver = test_peer(2);
+    receiver.next_random = 99;
     assert_eq!(
-        again.check_replay(&a, &first, b"first", NOW),
-        ReplayCheck::UnknownLink
+        receiver.check_replay(&a, &first, b"first", NOW),
+        UnknownLink
     );
     let later = NOW + Duration::from_secs(1);
-    let hello = again.hello(&a, later).unwrap();
-    let (header, token) = a.answer_hello(&again, hello, later);
-    again.check_replay(&a, &header, &token, later);
+    let hello = receiver.hello(&a, later).unwrap();
+    let (header, token) = a.answer_hello(&receiver, hello, later);
+    receiver.check_replay(&a, &header, &token, later);
     for (header, content) in [(first, &b"first"[..]), (unseen, b"unseen")] {
         assert_eq!(
-            again.check_replay(&a, &header, content, later),
-            ReplayCheck::UnknownLink
+            receiver.check_replay(&a, &header, content, later),
+            UnknownLink
         );
     }
     // The sender restarts.
@@ -155,7 +133,7 @@ fn rejects_datagrams_from_before_a_restart() {
     link(&mut restarted, &mut b, later);
     let end_of_overlap = later + PREVIOUS_LINK_LIFETIME;
     let check = b.check_replay(&a, &unseen, b"unseen", end_of_overlap);
-    assert_eq!(check, ReplayCheck::UnknownLink);
+    assert_eq!(check, UnknownLink);
 }
 
 #[test]
@@ -169,10 +147,7 @@ fn a_replayed_hello_changes_no_link() {
     let later = later + PREVIOUS_LINK_LIFETIME;
     // The answer to a replayed `Hello` goes to the attacker, and the original sender ignores it.
     let (header, token) = b.answer_hello(&test_peer(9).impersonating(&a), before, later);
-    assert_eq!(
-        a.check_replay(&b, &header, &token, later),
-        ReplayCheck::UnknownLink
-    );
+    assert_eq!(a.check_replay(&b, &header, &token, later), UnknownLink);
     // The `Hello` of the current link is not answered again.
     let current = b.links.peers[&SenderId::from(&a.id)].outbound.clone();
     let hello = (&a.id, current.unwrap().token);
@@ -181,15 +156,9 @@ fn a_replayed_hello_changes_no_link() {
         .answer_hello(hello, a.address, later, [0; 16], |_| Vec::new());
     assert!(answer.is_none());
     let next = a.next_header(&b, b"next");
-    assert_eq!(
-        b.check_replay(&a, &next, b"next", later),
-        ReplayCheck::Accepted
-    );
+    assert_eq!(b.check_replay(&a, &next, b"next", later), Accepted);
     let back = b.next_header(&a, b"back");
-    assert_eq!(
-        a.check_replay(&b, &back, b"back", later),
-        ReplayCheck::Accepted
-    );
+    assert_eq!(a.check_replay(&b, &back, b"back", later), Accepted);
 }
 
 impl TestPeer {
@@ -223,15 +192,12 @@ fn links_peers_that_send_hello_at_the_same_time() {
         for check in checks {
             let linked = matches!(
                 check,
-                ReplayCheck::NewLink {
+                NewLink {
                     replaces_outbound: false,
                     ..
                 }
             );
-            assert!(
-                check == ReplayCheck::Accepted || ms == 3 && linked,
-                "{check:?}"
-            );
+            assert!(check == Accepted || ms == 3 && linked, "{check:?}");
         }
     }
 }
@@ -251,16 +217,10 @@ fn rejects_a_member_that_impersonates_another() {
     let mut attacker = test_peer(3).impersonating(&a);
     let hello = attacker.hello(&b, NOW).unwrap();
     let (header, token) = b.answer_hello(&attacker, hello, NOW);
-    assert_eq!(
-        attacker.check_replay(&b, &header, &token, NOW),
-        ReplayCheck::UnknownLink
-    );
+    assert_eq!(attacker.check_replay(&b, &header, &token, NOW), UnknownLink);
     attacker.links.handle_welcome((&b.id).into(), token, NOW);
     let forged = attacker.next_header(&b, b"I am a");
-    assert_eq!(
-        b.check_replay(&a, &forged, b"I am a", NOW),
-        ReplayCheck::UnknownLink
-    );
+    assert_eq!(b.check_replay(&a, &forged, b"I am a", NOW), UnknownLink);
 }
 
 #[test]

@@ -1,11 +1,15 @@
 //! Limits and signatures of records.
 
 use arpanet_core::roster::{ClusterId, NodePublicKey};
+use bytes::Bytes;
 use ed25519_dalek::{Signer, SigningKey, Verifier, VerifyingKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use arpanet_core::{Error, ErrorKind, Result};
+
+use crate::link::NodeId;
+use crate::wire::SignedRecord;
 
 /// Maximum length of a record's value.
 pub const MAX_VALUE_BYTES: usize = 16 * 1024;
@@ -42,8 +46,36 @@ impl Signature {
     }
 }
 
+impl SignedRecord {
+    pub(crate) fn sign(
+        cluster: &ClusterId,
+        (owner, signing_key): (u16, &SigningKey),
+        key: &str,
+        version: u64,
+        value: Option<Bytes>,
+    ) -> Self {
+        let digest = record_digest(cluster, owner, key, version, value.as_deref());
+        Self {
+            key: key.to_owned(),
+            version,
+            value,
+            signature: Signature::sign(signing_key, &digest),
+        }
+    }
+
+    pub(crate) fn is_signed_by(&self, cluster: &ClusterId, owner: &NodeId) -> bool {
+        let value = self.value.as_deref();
+        let digest = record_digest(cluster, owner.node.index(), &self.key, self.version, value);
+        self.signature.is_valid(&owner.public_key, &digest)
+    }
+
+    pub(crate) fn is_within_limits(&self) -> bool {
+        is_valid_key(&self.key) && self.value.as_ref().map_or(0, Bytes::len) <= MAX_VALUE_BYTES
+    }
+}
+
 /// Returns the hash that a record's owner signs.
-pub(crate) fn record_digest(
+fn record_digest(
     cluster: &ClusterId,
     owner: u16,
     key: &str,
@@ -79,6 +111,6 @@ pub(crate) fn validate_key(key: &str) -> Result<()> {
     .with_hint("a key consists of 1 to 160 printable ASCII characters without spaces"))
 }
 
-pub(crate) fn is_valid_key(key: &str) -> bool {
+fn is_valid_key(key: &str) -> bool {
     (1..=MAX_KEY_BYTES).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic())
 }

@@ -340,21 +340,14 @@ pub(crate) fn hash_and_removal_count(roster: &Roster) -> (u64, u64) {
 }
 
 fn entry_hash(entry: &RosterEntry) -> u64 {
-    let mut words = [0; 4];
-    for (word, bytes) in words
-        .iter_mut()
-        .zip(entry.public_key.as_bytes().chunks_exact(8))
-    {
-        *word = bytes
-            .iter()
-            .fold(0, |word, byte| word << 8 | u64::from(*byte));
-    }
+    let (words, _) = entry.public_key.as_bytes().as_chunks();
+    let word = |index: usize| u64::from_be_bytes(words[index]);
     hash_words(&[
         u64::from(entry.node.index()),
         u64::from(entry.generation) << 1 | u64::from(entry.removed),
         entry.logical_time,
-        words[0] ^ words[1].rotate_left(1),
-        words[2] ^ words[3].rotate_left(1),
+        word(0) ^ word(1).rotate_left(1),
+        word(2) ^ word(3).rotate_left(1),
     ])
 }
 

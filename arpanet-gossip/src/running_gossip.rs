@@ -12,7 +12,7 @@ use arpanet_core::{DatagramTransport, Error, ErrorKind, NodeAddr, Result, Roster
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::GossipConfig;
 use crate::discovery_view::{DiscoveryView, InstanceIndex};
@@ -58,17 +58,7 @@ pub(crate) struct RunningGossip {
     pub(crate) keys: watch::Receiver<ClusterKeys>,
     has_begun_leaving: AtomicBool,
     writer_signals: Arc<WriterSignals>,
-    state_writer: Mutex<Option<StateWriter>>,
-}
-
-/// The task that writes the state file. Dropping it aborts the task.
-#[derive(Debug)]
-struct StateWriter(JoinHandle<()>);
-
-impl Drop for StateWriter {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    state_writer: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl RunningGossip {
@@ -96,14 +86,13 @@ impl RunningGossip {
             is_saved: file.is_none(),
             ..RunState::default()
         });
-        let run_state = Arc::new(run_state);
         let (keys_sender, keys) = watch::channel(membership.keys());
         let handler = event_handler(
             membership.local_node.node,
             public_key,
             view.clone(),
             keys_sender,
-            Arc::clone(&run_state),
+            run_state.clone(),
             Arc::clone(&writer_signals),
         );
         let driver = Arc::new(EngineDriver::spawn(transport, handler, |now| {
@@ -117,7 +106,7 @@ impl RunningGossip {
                 run_state,
                 Arc::clone(&writer_signals),
             );
-            StateWriter(tokio::spawn(task))
+            AbortOnDropHandle::new(tokio::spawn(task))
         });
         Ok(Self {
             node: membership.local_node.node,
@@ -248,7 +237,7 @@ impl RunningGossip {
         let mut writer = self.state_writer.lock().await;
         if let Some(writer) = writer.as_mut() {
             // The task logs its errors.
-            if tokio::time::timeout(FINAL_WRITE_TIMEOUT, &mut writer.0)
+            if tokio::time::timeout(FINAL_WRITE_TIMEOUT, writer)
                 .await
                 .is_err()
             {
@@ -276,7 +265,7 @@ fn event_handler(
     public_key: NodePublicKey,
     view: DiscoveryView,
     keys: watch::Sender<ClusterKeys>,
-    state: Arc<watch::Sender<RunState>>,
+    state: watch::Sender<RunState>,
     writer_signals: Arc<WriterSignals>,
 ) -> EventHandler {
     let mut instances = InstanceIndex::default();
@@ -326,7 +315,7 @@ async fn write_state(
     file: StateFile,
     (cluster, public_key): (ClusterId, NodePublicKey),
     driver: Arc<EngineDriver>,
-    run_state: Arc<watch::Sender<RunState>>,
+    run_state: watch::Sender<RunState>,
     writer_signals: Arc<WriterSignals>,
 ) {
     let mut written = None;

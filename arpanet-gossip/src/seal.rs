@@ -201,14 +201,8 @@ impl Sealer {
         } else {
             let previous = self.previous.iter().find(|previous| previous.id == id);
             let previous = previous.ok_or(OpenError::UnknownKey)?;
-            let is_believed = now < previous.accepted_until;
-            (
-                &previous.keys,
-                Some(PreviousKeyRef {
-                    id,
-                    is_accepted: is_believed,
-                }),
-            )
+            let is_accepted = now < previous.accepted_until;
+            (&previous.keys, Some(PreviousKeyRef { id, is_accepted }))
         };
         let mut plaintext = body.to_vec();
         keys.cipher
@@ -351,10 +345,7 @@ mod tests {
         sealer.rotate_key(&key(2), until);
         let previous_key =
             |sealer: &Sealer, now| sealer.open(&old, now).map(|opened| opened.previous_key);
-        let previous = |is_believed| PreviousKeyRef {
-            id: 1,
-            is_accepted: is_believed,
-        };
+        let previous = |is_accepted| PreviousKeyRef { id: 1, is_accepted };
         let before = until - Duration::from_nanos(1);
         assert_eq!(previous_key(&sealer, before), Ok(Some(previous(true))));
         assert_eq!(previous_key(&sealer, until), Ok(Some(previous(false))));

@@ -151,9 +151,9 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
     const ME: NodePublicKey = NodePublicKey::from_bytes([2; 32]);
 
-    fn state(generation: u32) -> GossipState {
+    fn state(start_count: u32) -> GossipState {
         let mut state = GossipState {
-            start_count: generation,
+            start_count,
             ..GossipState::default()
         };
         let at = "192.168.8.121:51820".parse().unwrap();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use bytes::Bytes;
 
-use crate::record::{MAX_RECORDS_PER_NODE, MAX_VALUE_BYTES, is_valid_key};
+use crate::record::MAX_RECORDS_PER_NODE;
 use crate::wire::{
     Delta, NodeDigest, SignedRecord, TARGET_MESSAGE_BYTES, decode, encode, hash_words,
 };
@@ -84,15 +84,6 @@ pub(crate) struct MissingDeltas {
     pub(crate) deltas: Vec<Delta>,
     /// Whether there are no further deltas.
     pub(crate) is_complete: bool,
-}
-
-impl MissingDeltas {
-    const fn none() -> Self {
-        Self {
-            deltas: Vec::new(),
-            is_complete: true,
-        }
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -229,13 +220,7 @@ impl RecordStore {
         }
         let mut new_records = Vec::new();
         for record in &delta.records {
-            let is_valid = record.version > delta.from
-                && is_valid_key(&record.key)
-                && record
-                    .value
-                    .as_ref()
-                    .is_none_or(|v| v.len() <= MAX_VALUE_BYTES);
-            if !is_valid {
+            if record.version <= delta.from || !record.is_within_limits() {
                 return DeltaResult::Rejected;
             }
             let existing = known.records.get(&record.key);
@@ -343,21 +328,11 @@ impl RecordStore {
         let owner = owner.filter(|owner| owner.generation == digest.generation);
         match owner.filter(|owner| owner.watermark > digest.version) {
             Some(owner) => owner.deltas(digest, limit),
-            None => MissingDeltas::none(),
+            None => MissingDeltas {
+                deltas: Vec::new(),
+                is_complete: true,
+            },
         }
-    }
-
-    /// Iterates over all live records.
-    pub(crate) fn live_records(&self) -> impl Iterator<Item = (NodeAddr, &str, &Bytes)> {
-        self.owners.iter().flat_map(|(node, owner)| {
-            owner.records.values().filter_map(|stored| {
-                Some((
-                    *node,
-                    stored.record.key.as_str(),
-                    stored.record.value.as_ref()?,
-                ))
-            })
-        })
     }
 }
 

@@ -31,6 +31,22 @@ fn store() -> RecordStore {
     store
 }
 
+fn delta_up_to(to: u64, records: Vec<SignedRecord>) -> Delta {
+    Delta {
+        owner: OWNER,
+        generation: 1,
+        from: 0,
+        to,
+        records,
+    }
+}
+
+impl RecordStore {
+    fn apply_unverified(&mut self, delta: &Delta) -> DeltaResult {
+        self.apply(owner(), delta, NOW, |_| true)
+    }
+}
+
 fn digest(store: &RecordStore) -> NodeDigest {
     store.digest(owner()).unwrap()
 }
@@ -50,7 +66,7 @@ fn sync(from: &RecordStore, to: &mut RecordStore) {
     assert!(missing.is_complete);
     for delta in missing.deltas {
         assert!(matches!(
-            to.apply(owner(), &delta, NOW, |_| true),
+            to.apply_unverified(&delta),
             DeltaResult::Changes(_)
         ));
     }
@@ -68,11 +84,11 @@ fn closes_a_gap_when_the_missing_delta_arrives() {
     let (mut source, mut sink) = (store(), store());
     let one = source.insert_local(owner(), record("a", 1, Some("1")), NOW);
     let two = source.insert_local(owner(), record("b", 2, Some("2")), NOW);
-    sink.apply(owner(), &two, NOW, |_| true);
+    sink.apply_unverified(&two);
     assert!(
         sink.has_gap(owner()) && sink.watermark(owner()) == 0 && sink.newest_version(owner()) == 2
     );
-    sink.apply(owner(), &one, NOW, |_| true);
+    sink.apply_unverified(&one);
     assert!(!sink.has_gap(owner()));
     assert_eq!((sink.watermark(owner()), sink.hash()), (2, source.hash()));
 }
@@ -89,15 +105,9 @@ fn removals_reach_nodes_that_were_away() {
     sync(&source, &mut sink);
     assert_eq!(live(&sink), live(&source));
     // The old record is rejected.
-    let old = Delta {
-        owner: OWNER,
-        generation: 1,
-        from: 0,
-        to: 1,
-        records: vec![record("a", 1, Some("1"))],
-    };
+    let old = delta_up_to(1, vec![record("a", 1, Some("1"))]);
     assert_eq!(
-        sink.apply(owner(), &old, NOW, |_| true),
+        sink.apply_unverified(&old),
         DeltaResult::Changes(Vec::new())
     );
 }
@@ -112,23 +122,20 @@ fn an_empty_range_neither_removes_nor_blocks_records() {
     let newest = source.insert_local(owner(), record("c", 3, Some("3")), NOW);
     let false_delta = Delta { from: 0, ..newest };
     for _ in 0..2 {
-        sink.apply(owner(), &false_delta, NOW, |_| true);
+        sink.apply_unverified(&false_delta);
         assert_eq!((live(&sink).len(), sink.watermark(owner())), (2, 3));
     }
-    sink.apply(owner(), &missed, NOW, |_| true);
+    sink.apply_unverified(&missed);
     assert_eq!(live(&sink), live(&source));
 }
 
 #[test]
 fn rejects_a_delta_with_one_invalid_signature() {
     let mut sink = store();
-    let forged = Delta {
-        owner: OWNER,
-        generation: 1,
-        from: 0,
-        to: 2,
-        records: vec![record("a", 1, Some("1")), record("b", 2, Some("x"))],
-    };
+    let forged = delta_up_to(
+        2,
+        vec![record("a", 1, Some("1")), record("b", 2, Some("x"))],
+    );
     assert_eq!(
         sink.apply(owner(), &forged, NOW, |r| r.key != "b"),
         DeltaResult::Rejected
@@ -142,17 +149,8 @@ fn drops_the_records_of_an_earlier_generation() {
     sink.insert_local(owner(), record("a", 9 << 32, Some("1")), NOW);
     assert_eq!(sink.set_generation(owner(), 2), [("a".to_owned(), None)]);
     assert_eq!(sink.watermark(owner()), 0);
-    let old = Delta {
-        owner: OWNER,
-        generation: 1,
-        from: 0,
-        to: 1,
-        records: Vec::new(),
-    };
-    assert_eq!(
-        sink.apply(owner(), &old, NOW, |_| true),
-        DeltaResult::OtherGeneration
-    );
+    let old = delta_up_to(1, Vec::new());
+    assert_eq!(sink.apply_unverified(&old), DeltaResult::OtherGeneration);
 }
 
 /// Requests up to five deltas at a time until both stores are equal, and returns the number of requests. `lost`
@@ -169,7 +167,7 @@ fn sync_with_loss(
         } = source.missing_deltas(digest(sink), 5);
         for delta in deltas.iter().filter(|_| !lost()) {
             assert!(crate::wire::encode(delta).len() <= crate::wire::MAX_PACKET_BYTES - 16);
-            sink.apply(owner(), delta, NOW, |_| true);
+            sink.apply_unverified(delta);
         }
         if all && sink.hash() == source.hash() && !sink.has_gap(owner()) {
             return round;
@@ -205,7 +203,7 @@ fn applies_deltas_in_any_order() {
     let mut deltas = source.missing_deltas(digest(&sink), usize::MAX).deltas;
     deltas.extend_from_within(1..3);
     for delta in deltas.iter().rev() {
-        sink.apply(owner(), delta, NOW, |_| true);
+        sink.apply_unverified(delta);
     }
     assert!(!sink.has_gap(owner()));
     assert_eq!(live(&sink), live(&source));
@@ -223,7 +221,7 @@ fn transfers_a_large_state_despite_packet_loss() {
                 let mut missing = source.missing_deltas(digest(&sink), usize::MAX);
                 missing.deltas.retain(|delta| delta.to <= known_version);
                 for delta in missing.deltas {
-                    sink.apply(owner(), &delta, NOW, |_| true);
+                    sink.apply_unverified(&delta);
                 }
             }
             for (version, key) in [(302, "key7"), (303, "key149"), (304, "key301")] {
@@ -232,8 +230,8 @@ fn transfers_a_large_state_despite_packet_loss() {
             publish_inventory(&mut source, 305);
             source.insert_local(owner(), record("key9", 306, Some("2")), NOW);
             sync_with_loss(&source, &mut sink, || rng.random_bool(loss));
-            let is_alike = live(&sink) == live(&source);
-            assert!(is_alike, "{loss} {known_version}");
+            let is_equal = live(&sink) == live(&source);
+            assert!(is_equal, "{loss} {known_version}");
         }
     }
 }

@@ -178,7 +178,7 @@ impl Runtime<SwimId> for ActionCollector {
             Ok((header, rest)) => (Some(header.message), rest.len()),
             Err(_) => (None, 0),
         };
-        let said = match message {
+        let kind = match message {
             Some(foca::Message::Ping(_)) => SwimPacketKind::Ping,
             Some(
                 foca::Message::Ack(_)
@@ -192,7 +192,7 @@ impl Runtime<SwimId> for ActionCollector {
         self.actions.push(SwimAction::Send {
             to,
             data: Bytes::copy_from_slice(data),
-            kind: said,
+            kind,
             piggybacked_bytes,
         });
     }
@@ -252,15 +252,15 @@ impl Swim {
         self.may_have_suspects
     }
 
-    pub(crate) const fn set_may_have_suspects(&mut self, has: bool) {
-        self.may_have_suspects = has;
+    pub(crate) const fn set_may_have_suspects(&mut self, value: bool) {
+        self.may_have_suspects = value;
     }
 
     /// Returns a hash of all members and whether they are alive. Suspicions are excluded, because they change too
     /// quickly.
     pub(crate) fn hash(&self) -> u64 {
-        let id_hash = |id: &SwimId, statuses: bool| {
-            crate::wire::hash_words(&[u64::from(id.node), id.incarnation, u64::from(statuses)])
+        let id_hash = |id: &SwimId, is_alive: bool| {
+            crate::wire::hash_words(&[u64::from(id.node), id.incarnation, u64::from(is_alive)])
         };
         self.members()
             .map(|member| id_hash(member.id(), member.state() != foca::State::Down))

@@ -47,8 +47,8 @@ impl UdpTransport {
     /// # Errors
     /// [`PermissionDenied`](ErrorKind::PermissionDenied) without `CAP_NET_ADMIN`.
     #[cfg(target_os = "linux")]
-    pub fn with_fwmark(self, digest: u32) -> Result<Self> {
-        let marked = socket2::SockRef::from(&self.socket).set_mark(digest);
+    pub fn with_fwmark(self, mark: u32) -> Result<Self> {
+        let marked = socket2::SockRef::from(&self.socket).set_mark(mark);
         marked.map_err(|source| {
             Error::new(
                 ErrorKind::PermissionDenied,

@@ -116,6 +116,16 @@ pub(crate) enum GossipMessage {
     ResponseEnd { id: u64, next: Option<u16> },
 }
 
+impl GossipMessage {
+    /// Returns an acknowledgement without an objection.
+    pub(crate) const fn ack(id: u64) -> Self {
+        Self::Ack {
+            id,
+            objection: None,
+        }
+    }
+}
+
 /// Evidence against an admission, which the proposer verifies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Objection {

@@ -9,7 +9,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result, Roster, RosterEntry};
 use rand::RngExt;
 
 use super::broadcast::BroadcastPayload;
-use super::{GossipEngine, GossipEvent, OperationId};
+use super::{GossipEngine, GossipEvent, OperationId, OperationResult};
 use crate::config::ms;
 use crate::link::NodeId;
 use crate::link_table::SenderId;
@@ -21,8 +21,8 @@ impl GossipEngine {
     /// [`admission_timeout_ms`](crate::GossipConfig::admission_timeout_ms) that its address or name is in use.
     /// Admitting the same entry again does nothing.
     ///
-    /// The operation finishes with [`OperationResult::Rejected`](super::OperationResult::Rejected) if another node
-    /// has the address or name, or is admitted to it at the same time.
+    /// The operation finishes with [`OperationResult::Rejected`] if another node has the address or name, or is
+    /// admitted to it at the same time.
     ///
     /// # Errors
     /// - [`PermissionDenied`](ErrorKind::PermissionDenied) on clients
@@ -30,11 +30,7 @@ impl GossipEngine {
     /// - [`Conflict`](ErrorKind::Conflict) while this node admits another one to the same address or name
     pub fn admit(&mut self, now: Duration, entry: RosterEntry) -> Result<OperationId> {
         self.check_can_admit("admit others")?;
-        if self
-            .roster()
-            .holder(entry.node)
-            .is_some_and(|existing| existing.public_key == entry.public_key && *existing == entry)
-        {
+        if self.roster().holder(entry.node) == Some(&entry) {
             return Ok(self.completed_operation());
         }
         if let Some(conflict) = self
@@ -214,7 +210,7 @@ impl GossipEngine {
         // The roster may have changed since the proposal.
         if let Some(conflict) = objection.or_else(|| self.conflicting_entry(&entry)) {
             let error = conflict_error(&entry, &conflict, self.roster());
-            return self.reject_operation(operation, error);
+            return self.finish_operation(operation, OperationResult::Rejected(error));
         }
         if !unresponsive.is_empty() {
             let names: Vec<String> = unresponsive.iter().map(ToString::to_string).collect();
@@ -226,7 +222,7 @@ impl GossipEngine {
                 ErrorKind::Conflict,
                 format!("the address {node} was assigned to another node in the meantime"),
             );
-            return self.reject_operation(operation, error);
+            return self.finish_operation(operation, OperationResult::Rejected(error));
         };
         self.handle_roster_change(node, now);
         let entries = vec![signed];
@@ -244,10 +240,7 @@ impl GossipEngine {
             let broadcast_id = self.broadcast(id, BroadcastPayload::Message(message), now);
             operation.get_or_insert(broadcast_id);
         }
-        match operation {
-            Some(operation) => operation,
-            None => self.completed_operation(),
-        }
+        operation.unwrap_or_else(|| self.completed_operation())
     }
 
     /// Updates records, endpoints and links after a change of the roster.
@@ -299,48 +292,26 @@ fn is_conflict(one: &RosterEntry, other: &RosterEntry) -> bool {
 }
 
 fn conflict_error(entry: &RosterEntry, objection: &RosterEntry, roster: &Roster) -> Error {
-    if roster.holder(objection.node).is_none() {
-        return if objection.removed && objection.public_key == entry.public_key {
-            Error::new(
-                ErrorKind::PermissionDenied,
-                format!("{} was removed from this cluster", entry.node),
-            )
-            .with_hint("reset this node and join again")
-        } else if objection.removed {
-            Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "the node at address {} was removed in the meantime: the next one needs a higher generation",
-                    entry.node
-                ),
-            )
-        } else {
-            Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "{} ({}) is being admitted by another member",
-                    objection.node, objection.name
-                ),
-            )
-        };
-    }
-    if objection.node == entry.node {
-        Error::new(
-            ErrorKind::AlreadyExists,
-            format!(
-                "node address {} is in use by {}",
-                entry.node, objection.name
-            ),
-        )
-        .with_hint("choose another address, or replace a node that is down with --replace")
+    let (node, name) = (entry.node, &entry.name);
+    let (other_node, other_name) = (objection.node, &objection.name);
+    let is_in_use = roster.holder(other_node).is_some();
+    if is_in_use && other_node == node {
+        let message = format!("node address {node} is in use by {other_name}");
+        Error::new(ErrorKind::AlreadyExists, message)
+            .with_hint("choose another address, or replace a node that is down with --replace")
+    } else if is_in_use {
+        let message = format!("the name {name} is in use by node {other_node}");
+        Error::new(ErrorKind::AlreadyExists, message).with_hint("choose another name with --name")
+    } else if objection.removed && objection.public_key == entry.public_key {
+        let message = format!("{node} was removed from this cluster");
+        Error::new(ErrorKind::PermissionDenied, message).with_hint("reset this node and join again")
+    } else if objection.removed {
+        let message = format!(
+            "the node at address {node} was removed in the meantime: the next one needs a higher generation"
+        );
+        Error::new(ErrorKind::Conflict, message)
     } else {
-        Error::new(
-            ErrorKind::AlreadyExists,
-            format!(
-                "the name {} is in use by node {}",
-                entry.name, objection.node
-            ),
-        )
-        .with_hint("choose another name with --name")
+        let message = format!("{other_node} ({other_name}) is being admitted by another member");
+        Error::new(ErrorKind::Conflict, message)
     }
 }

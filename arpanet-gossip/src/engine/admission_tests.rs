@@ -1,38 +1,23 @@
 //! Admissions with malicious and unresponsive members. Node 1 admits others, node 2 is a client, nodes 3 and 4 are
 //! servers.
 
-use arpanet_core::roster::Role;
-
 use super::inbound::SenderStatus;
-use super::test_support::{
-    CLUSTER, endpoint, engine_with, entry, entry_with_role, first_cluster_key, node_addr,
-    signing_key,
-};
+use super::test_support::*;
 use super::*;
-use crate::link_table::SenderId;
 use crate::wire::Objection;
 
 const STEP: Duration = Duration::from_millis(50);
 
 /// Creates an engine that sees the other three members alive.
 fn engine_with_three_members() -> GossipEngine {
-    let role = |index| match index {
-        2 => Role::Client,
-        _ => Role::Server,
-    };
-    let roster = (1..=4)
-        .map(|index| entry_with_role(index, role(index)))
-        .collect();
-    let mut engine = engine_with(1, roster, first_cluster_key());
+    let mut engine = engine_with(1, roster_with_client(), first_cluster_key());
     report_alive(&mut engine, 0, Duration::ZERO);
     assert_eq!(engine.alive_others().count(), 3);
     engine
 }
 
-fn receive(engine: &mut GossipEngine, from: u16, message: GossipMessage, now: Duration) {
-    let sender = SenderId::new(node_addr(from), &entry(from).public_key);
-    let packet = Packet::Message(message);
-    engine.handle_packet(sender, SenderStatus::Member, endpoint(from), packet, now);
+fn receive(engine: &mut GossipEngine, from: u16, message: GossipMessage) {
+    receive_packet(engine, from, Packet::Message(message), Duration::ZERO);
 }
 
 /// Reports all other members as alive, as their answers to probes would.
@@ -43,7 +28,8 @@ fn report_alive(engine: &mut GossipEngine, incarnation: u16, now: Duration) {
         (member, Some(endpoint(node)))
     };
     let members = (2..=4).map(member).collect();
-    receive(engine, 3, GossipMessage::MembersResponse { members }, now);
+    let packet = Packet::Message(GossipMessage::MembersResponse { members });
+    receive_packet(engine, 3, packet, now);
 }
 
 /// Admits node 5. The listed members answer with these objections, and the others do not answer.
@@ -55,12 +41,7 @@ fn admit(
     let id = engine.proposals().next().unwrap().0;
     for (from, objection) in objections(id) {
         let objection = objection.map(Box::new);
-        receive(
-            engine,
-            from,
-            GossipMessage::Ack { id, objection },
-            Duration::ZERO,
-        );
+        receive(engine, from, GossipMessage::Ack { id, objection });
     }
     let mut now = Duration::ZERO;
     for incarnation in 1.. {
@@ -84,10 +65,23 @@ fn is_admitted(engine: &GossipEngine, result: &OperationResult) -> bool {
 }
 
 /// Returns the entry of another node with the address of node 5.
-fn conflicting_entry(epoch: u64) -> RosterEntry {
+fn conflicting_entry(logical_time: u64) -> RosterEntry {
     let mut rival = entry(6);
-    (rival.node, rival.logical_time) = (node_addr(5), epoch);
+    (rival.node, rival.logical_time) = (node_addr(5), logical_time);
     rival
+}
+
+/// Returns the objection that the address of node 5 is in use. `signer` signs it in the name of `by`.
+fn in_use(by: u16, signer: u16) -> Objection {
+    let (entry, key) = (conflicting_entry(1), signing_key(signer));
+    Objection::InUse(SignedEntry::sign(&CLUSTER, entry, node_addr(by), &key))
+}
+
+/// Like [`in_use`], but objects to proposal `id` with a competing proposal.
+fn proposed(logical_time: u64, by: u16, signer: u16, id: u64) -> Objection {
+    let (entry, key) = (conflicting_entry(logical_time), signing_key(signer));
+    let signed = SignedEntry::sign_objection(&CLUSTER, entry, node_addr(by), &key, id);
+    Objection::Proposed(signed)
 }
 
 #[test]
@@ -100,44 +94,26 @@ fn unresponsive_members_delay_an_admission_by_two_seconds() {
 
 #[test]
 fn ignores_objections_without_evidence() {
-    fn sign(by: u16, signer: u16) -> Objection {
-        Objection::InUse(SignedEntry::sign(
-            &CLUSTER,
-            conflicting_entry(1),
-            node_addr(by),
-            &signing_key(signer),
-        ))
-    }
-    fn object(by: u16, signer: u16, id: u64) -> Objection {
-        let key = signing_key(signer);
-        Objection::Proposed(SignedEntry::sign_objection(
-            &CLUSTER,
-            conflicting_entry(1),
-            node_addr(by),
-            &key,
-            id,
-        ))
-    }
-    type Lie = dyn Fn(u64) -> Objection;
-    let cases: [(&str, &Lie); 7] = [
-        ("signed by a client", &|_| sign(2, 2)),
+    type FalseObjection = dyn Fn(u64) -> Objection;
+    let cases: [(&str, &FalseObjection); 7] = [
+        ("signed by a client", &|_| in_use(2, 2)),
         ("signed by a client in the name of a server", &|_| {
-            sign(3, 2)
+            in_use(3, 2)
         }),
         ("no conflict", &|_| {
             let other = SignedEntry::sign(&CLUSTER, entry(7), node_addr(3), &signing_key(3));
             Objection::InUse(other)
         }),
-        ("proposed by a client", &|id| object(2, 2, id)),
+        ("proposed by a client", &|id| proposed(1, 2, 2, id)),
         ("proposed by a client in the name of a server", &|id| {
-            object(3, 2, id)
+            proposed(1, 3, 2, id)
         }),
         ("an objection to another proposal", &|id| {
-            object(3, 3, id ^ 1)
+            proposed(1, 3, 3, id ^ 1)
         }),
         (
             "a proposal in place of an entry",
-            &|id| match object(3, 3, id) {
+            &|id| match proposed(1, 3, 3, id) {
                 Objection::Proposed(signed) | Objection::InUse(signed) => Objection::InUse(signed),
             },
         ),
@@ -158,7 +134,7 @@ fn proposals_of_clients_block_no_admission() {
         id: 7,
         entry: Box::new(conflicting_entry(0)),
     };
-    receive(&mut engine, 2, proposal, Duration::ZERO);
+    receive(&mut engine, 2, proposal);
     let (_, result) = admit(&mut engine, |_| Vec::new());
     assert!(is_admitted(&engine, &result), "{result:?}");
 }
@@ -168,17 +144,8 @@ fn proposals_of_clients_do_not_affect_precedence() {
     let mut engine = engine_with_three_members();
     let entry = Box::new(conflicting_entry(6));
     let proposal = GossipMessage::Propose { id: 7, entry };
-    receive(&mut engine, 2, proposal, Duration::ZERO);
-    let (_, result) = admit(&mut engine, |id| {
-        let signed = SignedEntry::sign_objection(
-            &CLUSTER,
-            conflicting_entry(6),
-            node_addr(3),
-            &signing_key(3),
-            id,
-        );
-        vec![(3, Some(Objection::Proposed(signed)))]
-    });
+    receive(&mut engine, 2, proposal);
+    let (_, result) = admit(&mut engine, |id| vec![(3, Some(proposed(6, 3, 3, id)))]);
     assert!(is_admitted(&engine, &result), "{result:?}");
 }
 
@@ -191,7 +158,7 @@ fn ignores_acknowledgements_of_non_members() {
     for status in [SenderStatus::NonMember, SenderStatus::Member] {
         assert_eq!(engine.proposals().count(), 1);
         for from in 2..=4 {
-            let sender = SenderId::new(node_addr(from), &entry(from).public_key);
+            let sender = (&node_id(from)).into();
             let objection = None;
             let packet = Packet::Message(GossipMessage::Ack { id, objection });
             engine.handle_packet(sender, status, endpoint(from), packet, Duration::ZERO);
@@ -202,14 +169,8 @@ fn ignores_acknowledgements_of_non_members() {
 
 #[test]
 fn rejects_an_admission_on_evidence_of_a_conflict() {
-    let existing = SignedEntry::sign(
-        &CLUSTER,
-        conflicting_entry(1),
-        node_addr(3),
-        &signing_key(3),
-    );
     let (duration, result) = admit(&mut engine_with_three_members(), |_| {
-        vec![(2, Some(Objection::InUse(existing)))]
+        vec![(2, Some(in_use(3, 3)))]
     });
     let OperationResult::Rejected(error) = result else {
         panic!("{result:?}");
@@ -220,28 +181,21 @@ fn rejects_an_admission_on_evidence_of_a_conflict() {
 
 #[test]
 fn resolves_concurrent_proposals_alike_on_both_sides() {
-    let object = |rival: RosterEntry, id| {
-        let signed =
-            SignedEntry::sign_objection(&CLUSTER, rival, node_addr(3), &signing_key(3), id);
-        vec![(3, Some(Objection::Proposed(signed)))]
-    };
     // Node 5 was proposed at logical time 5.
-    for (epoch, agreed, admitted) in [(4, false, false), (6, false, true), (6, true, false)] {
+    for (logical_time, agreed, admitted) in [(4, false, false), (6, false, true), (6, true, false)]
+    {
         let mut engine = engine_with_three_members();
         if agreed {
-            let entry = Box::new(conflicting_entry(epoch));
-            receive(
-                &mut engine,
-                3,
-                GossipMessage::Propose { id: 7, entry },
-                Duration::ZERO,
-            );
+            let entry = Box::new(conflicting_entry(logical_time));
+            receive(&mut engine, 3, GossipMessage::Propose { id: 7, entry });
         }
-        let (_, result) = admit(&mut engine, |id| object(conflicting_entry(epoch), id));
+        let (_, result) = admit(&mut engine, |id| {
+            vec![(3, Some(proposed(logical_time, 3, 3, id)))]
+        });
         assert_eq!(
             is_admitted(&engine, &result),
             admitted,
-            "{epoch}: {result:?}"
+            "{logical_time}: {result:?}"
         );
         if let OperationResult::Rejected(error) = result {
             assert_eq!(error.kind(), ErrorKind::Conflict);

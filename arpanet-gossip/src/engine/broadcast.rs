@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use arpanet_core::{Error, NodeAddr, RosterEntry};
+use arpanet_core::{NodeAddr, RosterEntry};
 
 use super::{GossipEngine, GossipEvent, OperationId, OperationResult};
 use crate::config::ms;
@@ -41,14 +41,8 @@ pub(super) struct Broadcast {
 impl GossipEngine {
     /// Returns an operation that has finished already.
     pub(super) fn completed_operation(&mut self) -> OperationId {
-        let operation = OperationId(self.fresh_id());
-        let result = OperationResult::Completed {
-            unacknowledged: BTreeSet::new(),
-        };
-        self.events.push_back(GossipEvent::OperationFinished {
-            id: operation,
-            result,
-        });
+        let (operation, unacknowledged) = (OperationId(self.fresh_id()), BTreeSet::new());
+        self.finish_operation(operation, OperationResult::Completed { unacknowledged });
         operation
     }
 
@@ -244,16 +238,14 @@ impl GossipEngine {
         broadcast.is_reported = true;
         let operation = broadcast.operation;
         let unacknowledged = broadcast.unacknowledged.clone();
-        let result = match &broadcast.payload {
+        match &broadcast.payload {
             BroadcastPayload::Message(GossipMessage::Propose { entry, .. }) => {
                 let entry = (**entry).clone();
                 let objection = broadcast.objection.take();
                 self.broadcasts.remove(&id);
                 return self.finish_admission(operation, entry, objection, &unacknowledged, now);
             }
-            BroadcastPayload::Message(GossipMessage::Push { .. }) => {
-                OperationResult::Completed { unacknowledged }
-            }
+            BroadcastPayload::Message(GossipMessage::Push { .. }) => {}
             payload if !unacknowledged.is_empty() => {
                 let names: Vec<String> = unacknowledged.iter().map(ToString::to_string).collect();
                 let what = match payload {
@@ -261,20 +253,14 @@ impl GossipEngine {
                     BroadcastPayload::Message(_) => "a roster change",
                 };
                 tracing::warn!(missing = %names.join(", "), "some members have not acknowledged {what} yet");
-                OperationResult::Completed { unacknowledged }
             }
-            _ => OperationResult::Completed { unacknowledged },
-        };
-        self.events.push_back(GossipEvent::OperationFinished {
-            id: operation,
-            result,
-        });
+            _ => {}
+        }
+        self.finish_operation(operation, OperationResult::Completed { unacknowledged });
     }
 
-    pub(super) fn reject_operation(&mut self, operation: OperationId, error: Error) {
-        self.events.push_back(GossipEvent::OperationFinished {
-            id: operation,
-            result: OperationResult::Rejected(error),
-        });
+    pub(super) fn finish_operation(&mut self, id: OperationId, result: OperationResult) {
+        self.events
+            .push_back(GossipEvent::OperationFinished { id, result });
     }
 }

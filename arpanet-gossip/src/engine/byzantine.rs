@@ -39,10 +39,10 @@ impl GossipEngine {
         now: Duration,
         to: NodeAddr,
         about: NodeAddr,
-        lie: FalseUpdate,
+        report: FalseUpdate,
     ) {
         self.clock = now;
-        let (incarnation, state) = match lie {
+        let (incarnation, state) = match report {
             FalseUpdate::Down(incarnation) => (incarnation, State::Down),
             FalseUpdate::Alive(incarnation) => (incarnation, State::Alive),
             FalseUpdate::PublishedUpTo(version) => {

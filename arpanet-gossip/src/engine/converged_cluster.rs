@@ -8,11 +8,9 @@ use std::sync::Arc;
 
 use arpanet_core::admission::NodeInfo;
 use arpanet_core::roster::ClusterId;
-use foca::Member as Swimmer;
 
 use super::*;
 use crate::link_table::SenderId;
-use crate::record::{Signature, record_digest};
 use crate::roster::hash_and_removal_count;
 use crate::wire::SignedRecord;
 
@@ -46,13 +44,8 @@ impl ConvergedCluster {
             let node = entry.node;
             store.set_generation(node, entry.generation);
             for (version, (name, value)) in (1 << 32 | 1..).zip(records) {
-                let signed = record_digest(&cluster, node.index(), &name, version, Some(&value));
-                let record = SignedRecord {
-                    key: name,
-                    version,
-                    value: Some(value),
-                    signature: Signature::sign(&key, &signed),
-                };
+                let owner = (node.index(), &key);
+                let record = SignedRecord::sign(&cluster, owner, &name, version, Some(value));
                 store.insert_local(node, record, Duration::ZERO);
             }
             let member =
@@ -129,19 +122,13 @@ impl ConvergedCluster {
             .map(|other| (other.node, MemberStatus::alive(FIRST_INCARNATION, now)))
             .collect();
         engine.endpoints = others()
-            .filter_map(|other| {
-                Some((
-                    other.node,
-                    MemberEndpoint {
-                        address: other.endpoint?,
-                        is_verified: true,
-                    },
-                ))
-            })
+            .filter_map(|other| Some((other.node, MemberEndpoint::verified(other.endpoint?))))
             .collect();
         engine.restart_swim(FIRST_INCARNATION);
         engine.swim.preset_members(
-            others().map(|other| Swimmer::alive(id(other))).collect(),
+            others()
+                .map(|other| foca::Member::alive(id(other)))
+                .collect(),
             now,
         );
         // Spreads the periodic synchronizations evenly.

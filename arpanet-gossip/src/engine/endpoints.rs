@@ -43,6 +43,13 @@ impl MemberEndpoint {
             is_verified: false,
         }
     }
+
+    pub(super) const fn verified(address: SocketAddr) -> Self {
+        Self {
+            address,
+            is_verified: true,
+        }
+    }
 }
 
 /// A member that may have moved, because a datagram came from an unverified address.
@@ -130,14 +137,7 @@ impl GossipEngine {
     }
 
     fn set_endpoint(&mut self, node: NodeAddr, at: SocketAddr) {
-        let is_verified = true;
-        let previous = self.endpoints.insert(
-            node,
-            MemberEndpoint {
-                address: at,
-                is_verified,
-            },
-        );
+        let previous = self.endpoints.insert(node, MemberEndpoint::verified(at));
         if let Some(previous) = previous.filter(|previous| previous.address != at) {
             self.endpoint_hints.insert(node, previous.address);
         }

@@ -14,17 +14,15 @@ pub use self::members::members;
 
 use arpanet_core::unstructured::Unstructured;
 
-use super::inbound::SenderStatus;
-use super::test_support::{endpoint, engine, entry, node_addr};
+use super::test_support::*;
 use super::*;
-use crate::link_table::SenderId;
 use crate::wire::decode;
 
 /// Sends arbitrary datagrams to an engine.
-pub fn outsider(said: &[u8]) {
+pub fn outsider(input: &[u8]) {
     let mut engine = engine();
     let mut now = Duration::ZERO;
-    for datagram in Unstructured::new(said).chunks() {
+    for datagram in Unstructured::new(input).chunks() {
         now += Duration::from_millis(7);
         engine.handle_datagram(now, endpoint(9), datagram);
         step(&mut engine, now);
@@ -33,11 +31,10 @@ pub fn outsider(said: &[u8]) {
 
 /// Sends arbitrary packets as node 0.2, a member with the cluster key. Responses with the id 0 receive the id of the
 /// open request.
-pub fn insider(said: &[u8]) {
+pub fn insider(input: &[u8]) {
     let mut engine = engine();
-    let sender = SenderId::new(node_addr(2), &entry(2).public_key);
     let mut now = Duration::ZERO;
-    for packet in Unstructured::new(said).chunks() {
+    for packet in Unstructured::new(input).chunks() {
         now += Duration::from_millis(7);
         let Some(mut packet) = decode::<Packet>(packet) else {
             continue;
@@ -49,7 +46,7 @@ pub fn insider(said: &[u8]) {
         {
             *id = open.unwrap_or(engine.next_id);
         }
-        engine.handle_packet(sender, SenderStatus::Member, endpoint(2), packet, now);
+        receive_packet(&mut engine, 2, packet, now);
         step(&mut engine, now);
     }
 }

@@ -14,7 +14,7 @@ use super::{GossipEngine, GossipEvent};
 use crate::key_messages::KeyMessage;
 use crate::link::{LinkToken, NodeId};
 use crate::link_table::SenderId;
-use crate::roster::EntryMerge;
+use crate::roster::{EntryMerge, SignedEntry};
 use crate::seal::{OpenError, OpenedDatagram, PreviousKeyRef};
 use crate::wire::{self, GossipMessage, Packet, decode, decode_packets};
 
@@ -37,7 +37,9 @@ pub(super) enum SenderStatus {
 }
 
 impl GossipEngine {
-    pub(super) fn receive(&mut self, now: Duration, from: SocketAddr, datagram: &[u8]) {
+    /// Handles a received datagram.
+    pub fn handle_datagram(&mut self, now: Duration, from: SocketAddr, datagram: &[u8]) {
+        self.clock = now;
         if self.has_left {
             return;
         }
@@ -154,11 +156,7 @@ impl GossipEngine {
         from: SocketAddr,
         now: Duration,
     ) {
-        let entry = self.roster().entry(sender.node);
-        let known_id = entry.map(|entry| NodeId {
-            node: entry.node,
-            public_key: entry.public_key,
-        });
+        let known_id = self.roster().entry(sender.node).map(NodeId::from);
         let known_id = known_id.filter(|known_id| SenderId::from(known_id) == sender);
         let known_id = known_id.or_else(|| self.links.node_id(sender));
         if let Some((peer_id, token)) = offered_token(sender, packets, known_id) {
@@ -166,10 +164,7 @@ impl GossipEngine {
                 self.answer_hello((&peer_id, token), from, previous_key, |_| removal_proof);
             }
         } else if let Some(peer_id) = known_id {
-            match previous_key {
-                Some(key) => self.send_hello_with_previous_key(key, &peer_id, from),
-                None => self.send_hello(&peer_id, from),
-            }
+            self.send_hello(&peer_id, from, previous_key);
         }
         self.links.record_non_member(sender, from, now);
     }
@@ -258,85 +253,65 @@ impl GossipEngine {
         if !is_valid_message(&message) {
             return self.rejections.not_authentic += 1;
         }
-        match (status, message) {
-            (_, GossipMessage::Roster { id, entries }) => {
+        match message {
+            GossipMessage::Roster { id, entries } => {
                 // The acknowledgement is sent first, because a removal deletes the link.
-                let ack = GossipMessage::Ack {
-                    id,
-                    objection: None,
-                };
-                let ack = wire::encode(&Packet::Message(ack));
+                let ack = wire::encode(&Packet::Message(GossipMessage::ack(id)));
                 self.reply(sender, from, &ack, TrafficKind::Change);
                 for entry in entries {
                     self.merge_roster_entry(entry, now);
                 }
             }
-            (_, GossipMessage::RosterDelta { entries, requested }) => {
+            GossipMessage::RosterDelta { entries, requested } => {
                 self.handle_roster_delta(node, entries, &requested, now)
             }
-            (
-                _,
-                GossipMessage::RosterDigest {
-                    id,
-                    from,
-                    to,
-                    entries,
-                },
-            ) => {
+            GossipMessage::RosterDigest {
+                id,
+                from,
+                to,
+                entries,
+            } => {
                 self.answer_roster_digest(node, id, from, to, &entries);
             }
-            (_, GossipMessage::HashesRequest { id }) => self.answer_hashes_request(node, id),
-            (SenderStatus::NonMember | SenderStatus::Removed, _) => {}
-            (_, GossipMessage::Ack { id, objection }) => {
+            GossipMessage::HashesRequest { id } => self.answer_hashes_request(node, id),
+            // All further messages are accepted only from members.
+            _ if !is_member => {}
+            GossipMessage::Ack { id, objection } => {
                 self.handle_ack(node, id, objection.map(|objection| *objection), now)
             }
-            (_, GossipMessage::Push { id, delta }) => {
+            GossipMessage::Push { id, delta } => {
                 if self.apply_delta(node, &delta, now) {
-                    self.send_message(
-                        node,
-                        &GossipMessage::Ack {
-                            id,
-                            objection: None,
-                        },
-                    );
+                    self.send_message(node, &GossipMessage::ack(id));
                 }
             }
-            (_, GossipMessage::RecordsDelta { delta }) => {
+            GossipMessage::RecordsDelta { delta } => {
                 // The change may be unknown to other members, too.
                 if self.apply_delta(node, &delta, now) {
                     self.sync_soon(now);
                 }
             }
-            (_, GossipMessage::Propose { id, entry }) => {
-                self.answer_proposal(node, id, *entry, now)
-            }
-            (
-                _,
-                GossipMessage::HashesResponse {
-                    id,
-                    hashes,
-                    your_incarnation,
-                },
-            ) => self.handle_hashes_response(node, id, hashes, your_incarnation, now),
-            (_, GossipMessage::MembersRequest { id, from }) => {
+            GossipMessage::Propose { id, entry } => self.answer_proposal(node, id, *entry, now),
+            GossipMessage::HashesResponse {
+                id,
+                hashes,
+                your_incarnation,
+            } => self.handle_hashes_response(node, id, hashes, your_incarnation, now),
+            GossipMessage::MembersRequest { id, from } => {
                 self.answer_members_request(node, id, from)
             }
-            (_, GossipMessage::MembersResponse { members }) => {
+            GossipMessage::MembersResponse { members } => {
                 self.handle_members_response(node, members, now)
             }
-            (
-                _,
-                GossipMessage::RecordsDigest {
-                    id,
-                    from,
-                    to,
-                    digests,
-                },
-            ) => self.answer_records_digest(node, id, from, to, &digests, now),
-            (_, GossipMessage::DeltaRequest { digests }) => {
+            GossipMessage::RecordsDigest {
+                id,
+                from,
+                to,
+                digests,
+            } => self.answer_records_digest(node, id, from, to, &digests, now),
+            GossipMessage::DeltaRequest { digests } => {
                 self.answer_delta_request(node, &digests, now)
             }
-            (_, GossipMessage::ResponseEnd { id, next }) => {
+            GossipMessage::ResponseEnd { id, next } => {
                 self.handle_response_end(node, id, next, now)
             }
         }
@@ -349,11 +324,7 @@ impl GossipEngine {
         }
     }
 
-    pub(super) fn merge_roster_entry(
-        &mut self,
-        signed_entry: crate::roster::SignedEntry,
-        now: Duration,
-    ) {
+    pub(super) fn merge_roster_entry(&mut self, signed_entry: SignedEntry, now: Duration) {
         let node = signed_entry.entry().node;
         match self.roster.merge(signed_entry) {
             EntryMerge::Accepted => {

@@ -227,7 +227,6 @@ impl GossipEngine {
 
     /// Returns the address and public key of the member with this address.
     pub(super) fn member_id(&self, node: NodeAddr) -> Option<NodeId> {
-        let public_key = self.roster().holder(node)?.public_key;
-        Some(NodeId { node, public_key })
+        self.roster().holder(node).map(NodeId::from)
     }
 }

@@ -1,14 +1,10 @@
 //! Sends random messages as a member that has the cluster key.
 
-use arpanet_core::roster::ClusterId;
 use foca::State;
 use rand::seq::IndexedRandom;
 
-use super::inbound::SenderStatus;
-use super::test_support::{endpoint, engine, entry, node_addr};
+use super::test_support::*;
 use super::*;
-use crate::link_table::SenderId;
-use crate::record::{Signature, record_digest};
 use crate::swim::SwimId;
 use crate::wire::{Delta, NodeDigest, Objection, SignedRecord, StateHashes};
 
@@ -43,21 +39,13 @@ impl Insider {
                 let key = ["a", "~left", "~live", "", "i/x", "r/y"]
                     .choose(&mut self.0)
                     .unwrap();
-                let (key, version) = ((*key).to_owned(), self.any_u64());
+                let version = self.any_u64();
                 let value = self
                     .0
                     .random::<bool>()
                     .then(|| Bytes::from_static(b"value"));
                 // The member signs all records with its own key.
-                let cluster = ClusterId::from_bytes([1; 16]);
-                let message = record_digest(&cluster, owner, &key, version, value.as_deref());
-                let signature = Signature::sign(&super::test_support::signing_key(2), &message);
-                SignedRecord {
-                    key,
-                    version,
-                    value,
-                    signature,
-                }
+                SignedRecord::sign(&CLUSTER, (owner, &signing_key(2)), key, version, value)
             })
             .collect();
         Delta {
@@ -70,7 +58,7 @@ impl Insider {
     }
 
     fn entry(&mut self) -> RosterEntry {
-        let mut entry = super::test_support::entry(self.0.random_range(1..9));
+        let mut entry = entry(self.0.random_range(1..9));
         entry.generation = *[0, 1, 2, u32::MAX].choose(&mut self.0).unwrap();
         entry.logical_time = self.any_u64();
         entry.removed = self.0.random();
@@ -78,11 +66,8 @@ impl Insider {
     }
 
     fn objection(&mut self, id: u64) -> Objection {
-        let (cluster, key) = (
-            ClusterId::from_bytes([1; 16]),
-            super::test_support::signing_key(2),
-        );
-        let signed = SignedEntry::sign_objection(&cluster, self.entry(), node_addr(2), &key, id);
+        let key = signing_key(2);
+        let signed = SignedEntry::sign_objection(&CLUSTER, self.entry(), node_addr(2), &key, id);
         match self.0.random() {
             true => Objection::InUse(signed),
             false => Objection::Proposed(signed),
@@ -164,20 +149,8 @@ impl Insider {
 
 /// Returns a record that a member has published at this version.
 fn signed_delta(owner: u16, version: u64) -> Delta {
-    let (name, value) = ("web", Bytes::from_static(b"1"));
-    let message = record_digest(
-        &super::test_support::CLUSTER,
-        owner,
-        name,
-        version,
-        Some(&value),
-    );
-    let record = SignedRecord {
-        key: name.to_owned(),
-        version,
-        value: Some(value),
-        signature: Signature::sign(&super::test_support::signing_key(owner), &message),
-    };
+    let signer = (owner, &signing_key(owner));
+    let record = SignedRecord::sign(&CLUSTER, signer, "web", version, Some("1".into()));
     Delta {
         owner,
         generation: entry(owner).generation,
@@ -193,7 +166,6 @@ fn messages_of_a_member_change_no_other_records() {
         let mut engine = engine();
         let mut insider = Insider(StdRng::seed_from_u64(seed));
         let mut now = Duration::ZERO;
-        let sender = SenderId::new(node_addr(2), &entry(2).public_key);
         for owner in [3, 4] {
             assert!(engine.apply_delta(node_addr(owner), &signed_delta(owner, 2), now));
         }
@@ -201,20 +173,17 @@ fn messages_of_a_member_change_no_other_records() {
         for _ in 0..300 {
             now += Duration::from_millis(7);
             // The message answers the open request, if there is one.
-            let asked = engine
-                .sync_session
-                .as_ref()
-                .map(super::anti_entropy::SyncSession::request_id);
-            let id = asked.unwrap_or(engine.next_id);
+            let open_request = engine.sync_session.as_ref().map(SyncSession::request_id);
+            let id = open_request.unwrap_or(engine.next_id);
             let message = insider.message(id);
             let packet = Packet::Message(message);
-            engine.handle_packet(sender, SenderStatus::Member, endpoint(2), packet, now);
+            receive_packet(&mut engine, 2, packet, now);
             engine.handle_timer(now);
             while engine.poll_transmit().is_some() {}
             while let Some(event) = engine.poll_event() {
                 if let GossipEvent::Record { owner, record, .. } = event {
-                    let is_held = record.is_some_and(|record| record.value == "1");
-                    assert!(is_held || owner == node_addr(2), "seed {seed}");
+                    let is_unchanged = record.is_some_and(|record| record.value == "1");
+                    assert!(is_unchanged || owner == node_addr(2), "seed {seed}");
                 }
             }
             assert_eq!(engine.roster().holders().count(), 4, "seed {seed}");

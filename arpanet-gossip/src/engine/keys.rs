@@ -53,11 +53,7 @@ pub(super) struct Keyring {
 
 impl Keyring {
     pub(super) fn new(keys: ClusterKeys) -> Self {
-        let ClusterKeys {
-            key,
-            password_verifier,
-            ..
-        } = keys;
+        let (key, password_verifier) = (keys.key, keys.password_verifier);
         Self {
             highest_id: key.id.max(key.password_key_id),
             password_verifier: password_verifier
@@ -149,11 +145,7 @@ impl GossipEngine {
 
     /// Installs keys with a higher precedence than the current ones, and ignores others.
     pub fn install_keys(&mut self, now: Duration, keys: ClusterKeys) {
-        let ClusterKeys {
-            key,
-            password_verifier,
-            ..
-        } = keys;
+        let (key, password_verifier) = (keys.key, keys.password_verifier);
         if self.config.has_fixed_key || key.precedence() <= self.keyring.current.precedence() {
             return;
         }
@@ -190,10 +182,8 @@ impl GossipEngine {
     /// Rotates the key if it does not cover all removals, or does not refer to the current password.
     pub(super) fn rotate_stale_key(&mut self, now: Duration) {
         self.keyring.remaining_key_messages = MAX_KEY_MESSAGES_PER_TICK;
-        let (removal_count, known_removals) = (
-            self.keyring.current.removal_count,
-            self.roster.removal_count(),
-        );
+        let removal_count = self.keyring.current.removal_count;
+        let known_removals = self.roster.removal_count();
         let is_stale = removal_count < known_removals
             || removal_count == known_removals && self.keyring.has_newer_password();
         if !is_stale
@@ -236,14 +226,8 @@ impl GossipEngine {
 
     /// Sends the precedence of this node's key to a node that uses another one.
     pub(super) fn request_key(&mut self, at: SocketAddr, now: Duration) {
-        if self.config.has_fixed_key
-            || !check_rate_limit(
-                &mut self.keyring.request_limits,
-                at,
-                KEY_REQUEST_INTERVAL,
-                now,
-            )
-        {
+        let limits = &mut self.keyring.request_limits;
+        if self.config.has_fixed_key || !check_rate_limit(limits, at, KEY_REQUEST_INTERVAL, now) {
             return;
         }
         let precedence = self.keyring.current.precedence();
@@ -278,15 +262,11 @@ impl GossipEngine {
         let Some(entry) = self.roster().holder(node).cloned() else {
             return;
         };
-        let ClusterKeys {
-            key,
-            password_verifier,
-            ..
-        } = self.keys();
+        let keys = self.keys();
         let granted_key = GrantedKey {
-            key,
+            key: keys.key,
             // Clients need no verifier, and its holder can join the cluster.
-            password_verifier: password_verifier.filter(|_| entry.role.admits()),
+            password_verifier: keys.password_verifier.filter(|_| entry.role.admits()),
             ack_id,
         };
         let route = GrantRoute {
@@ -366,11 +346,7 @@ impl GossipEngine {
         let password_verifier = granted_key.password_verifier.filter(|_| self.can_admit());
         self.install_keys(now, ClusterKeys::new(granted_key.key, password_verifier));
         if granted_key.ack_id != 0 {
-            let message = wire::GossipMessage::Ack {
-                id: granted_key.ack_id,
-                objection: None,
-            };
-            self.send_message(granter, &message);
+            self.send_message(granter, &wire::GossipMessage::ack(granted_key.ack_id));
         }
         true
     }

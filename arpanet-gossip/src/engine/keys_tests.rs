@@ -3,12 +3,9 @@
 use arpanet_core::admission::ClusterKey;
 
 use super::keys::PREVIOUS_KEY_LIFETIME;
-use super::test_support::{
-    CLUSTER, endpoint, engine_with_removed_member, engine_with_removed_member_at, entry,
-    first_cluster_key, node_addr, signing_key as key_of,
-};
+use super::test_support::*;
 use super::*;
-use crate::key_messages::{GrantRoute, GrantedKey, KeyGrant, KeyMessage};
+use crate::key_messages::{GrantedKey, KeyMessage};
 
 fn key_grant(from: u16, to: u16, id: u32) -> Vec<u8> {
     key_grant_covering(from, to, id, 3)
@@ -17,20 +14,12 @@ fn key_grant(from: u16, to: u16, id: u32) -> Vec<u8> {
 fn key_grant_covering(from: u16, to: u16, id: u32, removal_count: u64) -> Vec<u8> {
     let key =
         ClusterKey::new(id, Secret::from_bytes([id as u8; 32])).with_removal_count(removal_count);
-    let public_key = entry(to).public_key;
-    let address = GrantRoute {
-        cluster: &CLUSTER,
-        from,
-        to,
-        recipient_public_key: &public_key,
-    };
     let content = GrantedKey {
         key,
         password_verifier: None,
         ack_id: 0,
     };
-    let mut rng = StdRng::seed_from_u64(1);
-    let grant = KeyGrant::sign(&address, &content, &key_of(from), &mut rng).unwrap();
+    let grant = sign_grant((from, to), from, &entry(to).public_key, &content).unwrap();
     KeyMessage::Grant(grant).to_datagram(crate::cluster_tag(&CLUSTER))
 }
 
@@ -79,7 +68,7 @@ fn rejects_a_rotation_that_others_would_not_accept() {
     while engine.roster().removal_count() < removal_count {
         engine
             .roster
-            .sign_and_merge(entry(index), &key_of(1))
+            .sign_and_merge(entry(index), &signing_key(1))
             .unwrap();
         engine.remove_member(now, node_addr(index)).unwrap();
         index += 1;
@@ -147,11 +136,7 @@ fn the_cluster_key_alone_does_not_make_a_member() {
     let now = Duration::from_secs(1);
     let mut engine = engine_with_removed_member();
     while engine.poll_transmit().is_some() {}
-    let peer_id = |index| NodeId {
-        node: node_addr(index),
-        public_key: entry(index).public_key,
-    };
-    let sealer = Sealer::new(CLUSTER, &first_cluster_key(), peer_id(3));
+    let sealer = Sealer::new(CLUSTER, &first_cluster_key(), node_id(3));
     let request = Packet::Message(GossipMessage::RosterDigest {
         id: 1,
         from: 1,
@@ -168,7 +153,7 @@ fn the_cluster_key_alone_does_not_make_a_member() {
         plaintext.extend_from_slice(&[0; 8]);
         plaintext.extend_from_slice(&encode(&packet));
         let mut rng = StdRng::seed_from_u64(number);
-        let datagram = sealer.seal(&plaintext, &peer_id(1), &mut rng);
+        let datagram = sealer.seal(&plaintext, &node_id(1), &mut rng);
         engine.handle_datagram(now, endpoint(66), &datagram);
         while let Some(transmit) = engine.poll_transmit() {
             let answer = sealer.open(&transmit.datagram, now).unwrap().plaintext;

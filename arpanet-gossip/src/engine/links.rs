@@ -56,13 +56,8 @@ impl GossipEngine {
         if node == self.local_node {
             return None;
         }
-        match self.roster().holder(node) {
-            Some(entry) => Some(NodeId {
-                node,
-                public_key: entry.public_key,
-            }),
-            None => self.links.find_non_member(node).map(|(peer_id, _)| peer_id),
-        }
+        let non_member = || Some(self.links.find_non_member(node)?.0);
+        self.member_id(node).or_else(non_member)
     }
 
     /// Sends a packet to a member. If there is no link, starts one, and sends the packet when it is ready.
@@ -80,7 +75,7 @@ impl GossipEngine {
             }
         } else {
             for at in self.candidate_addresses(to) {
-                self.send_hello(&peer_id, at);
+                self.send_hello(&peer_id, at, None);
             }
         }
     }
@@ -94,25 +89,28 @@ impl GossipEngine {
         kind: TrafficKind,
     ) {
         if let Some(header) = self.links.next_header(to, packet) {
-            self.transmit(to, at, &header, packet, kind);
+            let datagram = self.seal(to, &header, packet, None);
+            self.transmit(at, datagram, kind);
         }
     }
 
     /// Sends a `Hello` to start a link, at most once per [`HELLO_INTERVAL`](crate::link_table).
-    pub(super) fn send_hello(&mut self, to: &NodeId, at: SocketAddr) {
+    pub(super) fn send_hello(
+        &mut self,
+        to: &NodeId,
+        at: SocketAddr,
+        previous_key: Option<PreviousKeyRef>,
+    ) {
         let random_token = self.rng.random();
         if let Some(token) = self
             .links
             .create_hello_token(to, at, self.clock, random_token)
         {
-            let hello = self.encode_hello(token);
-            self.transmit(to, at, &LinkHeader::UNLINKED, &hello, TrafficKind::Other);
+            let public_key = *self.public_key.as_bytes();
+            let hello = encode(&Packet::Hello { public_key, token });
+            let datagram = self.seal(to, &LinkHeader::UNLINKED, &hello, previous_key);
+            self.transmit(at, datagram, TrafficKind::Other);
         }
-    }
-
-    fn encode_hello(&self, token: LinkToken) -> Vec<u8> {
-        let public_key = *self.public_key.as_bytes();
-        encode(&Packet::Hello { public_key, token })
     }
 
     /// Answers a `Hello` with the content that `content` makes for a new token. `previous_key` is set if the peer
@@ -131,70 +129,36 @@ impl GossipEngine {
         let Some((header, content)) = answer else {
             return false;
         };
-        match previous_key {
-            None => self.transmit(peer_id, at, &header, &content, TrafficKind::Other),
-            Some(key) => self.transmit_with_previous_key(key, peer_id, at, &header, &content),
-        }
+        let datagram = self.seal(peer_id, &header, &content, previous_key);
+        self.transmit(at, datagram, TrafficKind::Other);
         true
     }
 
-    fn build_plaintext(&self, header: &LinkHeader, content: &[u8]) -> Vec<u8> {
+    /// Encrypts a datagram. `previous_key` is set if the peer has no newer key. Returns `None` if that key is too old.
+    fn seal(
+        &mut self,
+        to: &NodeId,
+        header: &LinkHeader,
+        content: &[u8],
+        previous_key: Option<PreviousKeyRef>,
+    ) -> Option<Vec<u8>> {
         let mut plaintext = Vec::with_capacity(HEADER_LENGTH + content.len());
         plaintext.extend_from_slice(&self.local_node.index().to_be_bytes());
         plaintext.extend_from_slice(&self.local_key_prefix().to_be_bytes());
         plaintext.extend_from_slice(&header.counter.to_be_bytes());
         plaintext.extend_from_slice(&header.mac);
         plaintext.extend_from_slice(content);
-        plaintext
-    }
-
-    fn transmit(
-        &mut self,
-        to: &NodeId,
-        at: SocketAddr,
-        header: &LinkHeader,
-        content: &[u8],
-        kind: TrafficKind,
-    ) {
-        let plaintext = self.build_plaintext(header, content);
-        let datagram = self.sealer.seal(&plaintext, to, &mut self.rng);
-        self.count_traffic(kind, datagram.len());
-        self.transmits.push_back(Transmit { to: at, datagram });
-    }
-
-    /// Sends a datagram to a peer that has only a previous key.
-    fn transmit_with_previous_key(
-        &mut self,
-        key: PreviousKeyRef,
-        to: &NodeId,
-        at: SocketAddr,
-        header: &LinkHeader,
-        content: &[u8],
-    ) {
-        let plaintext = self.build_plaintext(header, content);
-        if let Some(datagram) = self
-            .sealer
-            .seal_with_previous(key, &plaintext, to, &mut self.rng)
-        {
-            self.count_traffic(TrafficKind::Other, datagram.len());
-            self.transmits.push_back(Transmit { to: at, datagram });
+        let rng = &mut self.rng;
+        match previous_key {
+            None => Some(self.sealer.seal(&plaintext, to, rng)),
+            Some(key) => self.sealer.seal_with_previous(key, &plaintext, to, rng),
         }
     }
 
-    /// Starts a link with a peer that has only a previous key.
-    pub(super) fn send_hello_with_previous_key(
-        &mut self,
-        key: PreviousKeyRef,
-        to: &NodeId,
-        at: SocketAddr,
-    ) {
-        let random_token = self.rng.random();
-        if let Some(token) = self
-            .links
-            .create_hello_token(to, at, self.clock, random_token)
-        {
-            let hello = self.encode_hello(token);
-            self.transmit_with_previous_key(key, to, at, &LinkHeader::UNLINKED, &hello);
+    fn transmit(&mut self, to: SocketAddr, datagram: Option<Vec<u8>>, kind: TrafficKind) {
+        if let Some(datagram) = datagram {
+            self.count_traffic(kind, datagram.len());
+            self.transmits.push_back(Transmit { to, datagram });
         }
     }
 
@@ -265,7 +229,7 @@ impl GossipEngine {
                     .node_id(sender)
                     .or_else(|| self.destination_id(sender.node));
                 if let Some(peer_id) = peer_id.filter(|peer_id| SenderId::from(peer_id) == sender) {
-                    self.send_hello(&peer_id, from);
+                    self.send_hello(&peer_id, from, None);
                 }
                 false
             }

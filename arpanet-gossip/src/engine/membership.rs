@@ -50,7 +50,6 @@ pub(super) struct MemberStatus {
 }
 
 impl MemberStatus {
-    #[cfg(feature = "simulation")]
     pub(super) const fn alive(incarnation: u64, since: Duration) -> Self {
         Self {
             state: MemberState::Alive,
@@ -189,13 +188,7 @@ impl GossipEngine {
         let Some(node) = wire::node_addr(id.node).filter(|node| *node != self.local_node) else {
             return;
         };
-        let status = MemberStatus {
-            state: MemberState::Alive,
-            incarnation: id.incarnation,
-            since: now,
-            notice_count: 0,
-            has_missed_writes: false,
-        };
+        let status = MemberStatus::alive(id.incarnation, now);
         let previous = self.member_status.insert(node, status);
         self.report_member(node);
         self.report_suspension(node);

@@ -6,7 +6,7 @@
 //! | module | topic |
 //! |---|---|
 //! | `inbound`, `links` | datagrams, replay protection and links |
-//! | `membership`, `incarnations`, `endpoints` | who is alive, and where |
+//! | `membership`, `incarnations`, `endpoints` | states and addresses of members |
 //! | `records`, `broadcast`, `anti_entropy` | replication |
 //! | `admission`, `keys` | the roster and the cluster key |
 
@@ -33,7 +33,7 @@ mod links;
 mod membership;
 mod records;
 #[cfg(any(test, fuzzing))]
-mod test_support;
+pub(crate) mod test_support;
 mod traffic;
 mod validation;
 
@@ -371,12 +371,6 @@ impl GossipEngine {
         }
     }
 
-    /// Handles a received datagram.
-    pub fn handle_datagram(&mut self, now: Duration, from: SocketAddr, datagram: &[u8]) {
-        self.clock = now;
-        self.receive(now, from, datagram);
-    }
-
     /// Runs all timers that are due.
     pub fn handle_timer(&mut self, now: Duration) {
         if self.has_left {
@@ -431,12 +425,6 @@ impl GossipEngine {
     /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
-    }
-
-    /// Whether [`poll_transmit`](Self::poll_transmit) returns a datagram.
-    #[must_use]
-    pub fn has_transmits(&self) -> bool {
-        !self.transmits.is_empty()
     }
 
     /// Returns the next event.

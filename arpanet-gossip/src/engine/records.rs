@@ -10,7 +10,7 @@ use super::anti_entropy::SyncScope;
 use super::broadcast::BroadcastPayload;
 use super::{GossipEngine, GossipEvent, OperationId};
 use crate::config::ms;
-use crate::record::{MAX_VALUE_BYTES, Signature, record_digest, validate_key};
+use crate::record::{MAX_RECORDS_PER_NODE, MAX_VALUE_BYTES, validate_key};
 use crate::store::{Changes, DeltaResult, INVENTORY_KEY};
 use crate::wire::{self, Delta, GossipMessage, SignedRecord, TARGET_MESSAGE_BYTES};
 
@@ -55,10 +55,7 @@ impl GossipEngine {
         if self.store.get(self.local_node, key).is_none() && !self.store.has_room(self.local_node) {
             return Err(Error::new(
                 ErrorKind::Exhausted,
-                format!(
-                    "a node can have at most {} records",
-                    crate::record::MAX_RECORDS_PER_NODE
-                ),
+                format!("a node can have at most {MAX_RECORDS_PER_NODE} records"),
             ));
         }
         self.local_records.insert(key.to_owned(), value.clone());
@@ -100,38 +97,13 @@ impl GossipEngine {
         self.has_left = true;
     }
 
-    /// Iterates over all records, including those of this node.
-    pub fn records(&self) -> impl Iterator<Item = (NodeAddr, &str, Record)> {
-        self.store
-            .live_records()
-            .filter(|(_, key, _)| !key.starts_with('~'))
-            .map(|(owner, key, value)| {
-                (
-                    owner,
-                    key,
-                    Record::new(value.clone()).suspended(!self.is_alive(owner)),
-                )
-            })
-    }
-
     /// Signs and stores a record of this node.
     fn write_local_record(&mut self, key: &str, value: Option<Bytes>, now: Duration) -> Delta {
         self.last_write_at = Some(now);
         let version = (self.store.newest_version(self.local_node) + 1)
             .max(u64::from(self.start_count) << 32 | 1);
-        let message = record_digest(
-            &self.cluster,
-            self.local_node.index(),
-            key,
-            version,
-            value.as_deref(),
-        );
-        let record = SignedRecord {
-            key: key.to_owned(),
-            version,
-            value: value.clone(),
-            signature: Signature::sign(&self.signing_key, &message),
-        };
+        let owner = (self.local_node.index(), &self.signing_key);
+        let record = SignedRecord::sign(&self.cluster, owner, key, version, value.clone());
         let delta = self.store.insert_local(self.local_node, record, now);
         let mut changes = vec![(key.to_owned(), value)];
         changes.extend(self.store.apply_inventory(self.local_node));
@@ -144,20 +116,12 @@ impl GossipEngine {
         let Some(owner) = wire::node_addr(delta.owner) else {
             return false;
         };
-        let Some(public_key) = self.roster().holder(owner).map(|entry| entry.public_key) else {
+        let Some(owner_id) = self.member_id(owner) else {
             return false;
         };
-        let cluster = self.cluster;
         let previous_newest = self.store.newest_version(owner);
         let delta_result = self.store.apply(owner, delta, now, |record| {
-            let message = record_digest(
-                &cluster,
-                delta.owner,
-                &record.key,
-                record.version,
-                record.value.as_deref(),
-            );
-            record.signature.is_valid(&public_key, &message)
+            record.is_signed_by(&self.cluster, &owner_id)
         });
         match delta_result {
             DeltaResult::Changes(changes) => {

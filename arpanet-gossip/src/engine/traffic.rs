@@ -34,25 +34,6 @@ pub struct GossipTraffic {
     pub other: TrafficCount,
 }
 
-impl GossipTraffic {
-    /// Returns the sum of all purposes.
-    #[must_use]
-    pub fn total(&self) -> TrafficCount {
-        let all = [
-            self.probes,
-            self.gossip,
-            self.changes,
-            self.anti_entropy,
-            self.repair,
-            self.other,
-        ];
-        TrafficCount {
-            datagrams: all.iter().map(|sent| sent.datagrams).sum(),
-            bytes: all.iter().map(|sent| sent.bytes).sum(),
-        }
-    }
-}
-
 /// The purpose of a datagram.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum TrafficKind {
@@ -89,8 +70,8 @@ impl TrafficKind {
         }
     }
 
-    pub(super) const fn of_swim(said: SwimPacketKind, piggybacked_bytes: usize) -> Self {
-        match said {
+    pub(super) const fn of_swim(kind: SwimPacketKind, piggybacked_bytes: usize) -> Self {
+        match kind {
             SwimPacketKind::Ping | SwimPacketKind::OtherProbe => Self::Probe { piggybacked_bytes },
             SwimPacketKind::Gossip => Self::Gossip,
         }

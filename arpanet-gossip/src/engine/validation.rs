@@ -5,7 +5,6 @@
 
 use arpanet_core::RosterEntry;
 
-use crate::record::{MAX_VALUE_BYTES, is_valid_key};
 use crate::wire::{Delta, GossipMessage, NodeDigest, node_addr};
 
 /// Leaves 2^33 starts with 2^20 incarnations each.
@@ -37,12 +36,9 @@ pub(super) fn is_valid_message(message: &GossipMessage) -> bool {
         GossipMessage::Roster { entries, .. } => {
             entries.iter().all(|signed| is_valid_entry(signed.entry()))
         }
-        GossipMessage::RosterDelta {
-            entries,
-            requested: wanted,
-        } => {
+        GossipMessage::RosterDelta { entries, requested } => {
             entries.iter().all(|signed| is_valid_entry(signed.entry()))
-                && wanted.len() <= MAX_LIST_LENGTH
+                && requested.len() <= MAX_LIST_LENGTH
         }
         GossipMessage::Propose { entry, .. } => is_valid_entry(entry),
         GossipMessage::Ack { objection, .. } => {
@@ -75,18 +71,10 @@ fn are_valid_digests(digests: &[NodeDigest]) -> bool {
 }
 
 fn is_valid_delta(delta: &Delta) -> bool {
-    let records = delta.records.iter();
-    let mut is_valid = records.map(|record| {
-        record.version > delta.from
-            && record.version < MAX_VERSION
-            && is_valid_key(&record.key)
-            && record
-                .value
-                .as_ref()
-                .is_none_or(|value| value.len() <= MAX_VALUE_BYTES)
-    });
     node_addr(delta.owner).is_some()
         && delta.from <= delta.to
         && delta.to < MAX_VERSION
-        && is_valid.all(|is_valid| is_valid)
+        && delta.records.iter().all(|record| {
+            record.version > delta.from && record.version < MAX_VERSION && record.is_within_limits()
+        })
 }

@@ -2,13 +2,9 @@
 
 use arpanet_core::admission::ClusterKeys;
 
-use super::super::test_support::{
-    CLUSTER, endpoint, engine_with_removed_member, entry, node_addr, signing_key as key_of,
-};
+use super::super::test_support::*;
 use super::super::*;
-use crate::key_messages::{
-    GrantRoute, GrantedKey, KeyGrant, KeyMessage, KeyPrecedence, KeyRequest,
-};
+use crate::key_messages::{GrantedKey, KeyMessage, KeyPrecedence, KeyRequest};
 use crate::wire::{MAX_DATAGRAM_BYTES, decode};
 
 /// An input for the engine of node 1. Node 2 is a client, node 3 a server, node 4 was removed, and node 5 is unknown.
@@ -58,11 +54,11 @@ pub fn key_messages(steps: &[u8]) {
                 "the key was changed without permission"
             );
             assert!(after.key == before.key || after.key.precedence() > before.key.precedence());
-            if let Some(Some(given)) = permission {
-                assert_eq!(after.key, given.key);
+            if let Some(Some(granted)) = permission {
+                assert_eq!(after.key, granted.key);
                 assert!(
                     after.password_verifier == before.password_verifier
-                        || after.password_verifier == given.password_verifier
+                        || after.password_verifier == granted.password_verifier
                 );
             }
         }
@@ -96,7 +92,8 @@ fn run_step(
             node,
             precedence,
         } => {
-            let request = KeyRequest::sign(&CLUSTER, node, precedence, &key_of(node_index(signer)));
+            let request =
+                KeyRequest::sign(&CLUSTER, node, precedence, &signing_key(node_index(signer)));
             deliver(engine, *now, &KeyMessage::Request(request));
             None
         }
@@ -108,20 +105,13 @@ fn run_step(
             granted_key: content,
         } => {
             let [signer, sealed_to] = [signer, sealed_to].map(node_index);
-            let address = GrantRoute {
-                cluster: &CLUSTER,
-                from,
-                to,
-                recipient_public_key: &entry(sealed_to).public_key,
-            };
-            let mut rng = StdRng::seed_from_u64(1);
-            let grant = KeyGrant::sign(&address, &content, &key_of(signer), &mut rng)?;
+            let grant = sign_grant((from, to), signer, &entry(sealed_to).public_key, &content)?;
             let granter = NodeAddr::from_index(from).and_then(|from| engine.roster().holder(from));
-            let may = granter.is_some_and(|granter| granter.role.admits())
+            let is_allowed = granter.is_some_and(|granter| granter.role.admits())
                 && from == signer
                 && [to, sealed_to] == [1, 1];
             deliver(engine, *now, &KeyMessage::Grant(grant));
-            may.then_some(Some(content))
+            is_allowed.then_some(Some(content))
         }
         KeyStep::KeyRotated => {
             let before = engine.keys();
@@ -168,7 +158,7 @@ fn check_sent_messages(engine: &mut GossipEngine, both_keys: [&ClusterKeys; 2]) 
         let Some(recipient) = engine.roster().holder(node_addr(grant.to)) else {
             panic!("a key was granted to {}, which is not a member", grant.to);
         };
-        let Some(content) = grant.open(&CLUSTER, &key_of(grant.to)) else {
+        let Some(content) = grant.open(&CLUSTER, &signing_key(grant.to)) else {
             panic!("{} can't decrypt the granted key", grant.to);
         };
         let Some(keys) = both_keys.into_iter().find(|keys| keys.key == content.key) else {

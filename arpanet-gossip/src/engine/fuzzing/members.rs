@@ -3,10 +3,8 @@
 use arpanet_core::discovery::MemberState;
 use foca::{Header, Member as Update, State};
 
-use super::super::inbound::SenderStatus;
-use super::super::test_support::{endpoint, engine_with, entry, first_cluster_key, node_addr};
+use super::super::test_support::*;
 use super::super::*;
-use crate::link_table::SenderId;
 use crate::swim::SwimId;
 use crate::wire::decode;
 
@@ -94,7 +92,6 @@ pub fn members(steps: &[u8]) {
         ConnectedEngines([1, 3].map(|index| engine_with(index, roster(), first_cluster_key())));
     let mut now = Duration::ZERO;
     two.run(&mut now, Duration::from_secs(2));
-    let liar = SenderId::new(node_addr(2), &entry(2).public_key);
     for step in steps.into_iter().take(MAX_STEPS) {
         let engine = &mut two.0[0];
         let packet = match step {
@@ -130,12 +127,12 @@ pub fn members(steps: &[u8]) {
                 continue;
             }
         };
-        engine.handle_packet(liar, SenderStatus::Member, endpoint(2), packet, now);
+        receive_packet(engine, 2, packet, now);
         two.deliver(now);
     }
-    let calm = now + Duration::from_secs(6);
-    two.run(&mut now, calm);
-    let sent = two.run(&mut now, calm + Duration::from_secs(1));
+    let recovered_at = now + Duration::from_secs(6);
+    two.run(&mut now, recovered_at);
+    let sent = two.run(&mut now, recovered_at + Duration::from_secs(1));
     assert!(sent <= MAX_RATE, "{sent} datagrams per second");
     let [one, three] = &two.0;
     for (engine, other) in [(one, three), (three, one)] {

@@ -7,12 +7,14 @@
 
 #[path = "../tests/loopback/mod.rs"]
 mod loopback;
+#[path = "../tests/nodes/mod.rs"]
+mod nodes;
 #[path = "../tests/simulation/world.rs"]
 mod world;
 
 use std::time::{Duration, Instant};
 
-use arpanet_core::discovery::{Discovery, MemberState, Selector};
+use arpanet_core::discovery::{Discovery, Selector};
 use arpanet_core::watch::Change;
 
 use self::world::{GossipWorld, ms, secs};
@@ -49,20 +51,15 @@ fn main() {
         .block_on(measure_loopback());
 }
 
-/// Measured durations of one kind.
-#[derive(Default)]
-struct Times(Vec<Duration>);
-
-impl Times {
-    fn summary(&mut self) -> String {
-        self.0.sort();
-        let show = |time: &Duration| match time.as_micros() {
-            micros if micros < 10_000 => format!("{:.1}", micros as f64 / 1e3),
-            micros => format!("{}", micros / 1_000),
-        };
-        let (median, worst) = (&self.0[self.0.len() / 2], &self.0[self.0.len() - 1]);
-        format!("{} ({}) ms", show(median), show(worst))
-    }
+/// Formats the median and the maximum.
+fn summary(mut times: Vec<Duration>) -> String {
+    times.sort();
+    let show = |time: Duration| match time.as_micros() {
+        micros if micros < 10_000 => format!("{:.1}", micros as f64 / 1e3),
+        micros => format!("{}", micros / 1_000),
+    };
+    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    format!("{} ({}) ms", show(median), show(worst))
 }
 
 fn measure_simulated(nodes: u16, runs: u64) {
@@ -72,7 +69,7 @@ fn measure_simulated(nodes: u16, runs: u64) {
         mut suspended,
         mut restored,
         mut restarted,
-    ] = [(); 5].map(|()| Times::default());
+    ] = [(); 5].map(|()| Vec::new());
     let mut idle = 0;
     for seed in 0..runs {
         let mut world = GossipWorld::with_roster(seed, nodes, ms(1));
@@ -81,68 +78,39 @@ fn measure_simulated(nodes: u16, runs: u64) {
         } else {
             Duration::from_micros(100)
         };
-        members
-            .0
-            .push(world.run_until(secs(30), "all alive", GossipWorld::all_alive));
+        members.push(world.wait_until_all_alive(secs(30)));
         world.publish(2, "web", "1");
-        record
-            .0
-            .push(world.run_until(secs(10), "replicated", |world| {
-                world.is_replicated(2, "web", "1")
-            }));
+        record.push(world.wait_for_record(secs(10), 2, "web", "1"));
         world.step = ms(10);
         // Waits until the SWIM updates of the start have been sent as often as SWIM repeats them.
         world.run(secs(if nodes > 100 { 20 } else { 3 }));
 
-        let bytes = |world: &GossipWorld| {
-            world
-                .hosts
-                .values()
-                .map(|host| host.sent_bytes)
-                .sum::<u64>()
-        };
-        let before = bytes(&world);
+        let before = world.sent_bytes();
         world.run(secs(2));
-        idle = (bytes(&world) - before) / 2 / u64::from(nodes);
+        idle = (world.sent_bytes() - before) / 2 / u64::from(nodes);
 
         world.isolate(&[2]);
         let others: Vec<u16> = (1..=nodes).filter(|node| *node != 2).collect();
-        suspended
-            .0
-            .push(world.run_until(secs(30), "suspended", |world| {
-                others.iter().all(|at| {
-                    world.member_state(*at, 2) == Some(MemberState::Down)
-                        && world.record(*at, 2, "web").unwrap().suspended
-                })
-            }));
+        suspended.push(world.run_until(secs(30), "suspended", |world| {
+            others.iter().all(|at| world.is_suspended(*at, 2))
+        }));
+        let is_restored = |world: &GossipWorld| others.iter().all(|at| world.is_restored(*at, 2));
         world.heal();
-        restored
-            .0
-            .push(world.run_until(secs(30), "restored", |world| {
-                others
-                    .iter()
-                    .all(|at| !world.record(*at, 2, "web").unwrap().suspended)
-            }));
-        world.run_until(secs(30), "all alive", GossipWorld::all_alive);
+        restored.push(world.run_until(secs(30), "restored", is_restored));
+        world.wait_until_all_alive(secs(30));
 
         world.kill(2);
         world.run(secs(4));
         world.restart(2);
-        restarted
-            .0
-            .push(world.run_until(secs(30), "restored", |world| {
-                others
-                    .iter()
-                    .all(|at| !world.record(*at, 2, "web").unwrap().suspended)
-            }));
+        restarted.push(world.run_until(secs(30), "restored", is_restored));
     }
     println!(
         "{nodes:>6} {runs:>5} {:>15} {:>15} {:>15} {:>15} {:>15} {idle:>14}",
-        members.summary(),
-        record.summary(),
-        suspended.summary(),
-        restored.summary(),
-        restarted.summary()
+        summary(members),
+        summary(record),
+        summary(suspended),
+        summary(restored),
+        summary(restarted)
     );
 }
 
@@ -154,10 +122,10 @@ fn measure_false_removals() {
         (25, 10)
     };
     let mut world = GossipWorld::with_roster(1, nodes, ms(1));
-    world.run_until(secs(5), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(5));
     world.loss = 0.05;
     world.run(secs(60 * minutes));
-    let downs: usize = world.hosts.values().map(|host| host.down_count).sum();
+    let downs = world.down_count();
     println!(
         "false removals with {nodes} nodes and 5 % loss in {minutes} virtual minutes: {downs}"
     );
@@ -174,7 +142,7 @@ async fn measure_loopback() {
         watch.next().await;
         watches.push(watch);
     }
-    let (mut resolvable, mut confirmed) = (Times::default(), Times::default());
+    let (mut resolvable, mut acknowledged) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         let instance = one.instance(&format!("w{round}"), "web");
         let begin = Instant::now();
@@ -190,10 +158,10 @@ async fn measure_loopback() {
             begin.elapsed()
         };
         let (registered, resolved) = tokio::join!(registering, resolved);
-        resolvable.0.push(resolved);
-        confirmed.0.push(registered);
+        resolvable.push(resolved);
+        acknowledged.push(registered);
     }
     println!("real time, 3 nodes over UDP on loopback, {ROUNDS} registrations, median (worst)");
-    println!("  resolvable on both others: {}", resolvable.summary());
-    println!("  acknowledged by both:      {}", confirmed.summary());
+    println!("  resolvable on both others: {}", summary(resolvable));
+    println!("  acknowledged by both:      {}", summary(acknowledged));
 }

@@ -8,13 +8,12 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
+#[path = "../tests/nodes/mod.rs"]
+mod nodes;
 #[path = "../tests/simulation/world.rs"]
 mod world;
 
 use std::time::Instant;
-
-use arpanet_core::discovery::MemberState;
-use arpanet_gossip::engine::{GossipTraffic, TrafficCount};
 
 use self::world::{GossipWorld, ms, secs};
 
@@ -37,12 +36,12 @@ fn main() {
 }
 
 fn measure(nodes: u16) {
-    let begun = Instant::now();
-    let (mut world, _) = GossipWorld::converged(1, nodes, SERVICES);
+    let started_at = Instant::now();
+    let mut world = GossipWorld::converged(1, nodes, SERVICES);
     println!(
         "{nodes} nodes, {} instances (created in {:.0?}, {} MB in total)",
         u32::from(nodes) * u32::from(SERVICES),
-        begun.elapsed(),
+        started_at.elapsed(),
         resident_bytes() / 1_000_000
     );
     world.run(secs(2));
@@ -55,50 +54,47 @@ fn measure(nodes: u16) {
     let before = traffic(&world);
     world.step = ms(1);
     world.publish(2, "web", "1");
-    let spread = world.run_until(secs(10), "replicated", |world| {
-        world.is_replicated(2, "web", "1")
-    });
+    let replicated = world.wait_for_record(secs(10), 2, "web", "1");
     world.step = ms(10);
     world.run(secs(2));
     print_traffic("one change", &world, &before, 2);
-    println!("    replicated after {spread:.0?}");
+    println!("    replicated after {replicated:.0?}");
 
     let before = traffic(&world);
-    let died = world.now;
+    let killed_at = world.now;
     world.kill(3);
-    let others: Vec<u16> = (1..=nodes).filter(|node| *node != 3).collect();
-    let down = world.run_until(secs(30), "down", |world| {
-        let sees = |at: &u16| world.member_state(*at, 3) == Some(MemberState::Down);
-        others.iter().all(sees)
-    });
+    let down = world.wait_until_down(secs(30), &world.running(), 3);
     world.run(secs(3));
-    print_traffic("one failure", &world, &before, (world.now - died).as_secs());
+    print_traffic(
+        "one failure",
+        &world,
+        &before,
+        (world.now - killed_at).as_secs(),
+    );
     println!("    detected by all nodes after {down:.1?}");
 
     let before = traffic(&world);
-    let back = world.now;
+    let restarted_at = world.now;
     world.restart(3);
-    let wanted = usize::from(nodes) * usize::from(SERVICES) + 1;
-    let filled = world.run_until(secs(60), "filled", |world| {
-        world.hosts[&3].is_synced.is_some() && world.hosts[&3].records.len() >= wanted
+    let expected = usize::from(nodes) * usize::from(SERVICES) + 1;
+    let synchronized = world.run_until(secs(60), "synchronized", |world| {
+        world.hosts[&3].is_synced.is_some() && world.hosts[&3].records.len() >= expected
     });
     world.run_until(secs(60), "all alive", GossipWorld::all_count_alive);
-    let alike = world.now - back;
+    let alive = world.now - restarted_at;
     world.run(secs(5));
-    print_traffic("one restart", &world, &before, (world.now - back).as_secs());
-    println!("    all records after {filled:.1?}, alive on all nodes after {alike:.1?}");
+    print_traffic(
+        "one restart",
+        &world,
+        &before,
+        (world.now - restarted_at).as_secs(),
+    );
+    println!("    all records after {synchronized:.1?}, alive on all nodes after {alive:.1?}");
 
     measure_join(&mut world, nodes);
 
     let span = if nodes > 1_000 { 20 } else { 60 };
-    let removals = |world: &GossipWorld| {
-        world
-            .hosts
-            .values()
-            .map(|host| host.down_count)
-            .sum::<usize>()
-    };
-    let (before, downs) = (traffic(&world), removals(&world));
+    let (before, downs) = (traffic(&world), world.down_count());
     world.loss = 0.01;
     for second in 0..span {
         let value = second.to_string();
@@ -113,11 +109,11 @@ fn measure(nodes: u16) {
     );
     println!(
         "    false removals in {span} s: {}",
-        removals(&world) - downs
+        world.down_count() - downs
     );
     println!(
         "    ({:.0?} of real time, {} MB)",
-        begun.elapsed(),
+        started_at.elapsed(),
         resident_bytes() / 1_000_000
     );
 }
@@ -134,68 +130,75 @@ fn measure_first_contact(nodes: u16) {
 
 /// Measures the join of a node without any state.
 fn measure_join(world: &mut GossipWorld, nodes: u16) {
-    let (before, begun) = (traffic(world), world.now);
+    let (before, started_at) = (traffic(world), world.now);
     world.join(nodes + 1, 1);
-    let admitted = world.now - begun;
+    let admitted = world.now - started_at;
     // The restarted node has not republished its records.
-    let wanted = usize::from(nodes - 1) * usize::from(SERVICES);
-    world.run_until(secs(60), "filled", |world| {
-        world.hosts[&(nodes + 1)].records.len() >= wanted
+    let expected = usize::from(nodes - 1) * usize::from(SERVICES);
+    world.run_until(secs(60), "synchronized", |world| {
+        world.hosts[&(nodes + 1)].records.len() >= expected
     });
-    let filled = world.now - begun;
+    let synchronized = world.now - started_at;
     world.run_until(secs(60), "all alive", GossipWorld::all_count_alive);
-    let seen = world.now - begun;
+    let seen = world.now - started_at;
     world.run(secs(5));
-    print_traffic("one join", world, &before, (world.now - begun).as_secs());
-    let now = traffic(world);
-    let bytes = |sent: TrafficCount, before: TrafficCount| {
-        sent.bytes + 28 * sent.datagrams - before.bytes - 28 * before.datagrams
-    };
+    print_traffic(
+        "one join",
+        world,
+        &before,
+        (world.now - started_at).as_secs(),
+    );
+    let [.., anti_entropy, repair, _] = traffic_since(world, &before);
     println!(
-        "    ready after {admitted:.1?}, all records after {filled:.1?}, alive on all nodes after {seen:.1?}; {} KB of digests \
+        "    ready after {admitted:.1?}, all records after {synchronized:.1?}, alive on all nodes after {seen:.1?}; {} KB of digests \
          and {} KB of records in total",
-        bytes(now.anti_entropy, before.anti_entropy) / 1_000,
-        bytes(now.repair, before.repair) / 1_000
+        anti_entropy / 1_000,
+        repair / 1_000
     );
 }
 
-fn traffic(world: &GossipWorld) -> GossipTraffic {
-    let mut all = GossipTraffic::default();
-    for host in world.hosts.values() {
-        if let Some(engine) = &host.engine {
-            let one = engine.traffic();
-            for (sum, part) in fields(&mut all).into_iter().zip(fields(&mut one.clone())) {
-                sum.1.datagrams += part.1.datagrams;
-                sum.1.bytes += part.1.bytes;
-            }
+/// Sent bytes including IP and UDP headers, in the order of [`PURPOSES`].
+type Traffic = [u64; PURPOSES.len()];
+const PURPOSES: [&str; 6] = [
+    "probes",
+    "gossip",
+    "changes",
+    "anti-entropy",
+    "repair",
+    "other",
+];
+
+fn traffic(world: &GossipWorld) -> Traffic {
+    let mut total = Traffic::default();
+    for node in world.running() {
+        let sent = world.engine(node).traffic();
+        let counts = [
+            sent.probes,
+            sent.gossip,
+            sent.changes,
+            sent.anti_entropy,
+            sent.repair,
+            sent.other,
+        ];
+        for (sum, count) in total.iter_mut().zip(counts) {
+            *sum += count.bytes + 28 * count.datagrams;
         }
     }
-    all
+    total
 }
 
-fn fields(traffic: &mut GossipTraffic) -> [(&'static str, &mut TrafficCount); 6] {
-    [
-        ("probes", &mut traffic.probes),
-        ("gossip", &mut traffic.gossip),
-        ("changes", &mut traffic.changes),
-        ("anti-entropy", &mut traffic.anti_entropy),
-        ("repair", &mut traffic.repair),
-        ("other", &mut traffic.other),
-    ]
+fn traffic_since(world: &GossipWorld, before: &Traffic) -> Traffic {
+    let now = traffic(world);
+    std::array::from_fn(|index| now[index].saturating_sub(before[index]))
 }
 
-fn print_traffic(what: &str, world: &GossipWorld, before: &GossipTraffic, seconds: u64) {
-    let (mut now, mut before) = (traffic(world), *before);
-    let each = |bytes: u64| bytes / seconds / world.hosts.len() as u64;
-    let on_wire = |sent: TrafficCount| sent.bytes + 28 * sent.datagrams;
-    let mut all = 0;
-    let mut lines = Vec::new();
-    for ((name, sum), (_, old)) in fields(&mut now).into_iter().zip(fields(&mut before)) {
-        let bytes = each(on_wire(*sum).saturating_sub(on_wire(*old)));
-        all += bytes;
-        lines.push(format!("{name} {bytes}"));
-    }
-    println!("  {what}: {all} B/s/node ({})", lines.join(", "));
+fn print_traffic(what: &str, world: &GossipWorld, before: &Traffic, seconds: u64) {
+    let rates =
+        traffic_since(world, before).map(|bytes| bytes / seconds / world.hosts.len() as u64);
+    let parts = PURPOSES.iter().zip(rates);
+    let parts: Vec<String> = parts.map(|(name, rate)| format!("{name} {rate}")).collect();
+    let total: u64 = rates.iter().sum();
+    println!("  {what}: {total} B/s/node ({})", parts.join(", "));
 }
 
 /// Returns the resident memory of this process.

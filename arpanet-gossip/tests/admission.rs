@@ -3,34 +3,30 @@
 #![allow(clippy::unwrap_used)]
 
 mod loopback;
+mod nodes;
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use arpanet_core::ErrorKind;
-use arpanet_core::discovery::{Discovery, MemberState};
+use arpanet_core::discovery::Discovery;
+use arpanet_core::discovery::MemberState::{Alive, Down};
 use arpanet_core::roster::Roster;
 
-use self::loopback::{LoopbackNode, addr, entry, three_nodes, with_timeout};
+use self::loopback::{LoopbackNode, entry, three_nodes, with_timeout};
+use self::nodes::addr;
 
 #[tokio::test]
 async fn admits_nodes_one_by_one() {
-    let nodes = [
-        LoopbackNode::new(1),
-        LoopbackNode::new(2),
-        LoopbackNode::new(3),
-    ];
+    let nodes = [1, 2, 3].map(LoopbackNode::new);
     nodes[0].start(&Roster::from_iter([nodes[0].entry()])).await;
     for node in &nodes[1..] {
         let seed = &nodes[0].discovery;
         seed.admit(node.entry()).await.unwrap();
         seed.admit(node.entry()).await.unwrap();
         node.start(&seed.roster().await.unwrap()).await;
-        node.wait_for_members("met", |members| {
-            members[&addr(1)].state == MemberState::Alive
-        })
-        .await;
+        node.wait_for_state(1, Some(Alive)).await;
     }
     let roster = nodes[0].discovery.roster().await.unwrap();
     for node in &nodes {
@@ -38,7 +34,7 @@ async fn admits_nodes_one_by_one() {
             members.len() == 3
                 && members
                     .values()
-                    .all(|member| member.state == MemberState::Alive && member.reachable)
+                    .all(|member| member.state == Alive && member.reachable)
         })
         .await;
         assert_eq!(node.discovery.roster().await.unwrap(), roster);
@@ -101,15 +97,11 @@ async fn removes_only_dead_nodes_and_rejects_their_return() {
     assert_eq!(error.kind(), ErrorKind::NotFound);
 
     three.discovery.stop().await.unwrap();
-    one.wait_for_members("down", |members| {
-        members[&addr(3)].state == MemberState::Down
-    })
-    .await;
+    one.wait_for_state(3, Some(Down)).await;
     one.discovery.remove_member(addr(3)).await.unwrap();
     one.discovery.remove_member(addr(3)).await.unwrap();
     for node in [&one, &two] {
-        node.wait_for_members("removed", |members| !members.contains_key(&addr(3)))
-            .await;
+        node.wait_for_state(3, None).await;
         node.wait_for_instances("removed", |seen| seen.is_empty())
             .await;
     }
@@ -149,15 +141,12 @@ async fn a_node_can_remove_itself() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("gossip.json");
     let [one, two, _three] = three_nodes().await;
-    let leaver = LoopbackNode::at(4, (Ipv4Addr::LOCALHOST, 0).into(), Some(&file));
+    let leaver = LoopbackNode::with_state_file(4, Some(&file));
     one.discovery.admit(leaver.entry()).await.unwrap();
     leaver.start(&one.discovery.roster().await.unwrap()).await;
-    leaver
-        .discovery
-        .register(leaver.instance("w1", "web"))
-        .await
-        .unwrap();
-    two.wait_for_instances("there", |seen| !seen.is_empty())
+    let web = leaver.instance("w1", "web");
+    leaver.discovery.register(web).await.unwrap();
+    two.wait_for_instances("registered", |seen| !seen.is_empty())
         .await;
     leaver.discovery.remove_member(addr(4)).await.unwrap();
     leaver.discovery.remove_member(addr(4)).await.unwrap();
@@ -167,8 +156,7 @@ async fn a_node_can_remove_itself() {
         .await
         .unwrap();
     for node in [&one, &two] {
-        node.wait_for_members("removed", |members| !members.contains_key(&addr(4)))
-            .await;
+        node.wait_for_state(4, None).await;
         node.wait_for_instances("removed", |seen| seen.is_empty())
             .await;
         let roster = node.discovery.roster().await.unwrap();
@@ -181,16 +169,12 @@ async fn a_node_can_remove_itself() {
 async fn finds_moved_members_from_the_state_file_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("state/gossip.json");
-    let any = (Ipv4Addr::LOCALHOST, 0).into();
     let one = LoopbackNode::new(1);
-    let two = LoopbackNode::at(2, any, Some(&file));
+    let two = LoopbackNode::with_state_file(2, Some(&file));
     let before: Roster = [&one, &two].map(LoopbackNode::entry).into_iter().collect();
     one.start(&before).await;
     two.start(&before).await;
-    two.wait_for_members("met", |members| {
-        members[&addr(1)].state == MemberState::Alive
-    })
-    .await;
+    two.wait_for_state(1, Some(Alive)).await;
 
     // Node 1 moves. Node 2 learns its new endpoint and is stopped.
     one.discovery.stop().await.unwrap();
@@ -200,39 +184,30 @@ async fn finds_moved_members_from_the_state_file_after_a_restart() {
     moved.start(&before).await;
     two.wait_for_members("moved", |members| {
         let member = &members[&addr(1)];
-        member.state == MemberState::Alive && member.endpoint == Some(at)
+        member.state == Alive && member.endpoint == Some(at)
     })
     .await;
     two.discovery.stop().await.unwrap();
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    moved
-        .wait_for_members("down", |members| {
-            members[&addr(2)].state == MemberState::Down
-        })
-        .await;
+    moved.wait_for_state(2, Some(Down)).await;
 
     // Both nodes have new endpoints now. Only the state file of node 2 contains that of node 1.
-    let (port, restarted) = (two.at, two);
-    drop(restarted);
-    let restarted = LoopbackNode::at(2, any, Some(&file));
+    let port = two.at;
+    drop(two);
+    let restarted = LoopbackNode::with_state_file(2, Some(&file));
     assert_ne!(restarted.at, port);
     restarted.start(&before).await;
     let members = restarted.discovery.members().await.unwrap();
     assert_eq!(members[0].endpoint, Some(at));
-    moved
-        .wait_for_members("restored", |members| {
-            members[&addr(2)].state == MemberState::Alive
-        })
-        .await;
+    moved.wait_for_state(2, Some(Alive)).await;
 }
 
 #[tokio::test]
 async fn rejects_a_damaged_state_file_and_tolerates_an_unwritable_one() {
     let directory = tempfile::tempdir().unwrap();
-    let any = (Ipv4Addr::LOCALHOST, 0).into();
     let damaged = directory.path().join("damaged.json");
     std::fs::write(&damaged, b"{\"layout\":1").unwrap();
-    let node = LoopbackNode::at(1, any, Some(&damaged));
+    let node = LoopbackNode::with_state_file(1, Some(&damaged));
     let membership = node.membership(Roster::from_iter([node.entry()]));
     let error = node.discovery.start(&membership).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
@@ -244,7 +219,7 @@ async fn rejects_a_damaged_state_file_and_tolerates_an_unwritable_one() {
     // A directory that can't be created has the same effect as a full disk.
     let nowhere = directory.path().join("link");
     std::os::unix::fs::symlink(directory.path().join("not/there"), &nowhere).unwrap();
-    let node = LoopbackNode::at(1, any, Some(&nowhere.join("gossip.json")));
+    let node = LoopbackNode::with_state_file(1, Some(&nowhere.join("gossip.json")));
     node.start(&Roster::from_iter([node.entry()])).await;
     let web = node.instance("w1", "web");
     node.discovery.register(web).await.unwrap();

@@ -2,22 +2,23 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod nodes;
+
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
-use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
-use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
+use arpanet_core::admission::Membership;
+use arpanet_core::roster::{NodePublicKey, Role, Roster, RosterEntry};
 use arpanet_core::{DatagramTransport, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_testkit::conformance::{self, DiscoveryHarness};
 use async_trait::async_trait;
 use bytes::Bytes;
-use ed25519_dalek::SigningKey;
 use tokio::sync::mpsc;
 
-const NODES: u8 = 3;
+const NODES: usize = 3;
 
 type Datagram = (Bytes, SocketAddr);
 
@@ -80,54 +81,38 @@ fn at(node: usize) -> SocketAddr {
     ([192, 168, 8, last], 51_820).into()
 }
 
-fn secret(node: usize) -> Secret<32> {
-    Secret::from_bytes([u8::try_from(node + 1).unwrap(); 32])
+fn index(node: usize) -> u16 {
+    u16::try_from(node + 1).unwrap()
 }
 
 impl GossipHarness {
     async fn new() -> Self {
-        let entries: Vec<RosterEntry> = (0..usize::from(NODES)).map(entry).collect();
-        let roster: Roster = entries.iter().cloned().collect();
-        let memberships = entries.into_iter().map(|entry| {
-            Membership::new(
-                NodeInfo::new(entry.node, entry.name, entry.role),
-                entry.public_key,
-                ClusterId::from_bytes([5; 16]),
-                ClusterKey::new(1, Secret::from_bytes([6; 32])),
-                roster.clone(),
-            )
-        });
-        let rig = Self {
+        let roster: Roster = (0..NODES).map(entry).collect();
+        let memberships = (0..NODES).map(|node| nodes::membership(entry(node), roster.clone()));
+        let harness = Self {
             switch: Arc::default(),
             memberships: memberships.collect(),
             discoveries: Mutex::default(),
             state_dir: tempfile::tempdir().unwrap(),
             joining_count: AtomicU8::new(0),
         };
-        let discoveries = (0..usize::from(NODES)).map(|node| rig.create_discovery(node));
+        let discoveries = (0..NODES).map(|node| harness.create_discovery(node));
         let discoveries = discoveries.collect();
-        *rig.discoveries.lock().unwrap() = discoveries;
-        rig
+        *harness.discoveries.lock().unwrap() = discoveries;
+        harness
     }
 
     fn create_discovery(&self, node: usize) -> Arc<GossipDiscovery> {
         let port = Arc::new(self.switch.connect(at(node)));
-        let gossip = GossipDiscovery::new(GossipConfig::default(), secret(node), port).unwrap();
+        let key = nodes::signing_key(index(node));
+        let gossip = GossipDiscovery::new(GossipConfig::default(), key, port).unwrap();
         Arc::new(gossip.with_state_file(self.state_dir.path().join(format!("{node}.json"))))
     }
 }
 
 fn entry(node: usize) -> RosterEntry {
-    let public = SigningKey::from_bytes(secret(node).expose()).verifying_key();
-    let number = u16::try_from(node + 1).unwrap();
-    RosterEntry::new(
-        NodeAddr::from_index(number).unwrap(),
-        format!("node{number}").parse().unwrap(),
-        if node == 0 { Role::Boot } else { Role::Server },
-        NodePublicKey::from_bytes(public.to_bytes()),
-        number.into(),
-    )
-    .with_endpoint(Some(at(node)))
+    let role = if node == 0 { Role::Boot } else { Role::Server };
+    nodes::roster_entry(index(node), role, at(node))
 }
 
 #[async_trait]
@@ -173,10 +158,6 @@ impl DiscoveryHarness for GossipHarness {
 async fn gossip_passes_the_conformance_suite() {
     let report = conformance::discovery(GossipHarness::new).await;
     report.assert_passed();
-    let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
-    assert_eq!(
-        skipped,
-        ["missing_key_rotation_returns_unsupported"],
-        "{report}"
-    );
+    let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
+    assert_eq!(skipped, ["missing_key_rotation_returns_unsupported"]);
 }

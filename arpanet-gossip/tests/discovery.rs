@@ -3,19 +3,23 @@
 #![allow(clippy::unwrap_used)]
 
 mod loopback;
+mod nodes;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::discovery::{Discovery, Health, MemberState, Selector, WriteResult};
+use arpanet_core::admission::Secret;
+use arpanet_core::discovery::MemberState::{Alive, Down};
+use arpanet_core::discovery::{Discovery, Health, Selector, WriteResult};
 use arpanet_core::roster::Roster;
 use arpanet_core::watch::Change;
 use arpanet_core::{ErrorKind, Tag};
 use arpanet_gossip::{GossipConfig, GossipDiscovery, UdpTransport};
 use bytes::Bytes;
 
-use self::loopback::{LoopbackNode, addr, entry, secret, service, three_nodes, with_timeout};
+use self::loopback::{LoopbackNode, entry, service, three_nodes, with_timeout};
+use self::nodes::addr;
 
 #[tokio::test]
 async fn every_node_finds_a_registered_instance() {
@@ -23,8 +27,8 @@ async fn every_node_finds_a_registered_instance() {
     let tag: Tag = "blue".parse().unwrap();
     let net = Some("10.1.0.0/16".parse().unwrap());
     let web = two.instance("w1", "web").tagged([tag]).in_net(net);
-    let spread = two.discovery.register(web.clone()).await.unwrap();
-    assert_eq!(spread, WriteResult::default());
+    let result = two.discovery.register(web.clone()).await.unwrap();
+    assert_eq!(result, WriteResult::default());
     for node in [&one, &two, &three] {
         let found = node.discovery.lookup(&service("web")).await.unwrap();
         assert_eq!(found, std::slice::from_ref(&web));
@@ -82,8 +86,8 @@ async fn a_watch_yields_a_snapshot_and_then_changes() {
 async fn watches_records_by_prefix() {
     let [one, _two, three] = three_nodes().await;
     let value = Bytes::from(vec![7; 16 * 1024]);
-    let spread = three.discovery.publish("claim/10.1.0.5", value.clone());
-    assert_eq!(spread.await.unwrap(), WriteResult::default());
+    let result = three.discovery.publish("claim/10.1.0.5", value.clone());
+    assert_eq!(result.await.unwrap(), WriteResult::default());
     three
         .discovery
         .publish("node", value.clone())
@@ -102,14 +106,14 @@ async fn watches_records_by_prefix() {
     assert_eq!(change, Some(Change::Removed(key)));
 
     let long = Bytes::from(vec![7; 16 * 1024 + 1]);
-    let refused = [
+    let rejected = [
         one.discovery.publish("long", long).await,
         one.discovery.publish("", Bytes::new()).await,
         one.discovery.publish("a//b", Bytes::new()).await,
         one.discovery.publish("two words", Bytes::new()).await,
         one.discovery.publish(&"k".repeat(129), Bytes::new()).await,
     ];
-    for error in refused.into_iter().map(Result::unwrap_err) {
+    for error in rejected.into_iter().map(Result::unwrap_err) {
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
     }
     one.discovery.retract("two words").await.unwrap();
@@ -131,7 +135,7 @@ async fn suspends_a_stopped_node_until_it_returns() {
         })
         .await;
         node.wait_for_members("down", |members| {
-            members[&addr(2)].state == MemberState::Down && !members[&addr(2)].reachable
+            members[&addr(2)].state == Down && !members[&addr(2)].reachable
         })
         .await;
         node.wait_for_records("suspended", |records| {
@@ -174,8 +178,7 @@ async fn a_node_that_left_is_gone_at_once_and_can_return() {
             .await;
         node.wait_for_records("removed", |seen| seen.is_empty())
             .await;
-        node.wait_for_members("removed", |seen| !seen.contains_key(&addr(2)))
-            .await;
+        node.wait_for_state(2, None).await;
     }
     let roster = one.discovery.roster().await.unwrap();
     assert!(
@@ -184,12 +187,7 @@ async fn a_node_that_left_is_gone_at_once_and_can_return() {
     );
     two.start(&roster).await;
     two.discovery.register(web).await.unwrap();
-    three
-        .wait_for_members("restored", |seen| {
-            seen.get(&addr(2))
-                .is_some_and(|member| member.state == MemberState::Alive)
-        })
-        .await;
+    three.wait_for_state(2, Some(Alive)).await;
     assert_eq!(three.passing_ids("web").await, ["w1"]);
 }
 
@@ -258,15 +256,19 @@ async fn a_second_start_completes_a_cancelled_one() {
     node.start(&roster).await;
     let members = node.discovery.members().await.unwrap();
     assert_eq!(members.len(), 2);
-    assert_eq!(members[1].state, MemberState::Down);
+    assert_eq!(members[1].state, Down);
 }
 
 #[tokio::test]
 async fn rejects_the_key_of_another_identity() {
     let transport = UdpTransport::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let node = LoopbackNode::new(1);
-    let wrong =
-        GossipDiscovery::new(GossipConfig::default(), secret(9), Arc::new(transport)).unwrap();
+    let wrong = GossipDiscovery::new(
+        GossipConfig::default(),
+        Secret::from_bytes([9; 32]),
+        Arc::new(transport),
+    )
+    .unwrap();
     let membership = node.membership(Roster::from_iter([node.entry()]));
     let error = wrong.start(&membership).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);

@@ -2,30 +2,26 @@
 
 #![allow(dead_code, clippy::unwrap_used, missing_docs, unreachable_pub)]
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
-use arpanet_core::discovery::{Discovery, Instance, Member, Record, RecordKey, Selector};
-use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
+use arpanet_core::admission::Membership;
+use arpanet_core::discovery::{
+    Discovery, Instance, Member, MemberState, Record, RecordKey, Selector,
+};
+use arpanet_core::roster::{Role, Roster, RosterEntry};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{InstanceId, NodeAddr, ServiceName};
 use arpanet_gossip::{GossipConfig, GossipDiscovery, UdpTransport};
-use ed25519_dalek::SigningKey;
+
+use crate::nodes::{addr, membership, roster_entry, signing_key};
 
 /// Far above all expected durations, also on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-
-pub fn addr(index: u16) -> NodeAddr {
-    NodeAddr::from_index(index).unwrap()
-}
-
-pub fn secret(index: u16) -> Secret<32> {
-    Secret::from_bytes([u8::try_from(index).unwrap(); 32])
-}
 
 fn role(index: u16) -> Role {
     match index {
@@ -36,15 +32,7 @@ fn role(index: u16) -> Role {
 }
 
 pub fn entry(index: u16, at: SocketAddr) -> RosterEntry {
-    let public = SigningKey::from_bytes(secret(index).expose()).verifying_key();
-    RosterEntry::new(
-        addr(index),
-        format!("node{index}").parse().unwrap(),
-        role(index),
-        NodePublicKey::from_bytes(public.to_bytes()),
-        index.into(),
-    )
-    .with_endpoint(Some(at))
+    roster_entry(index, role(index), at)
 }
 
 pub struct LoopbackNode {
@@ -56,15 +44,15 @@ pub struct LoopbackNode {
 impl LoopbackNode {
     /// Creates a stopped node with a socket.
     pub fn new(index: u16) -> Self {
-        Self::at(index, (Ipv4Addr::LOCALHOST, 0).into(), None)
+        Self::with_state_file(index, None)
     }
 
-    pub fn at(index: u16, at: SocketAddr, file: Option<&Path>) -> Self {
-        let transport = UdpTransport::bind(at).unwrap();
+    pub fn with_state_file(index: u16, file: Option<&Path>) -> Self {
+        let transport = UdpTransport::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let at = transport.local_addr().unwrap();
         let config = GossipConfig::default();
         let mut discovery =
-            GossipDiscovery::new(config, secret(index), Arc::new(transport)).unwrap();
+            GossipDiscovery::new(config, signing_key(index), Arc::new(transport)).unwrap();
         if let Some(file) = file {
             discovery = discovery.with_state_file(file);
         }
@@ -80,14 +68,7 @@ impl LoopbackNode {
     }
 
     pub fn membership(&self, roster: Roster) -> Membership {
-        let entry = self.entry();
-        Membership::new(
-            NodeInfo::new(entry.node, entry.name, entry.role),
-            entry.public_key,
-            ClusterId::from_bytes([5; 16]),
-            ClusterKey::new(1, Secret::from_bytes([6; 32])),
-            roster,
-        )
+        membership(self.entry(), roster)
     }
 
     pub async fn start(&self, roster: &Roster) {
@@ -97,19 +78,10 @@ impl LoopbackNode {
             .unwrap();
     }
 
-    pub fn addr(&self) -> NodeAddr {
-        addr(self.index)
-    }
-
     pub fn instance(&self, id: &str, service: &str) -> Instance {
         let ip = Ipv4Addr::new(10, 1, 0, u8::try_from(self.index).unwrap());
-        Instance::new(
-            id.parse().unwrap(),
-            service.parse().unwrap(),
-            ip,
-            80,
-            self.addr(),
-        )
+        let (id, service) = (id.parse().unwrap(), service.parse().unwrap());
+        Instance::new(id, service, ip, 80, addr(self.index))
     }
 
     /// Returns the ids of a service's healthy instances.
@@ -122,11 +94,7 @@ impl LoopbackNode {
     }
 
     /// Waits until the instances of all services meet a condition.
-    pub async fn wait_for_instances(
-        &self,
-        what: &str,
-        condition: impl Fn(&InstanceMap<Instance>) -> bool,
-    ) {
+    pub async fn wait_for_instances(&self, what: &str, condition: impl Fn(&InstanceMap) -> bool) {
         let watch = self.discovery.watch(Selector::All).await.unwrap();
         wait_for(watch, what, condition).await;
     }
@@ -136,23 +104,30 @@ impl LoopbackNode {
         wait_for(watch, what, condition).await;
     }
 
+    /// Waits until a member has a state, or is gone if `state` is `None`.
+    pub async fn wait_for_state(&self, index: u16, state: Option<MemberState>) {
+        let what = format!("node {index} is {state:?}");
+        let has_state = |all: &MemberMap| all.get(&addr(index)).map(|member| member.state) == state;
+        self.wait_for_members(&what, has_state).await;
+    }
+
     pub async fn wait_for_records(&self, what: &str, condition: impl Fn(&RecordMap) -> bool) {
         let watch = self.discovery.watch_records("").await.unwrap();
         wait_for(watch, what, condition).await;
     }
 }
 
-pub type InstanceMap<V> = std::collections::BTreeMap<InstanceId, V>;
-pub type MemberMap = std::collections::BTreeMap<NodeAddr, Member>;
-pub type RecordMap = std::collections::BTreeMap<(NodeAddr, RecordKey), Record>;
+pub type InstanceMap = BTreeMap<InstanceId, Instance>;
+pub type MemberMap = BTreeMap<NodeAddr, Member>;
+pub type RecordMap = BTreeMap<(NodeAddr, RecordKey), Record>;
 
 /// Follows a watch until its data meet a condition.
 pub async fn wait_for<K: Ord + Clone + Debug, V: Clone + Debug>(
     mut watch: Watch<K, V>,
     what: &str,
-    condition: impl Fn(&std::collections::BTreeMap<K, V>) -> bool,
+    condition: impl Fn(&BTreeMap<K, V>) -> bool,
 ) {
-    let mut seen = std::collections::BTreeMap::new();
+    let mut seen = BTreeMap::new();
     let follow = async {
         while let Some(change) = watch.next().await {
             match change {
@@ -190,11 +165,7 @@ pub fn service(name: &str) -> ServiceName {
 
 /// Starts three nodes that know each other.
 pub async fn three_nodes() -> [LoopbackNode; 3] {
-    let nodes = [
-        LoopbackNode::new(1),
-        LoopbackNode::new(2),
-        LoopbackNode::new(3),
-    ];
+    let nodes = [1, 2, 3].map(LoopbackNode::new);
     let roster: Roster = nodes.iter().map(LoopbackNode::entry).collect();
     for node in &nodes {
         node.start(&roster).await;
@@ -204,7 +175,7 @@ pub async fn three_nodes() -> [LoopbackNode; 3] {
             members.len() == 3
                 && members
                     .values()
-                    .all(|member| member.state == arpanet_core::discovery::MemberState::Alive)
+                    .all(|member| member.state == MemberState::Alive)
         })
         .await;
     }

@@ -1,10 +1,10 @@
 //! Replayed, forwarded, damaged and foreign datagrams, and removed nodes.
 
 use arpanet_core::ErrorKind;
-use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
+use arpanet_core::admission::Membership;
 use arpanet_core::discovery::MemberState;
 use arpanet_core::roster::{ClusterId, Roster};
-use arpanet_gossip::engine::{GossipEvent, OperationResult};
+use arpanet_gossip::engine::GossipEvent;
 use arpanet_gossip::{GossipConfig, GossipEngine, GossipState};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
@@ -20,12 +20,17 @@ fn cluster_with_recording(seed: u64) -> GossipWorld {
     world.join(2, 1);
     world.join(3, 1);
     world.publish(2, "web", "secret words");
-    world.run_until(secs(2), "all alive", |world| {
-        world.all_alive() && world.is_replicated(2, "web", "secret words")
-    });
+    world.wait_until_alive_with_record(secs(2), 2, "web", "secret words");
     world.run(secs(1));
     world.is_recording = false;
     world
+}
+
+/// Creates an engine outside of any simulated network.
+fn standalone_engine(membership: &Membership) -> GossipEngine {
+    let key = signing_key(membership.local_node.node.index());
+    let (config, state) = (GossipConfig::default(), GossipState::default());
+    GossipEngine::new(config, membership, &key, &state, ms(0), [0; 32]).unwrap()
 }
 
 #[test]
@@ -77,17 +82,9 @@ proptest! {
     fn arbitrary_datagrams_cause_no_panic(datagrams in prop::collection::vec(
         prop::collection::vec(any::<u8>(), 0..300), 0..20,
     )) {
-        let membership = membership(1, Roster::from_iter([entry(1), entry(2)]));
-        let mut engine = GossipEngine::new(
-            GossipConfig::default(),
-            &membership,
-            &signing_key(1),
-            &GossipState::default(),
-            ms(0),
-            [0; 32],
-        )
-        .unwrap();
-        let [_, _, a, b, c, d, ..] = seal_header(&membership);
+        let membership = membership(entry(1), Roster::from_iter([entry(1), entry(2)]));
+        let mut engine = standalone_engine(&membership);
+        let [a, b, c, d] = arpanet_gossip::cluster_tag(&CLUSTER);
         for (index, mut datagram) in datagrams.into_iter().enumerate() {
             if index % 2 == 0 && datagram.len() > 10 {
                 // A valid header passes the first checks.
@@ -99,11 +96,6 @@ proptest! {
         let rejections = engine.rejections();
         prop_assert_eq!(rejections.replayed + rejections.records, 0);
     }
-}
-
-fn seal_header(membership: &Membership) -> [u8; 6] {
-    let [a, b, c, d] = arpanet_gossip::cluster_tag(&membership.cluster);
-    [0xA2, 1, a, b, c, d]
 }
 
 /// The index of an address that no node uses.
@@ -219,31 +211,16 @@ fn follows_a_running_node_to_a_new_endpoint() {
             let at = |at: u16| world.hosts[&at].members[&addr(2)].endpoint;
             [1, 3, 4].map(at) == [Some(endpoint(77)); 3]
         });
-        assert!(world.hosts.values().all(|host| host.down_count == 0));
+        assert_eq!(world.down_count(), 0);
     }
 }
 
 #[test]
 fn reports_another_cluster_and_never_merges_with_it() {
     let mut world = cluster_with_recording(4);
-    let key = signing_key(40);
-    let other_node = entry(40);
-    let membership = Membership::new(
-        NodeInfo::new(other_node.node, other_node.name.clone(), other_node.role),
-        other_node.public_key,
-        ClusterId::from_bytes([8; 16]),
-        ClusterKey::new(1, Secret::from_bytes([3; 32])),
-        Roster::from_iter([other_node, entry(1)]),
-    );
-    let mut other = GossipEngine::new(
-        GossipConfig::default(),
-        &membership,
-        &key,
-        &GossipState::default(),
-        ms(0),
-        [1; 32],
-    )
-    .unwrap();
+    let mut membership = membership(entry(40), Roster::from_iter([entry(40), entry(1)]));
+    membership.cluster = ClusterId::from_bytes([8; 16]);
+    let mut other = standalone_engine(&membership);
     let mut sent = 0;
     for time in 0..20 {
         other.handle_timer(ms(time * 100));
@@ -271,24 +248,15 @@ fn reports_another_cluster_and_never_merges_with_it() {
 fn rejects_a_node_removed_during_a_cut() {
     let mut world = GossipWorld::with_joined(5, 4);
     world.publish(4, "web", "1");
-    world.run_until(secs(2), "all alive", |world| {
-        world.all_alive() && world.is_replicated(4, "web", "1")
-    });
-    let error = world.call(1, |engine, now| {
-        engine.remove_member(now, addr(4)).unwrap_err()
-    });
+    world.wait_until_alive_with_record(secs(2), 4, "web", "1");
+    let error = world.remove_member(1, 4).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "the node is alive");
     world.isolate(&[4]);
-    world.run_until(secs(5), "down", |world| {
-        (1..=3).all(|at| world.member_state(at, 4) == Some(MemberState::Down))
-    });
+    world.wait_until_down(secs(5), &[1, 2, 3], 4);
     // Node 2 is a client, so other members would reject its signature.
-    let error = world.call(2, |engine, now| {
-        engine.remove_member(now, addr(4)).unwrap_err()
-    });
+    let error = world.remove_member(2, 4).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied);
-    let operation = world.call(3, |engine, now| engine.remove_member(now, addr(4)).unwrap());
-    world.wait_for_result(3, operation);
+    world.remove_member(3, 4).unwrap();
     let is_gone = |world: &GossipWorld| {
         (1..=3)
             .all(|at| world.member_state(at, 4).is_none() && world.record(at, 4, "web").is_none())
@@ -305,11 +273,7 @@ fn rejects_a_node_removed_during_a_cut() {
     next.node = addr(4);
     next.generation = 3;
     let operation = world.call(1, |engine, now| engine.admit(now, next.clone()).unwrap());
-    let result = world.wait_for_result(1, operation);
-    assert!(
-        matches!(result, OperationResult::Completed { .. }),
-        "{result:?}"
-    );
+    world.wait_for_acks(1, operation);
     world.run(secs(1));
     for at in 1..=3 {
         assert_eq!(world.engine(at).roster().holder(addr(4)), Some(&next));

@@ -1,6 +1,5 @@
 //! A malicious member among correct ones. It has the cluster key.
 
-use arpanet_core::discovery::MemberState;
 use arpanet_gossip::engine::byzantine::FalseUpdate;
 
 use crate::world::*;
@@ -12,9 +11,7 @@ const VICTIM: u16 = 3;
 fn cluster(seed: u64) -> GossipWorld {
     let mut world = GossipWorld::with_joined(seed, NODES);
     world.publish(VICTIM, "web", "1");
-    world.run_until(secs(5), "all alive", |world| {
-        world.all_alive() && world.is_replicated(VICTIM, "web", "1")
-    });
+    world.wait_until_alive_with_record(secs(5), VICTIM, "web", "1");
     world.run(secs(10));
     world
 }
@@ -29,16 +26,12 @@ fn victim_incarnation(world: &GossipWorld) -> u64 {
     world.engine(VICTIM).incarnation_of(addr(VICTIM)).unwrap()
 }
 
-fn down_count(world: &GossipWorld) -> usize {
-    world.hosts.values().map(|host| host.down_count).sum()
-}
-
 #[test]
 fn false_incarnations_take_no_member_down() {
     let high = [1 << 21, (1 << 53) - 1, 1 << 53, u64::MAX - 1, u64::MAX];
     for (seed, incarnation) in high.into_iter().enumerate() {
         let mut world = cluster(seed as u64);
-        let before = (victim_incarnation(&world), down_count(&world));
+        let before = (victim_incarnation(&world), world.down_count());
         let idle = world.datagram_rate(secs(10));
         for update in [
             FalseUpdate::Down(incarnation),
@@ -50,23 +43,17 @@ fn false_incarnations_take_no_member_down() {
             world.run(secs(1));
         }
         assert_eq!(
-            (victim_incarnation(&world), down_count(&world)),
+            (victim_incarnation(&world), world.down_count()),
             before,
             "{incarnation}"
         );
         let after = world.datagram_rate(secs(10));
         assert!(after <= idle + idle / 5, "{idle} and {after} datagrams/s");
         world.publish(VICTIM, "web", "2");
-        world.run_until(secs(1), "replicated", |world| {
-            world.is_replicated(VICTIM, "web", "2")
-        });
+        world.wait_for_record(secs(1), VICTIM, "web", "2");
         // Real failures are still detected.
         world.kill(VICTIM);
-        world.run_until(secs(4), "down", |world| {
-            (1..ATTACKER)
-                .filter(|at| *at != VICTIM)
-                .all(|at| world.member_state(at, VICTIM) == Some(MemberState::Down))
-        });
+        world.wait_until_down(secs(4), &[1, 2, 4, 5, 6, 7], VICTIM);
     }
 }
 
@@ -102,7 +89,7 @@ fn a_member_refutes_false_reports_of_its_failure() {
             send_false_update(&mut world, to, FalseUpdate::Down(current));
         }
         world.run(ms(10));
-        world.run_until(secs(1), "alive again", GossipWorld::all_alive);
+        world.wait_until_all_alive(secs(1));
     }
     world.run(secs(3));
     let after = world.datagram_rate(secs(10));
@@ -118,8 +105,6 @@ fn false_ranges_do_not_block_later_records() {
         }
         world.run(secs(1));
         world.publish(VICTIM, "web", "2");
-        world.run_until(secs(1), "replicated", |world| {
-            world.is_replicated(VICTIM, "web", "2")
-        });
+        world.wait_for_record(secs(1), VICTIM, "web", "2");
     }
 }

@@ -76,8 +76,7 @@ impl ChaosRun {
             node_count: nodes,
             has_rotated_key: false,
         };
-        run.world
-            .run_until(secs(3), "all alive", GossipWorld::all_alive);
+        run.world.wait_until_all_alive(secs(3));
         run
     }
 
@@ -89,8 +88,8 @@ impl ChaosRun {
         self.world.running().into_iter().choose(&mut self.rng)
     }
 
-    fn random_span(&mut self, most: u64) -> Duration {
-        ms(self.rng.random_range(0..most))
+    fn random_span(&mut self, max_ms: u64) -> Duration {
+        ms(self.rng.random_range(0..max_ms))
     }
 
     fn run_random_step(&mut self) {
@@ -221,9 +220,7 @@ impl ChaosRun {
     fn restart(&mut self, node: u16) {
         self.stopped.remove(&node);
         self.world.restart(node);
-        self.world.run_until(secs(5), "ready", |world| {
-            world.hosts[&node].is_synced.is_some()
-        });
+        self.world.wait_until_ready(secs(5), node);
         let published: Vec<(String, String)> = self
             .published
             .range((node, String::new())..(node + 1, String::new()))
@@ -236,8 +233,8 @@ impl ChaosRun {
 
     /// Joins another node if all members can agree to it.
     fn join_next(&mut self) {
-        let is_calm = self.world.cuts.is_empty() && self.world.loss == 0.0;
-        if is_calm && self.node_count < 7 && self.stopped.is_empty() && self.world.all_alive() {
+        let is_intact = self.world.cuts.is_empty() && self.world.loss == 0.0;
+        if is_intact && self.node_count < 7 && self.stopped.is_empty() && self.world.all_alive() {
             let next = self.node_count + 1;
             self.world.join(next, 1);
             self.node_count = next;
@@ -302,9 +299,9 @@ fn check_reachable(world: &GossipWorld, published: &Published) -> Result<(), Str
         }
         for ((owner, key), value) in published {
             let record = world.record(*at, *owner, key);
-            let is_well =
+            let is_current =
                 record.is_some_and(|record| record.value == value.as_bytes() && !record.suspended);
-            if running.contains(owner) && !is_well {
+            if running.contains(owner) && !is_current {
                 return Err(format!(
                     "{at} has {record:?} instead of {value} for {key} of {owner}"
                 ));

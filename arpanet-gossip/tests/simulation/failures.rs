@@ -6,19 +6,6 @@ use arpanet_core::discovery::MemberState;
 
 use crate::world::*;
 
-fn is_suspended(world: &GossipWorld, at: u16, owner: u16) -> bool {
-    world.member_state(at, owner) == Some(MemberState::Down)
-        && world
-            .record(at, owner, "web")
-            .is_some_and(|record| record.suspended)
-}
-
-fn is_restored(world: &GossipWorld, at: u16, owner: u16) -> bool {
-    world
-        .record(at, owner, "web")
-        .is_some_and(|record| !record.suspended)
-}
-
 fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();
     times[times.len() / 2]
@@ -30,18 +17,16 @@ fn suspends_a_cut_node_in_three_seconds_and_restores_it_in_one() {
     for seed in 0..20 {
         let mut world = GossipWorld::with_joined(seed, 3);
         world.publish(3, "web", "1");
-        world.run_until(secs(2), "all alive", |world| {
-            world.all_alive() && world.is_replicated(3, "web", "1")
-        });
+        world.wait_until_alive_with_record(secs(2), 3, "web", "1");
         world.run(ms(500 + 37 * seed));
         world.isolate(&[3]);
         suspended_after.push(world.run_until(secs(5), "suspended", |world| {
-            is_suspended(world, 1, 3) && is_suspended(world, 2, 3)
+            world.is_suspended(1, 3) && world.is_suspended(2, 3)
         }));
         world.run(secs(1));
         world.heal();
         restored_after.push(world.run_until(secs(2), "restored", |world| {
-            world.all_alive() && is_restored(world, 1, 3) && is_restored(world, 2, 3)
+            world.all_alive() && world.is_restored(1, 3) && world.is_restored(2, 3)
         }));
     }
     assert!(
@@ -57,20 +42,17 @@ fn suspends_a_cut_node_in_three_seconds_and_restores_it_in_one() {
 #[test]
 fn suspicions_end_after_a_cut() {
     for seed in 0..20 {
-        let mut world = GossipWorld::with_roster(seed, 3, ms(1));
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        let mut world = GossipWorld::connected(seed, 3);
         world.run(secs(1));
         world.isolate(&[2]);
         // The partition heals while node 2 considers one member down and still suspects the other.
-        world.run_until(secs(5), "down", |world| {
-            [1, 3].map(|at| world.member_state(at, 2)) == [Some(MemberState::Down); 2]
-        });
+        world.wait_until_down(secs(5), &[1, 3], 2);
         world.heal();
         if seed % 2 == 0 {
-            world.run_until(secs(4), "all alive", GossipWorld::all_alive);
+            world.wait_until_all_alive(secs(4));
             continue;
         }
-        // No other member can tell node 2 that these two are down.
+        // No other member can notify node 2 that these two are down.
         world.run(ms(300));
         world.kill(1);
         world.kill(3);
@@ -85,24 +67,21 @@ fn suspicions_end_after_a_cut() {
 fn packet_loss_takes_no_member_down() {
     let nodes = if cfg!(debug_assertions) { 4 } else { 25 };
     let mut world = GossipWorld::with_roster(7, nodes, ms(5));
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(2));
     world.loss = 0.05;
     world.run(secs(600));
-    let down_count: usize = world.hosts.values().map(|host| host.down_count).sum();
-    assert_eq!(down_count, 0);
+    assert_eq!(world.down_count(), 0);
 }
 
 #[test]
 fn a_stall_of_a_second_takes_no_member_down() {
     for seed in 0..5 {
-        let mut world = GossipWorld::with_roster(seed, 4, ms(1));
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        let mut world = GossipWorld::connected(seed, 4);
         for _ in 0..3 {
             world.stall(2, ms(1_000));
             world.run(secs(3));
         }
-        let down_count: usize = world.hosts.values().map(|host| host.down_count).sum();
-        assert_eq!(down_count, 0, "seed {seed}");
+        assert_eq!(world.down_count(), 0, "seed {seed}");
         assert!(world.all_alive());
     }
 }
@@ -113,14 +92,12 @@ fn both_sides_of_a_partition_continue_and_merge() {
     for node in [1, 25] {
         world.publish(node, "web", "0");
     }
-    world.run_until(secs(2), "all alive", |world| {
-        world.all_alive() && world.is_replicated(1, "web", "0")
-    });
+    world.wait_until_alive_with_record(secs(2), 1, "web", "0");
     let (left, right): (Vec<u16>, Vec<u16>) = (1..=25).partition(|index| *index <= 10);
     world.isolate(&left);
     world.run_until(secs(5), "partitioned", |world| {
-        left.iter().all(|at| is_suspended(world, *at, 25))
-            && right.iter().all(|at| is_suspended(world, *at, 1))
+        left.iter().all(|at| world.is_suspended(*at, 25))
+            && right.iter().all(|at| world.is_suspended(*at, 1))
     });
     world.publish(1, "web", "left");
     world.publish(25, "web", "right");
@@ -134,7 +111,7 @@ fn both_sides_of_a_partition_continue_and_merge() {
         world.all_alive()
             && world.is_replicated(1, "web", "left")
             && world.is_replicated(25, "web", "right")
-            && (1..=25).all(|at| is_restored(world, at, 1) && is_restored(world, at, 25))
+            && (1..=25).all(|at| world.is_restored(at, 1) && world.is_restored(at, 25))
     });
 }
 
@@ -142,7 +119,7 @@ fn both_sides_of_a_partition_continue_and_merge() {
 fn reports_members_that_only_others_reach() {
     let mut world = GossipWorld::with_roster(5, 4, ms(1));
     world.publish(2, "web", "1");
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(2));
     world.cut(1, 2);
     world.run_until(secs(5), "unreachable", |world| {
         let reach = |at: u16, of: u16| world.hosts[&at].members[&addr(of)].reachable;
@@ -152,9 +129,7 @@ fn reports_members_that_only_others_reach() {
     assert!(world.all_alive(), "indirect probes keep both alive");
     // A record still reaches the other node through a third one.
     world.publish(2, "web", "2");
-    world.run_until(secs(31), "replicated through others", |world| {
-        world.is_replicated(2, "web", "2")
-    });
+    world.wait_for_record(secs(31), 2, "web", "2");
     world.heal();
     world.run_until(secs(1), "reachable", |world| {
         world.hosts[&1].members[&addr(2)].reachable && world.hosts[&2].members[&addr(1)].reachable
@@ -166,7 +141,7 @@ fn restarts_in_any_order_with_new_addresses_and_clocks() {
     for (seed, order) in [[1, 2, 3], [3, 2, 1], [2, 3, 1]].into_iter().enumerate() {
         let mut world = GossipWorld::with_joined(seed as u64, 3);
         world.publish(3, "web", "before");
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        world.wait_until_all_alive(secs(2));
         world.run(secs(1));
         for index in [1, 2, 3] {
             world.kill(index);
@@ -178,9 +153,7 @@ fn restarts_in_any_order_with_new_addresses_and_clocks() {
             world.run(ms(300));
         }
         world.publish(3, "web", "after");
-        world.run_until(secs(4), "merged", |world| {
-            world.all_alive() && world.is_replicated(3, "web", "after")
-        });
+        world.wait_until_alive_with_record(secs(4), 3, "web", "after");
     }
 }
 
@@ -189,11 +162,11 @@ fn recovers_from_a_clock_jump_of_a_day() {
     for seed in 0..5 {
         let mut world = GossipWorld::with_roster(seed, 4, ms(1));
         world.publish(2, "web", "1");
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        world.wait_until_all_alive(secs(2));
         world.run(secs(2));
         world.jump_clock(2, secs(86_400));
         world.run_until(secs(2), "all alive", |world| {
-            world.all_alive() && (1..=4).all(|at| is_restored(world, at, 2))
+            world.all_alive() && (1..=4).all(|at| world.is_restored(at, 2))
         });
         world.publish(2, "web", "2");
         world.run(ms(50));
@@ -210,9 +183,7 @@ fn removes_records_not_republished_after_a_restart() {
         let mut world = GossipWorld::with_joined(2, 3);
         world.publish(2, "web", "1");
         world.publish(2, "left", "1");
-        world.run_until(secs(2), "all alive", |world| {
-            world.all_alive() && world.is_replicated(2, "left", "1")
-        });
+        world.wait_until_alive_with_record(secs(2), 2, "left", "1");
         world.kill(2);
         if !keeps_state {
             // The node has lost its state and learns its earlier records from others.
@@ -220,13 +191,9 @@ fn removes_records_not_republished_after_a_restart() {
         }
         world.run(secs(3));
         world.restart(2);
-        world.run_until(secs(2), "ready", |world| {
-            world.hosts[&2].is_synced.is_some()
-        });
+        world.wait_until_ready(secs(2), 2);
         world.publish(2, "web", "2");
-        world.run_until(secs(1), "published", |world| {
-            world.is_replicated(2, "web", "2")
-        });
+        world.wait_for_record(secs(1), 2, "web", "2");
         world.run_until(secs(5), "removed", |world| {
             (1..=3).all(|at| world.record(at, 2, "left").is_none())
         });
@@ -239,9 +206,9 @@ fn removes_records_not_republished_after_a_restart() {
 fn a_node_that_left_is_not_reported_down() {
     let mut world = GossipWorld::with_roster(9, 4, ms(1));
     world.publish(2, "web", "1");
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(2));
     let operation = world.call(2, |engine, now| engine.leave(now));
-    world.wait_for_result(2, operation);
+    world.wait_for_acks(2, operation);
     world.call(2, |engine, now| engine.finish_leave(now));
     world.kill(2);
     world.run_until(secs(1), "removed", |world| {
@@ -250,12 +217,10 @@ fn a_node_that_left_is_not_reported_down() {
             .all(|at| world.member_state(*at, 2).is_none() && world.record(*at, 2, "web").is_none())
     });
     world.run(secs(5));
-    assert!(world.hosts.values().all(|host| host.down_count == 0));
+    assert_eq!(world.down_count(), 0);
     world.restart(2);
     world.publish(2, "web", "2");
-    world.run_until(secs(2), "restored", |world| {
-        world.all_alive() && world.is_replicated(2, "web", "2")
-    });
+    world.wait_until_alive_with_record(secs(2), 2, "web", "2");
 }
 
 /// Found by `chaos` with seed 416. Node 2 received nothing, but its own datagrams arrived, and node 1 took that as
@@ -263,15 +228,12 @@ fn a_node_that_left_is_not_reported_down() {
 #[test]
 fn delivers_records_published_during_a_one_way_cut() {
     for seed in 0..10 {
-        let mut world = GossipWorld::with_roster(seed, 4, ms(1));
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        let mut world = GossipWorld::connected(seed, 4);
         world.cut_one_way(1, 2);
         world.publish(1, "web", "1");
         world.run(secs(3));
         world.heal();
-        world.run_until(secs(2), "replicated", |world| {
-            world.is_replicated(1, "web", "1")
-        });
+        world.wait_for_record(secs(2), 1, "web", "1");
     }
 }
 
@@ -282,9 +244,7 @@ fn removes_old_records_of_a_node_that_restarted_in_isolation() {
         let mut world = GossipWorld::with_roster(seed, 4, ms(1));
         world.publish(2, "web", "1");
         world.publish(2, "old", "1");
-        world.run_until(secs(2), "replicated", |world| {
-            world.is_replicated(2, "old", "1")
-        });
+        world.wait_for_record(secs(2), 2, "old", "1");
         world.isolate(&[2]);
         world.kill(2);
         world.run(secs(3));
@@ -306,9 +266,7 @@ fn nodes_restarted_during_a_cut_receive_older_records() {
     for seed in 0..20 {
         let mut world = GossipWorld::with_roster(seed, 4, ms(1));
         world.publish(1, "web", "1");
-        world.run_until(secs(2), "replicated", |world| {
-            world.is_replicated(1, "web", "1")
-        });
+        world.wait_for_record(secs(2), 1, "web", "1");
         for index in 2..=4 {
             world.kill(index);
         }
@@ -320,9 +278,7 @@ fn nodes_restarted_during_a_cut_receive_older_records() {
             world.run(secs(3));
         }
         world.heal();
-        world.run_until(secs(3), "replicated", |world| {
-            world.is_replicated(1, "web", "1")
-        });
+        world.wait_for_record(secs(3), 1, "web", "1");
     }
 }
 
@@ -331,8 +287,7 @@ fn nodes_restarted_during_a_cut_receive_older_records() {
 fn delivers_records_after_a_cut_despite_any_lost_datagram() {
     for (from, to) in [(1, 2), (2, 1)] {
         for nth in 0..30 {
-            let mut world = GossipWorld::with_roster(7, 4, ms(1));
-            world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+            let mut world = GossipWorld::connected(7, 4);
             // Waits until anti-entropy has finished.
             world.run(secs(3));
             world.cut(1, 2);
@@ -341,9 +296,7 @@ fn delivers_records_after_a_cut_despite_any_lost_datagram() {
             assert!(!world.is_replicated(1, "web", "1"));
             world.heal();
             world.drop_nth_datagram(from, to, nth);
-            world.run_until(secs(3), "replicated", |world| {
-                world.is_replicated(1, "web", "1")
-            });
+            world.wait_for_record(secs(3), 1, "web", "1");
         }
     }
 }
@@ -352,16 +305,13 @@ fn delivers_records_after_a_cut_despite_any_lost_datagram() {
 #[test]
 fn delivers_records_published_before_a_clock_jump() {
     for seed in 0..20 {
-        let mut world = GossipWorld::with_roster(seed, 4, ms(1));
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        let mut world = GossipWorld::connected(seed, 4);
         world.isolate(&[1]);
         world.run(ms(700));
         world.publish(1, "web", "1");
         world.jump_clock(1, secs(40_000));
         world.run(ms(200));
         world.heal();
-        world.run_until(secs(3), "replicated", |world| {
-            world.is_replicated(1, "web", "1")
-        });
+        world.wait_for_record(secs(3), 1, "web", "1");
     }
 }

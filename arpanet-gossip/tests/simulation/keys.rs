@@ -1,11 +1,8 @@
 //! Key rotation during packet loss, partitions, restarts and removals.
 
-use std::collections::BTreeSet;
-
 use arpanet_core::ErrorKind;
 use arpanet_core::discovery::MemberState;
 use arpanet_core::roster::Roster;
-use arpanet_gossip::engine::OperationResult;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -15,25 +12,12 @@ use crate::world::*;
 /// Creates a cluster in which all nodes see each other.
 fn connected_cluster(seed: u64, count: u16) -> GossipWorld {
     let mut world = GossipWorld::with_joined(seed, count);
-    world.run_until(secs(10), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(10));
     world
-}
-
-fn unacknowledged(result: OperationResult) -> BTreeSet<arpanet_core::NodeAddr> {
-    match result {
-        OperationResult::Completed {
-            unacknowledged: unconfirmed,
-        } => unconfirmed,
-        result => panic!("{result:?}"),
-    }
 }
 
 fn key_id(world: &GossipWorld, at: u16) -> u32 {
     world.engine(at).keys().key.id
-}
-
-fn down_count(world: &GossipWorld) -> usize {
-    world.hosts.values().map(|host| host.down_count).sum()
 }
 
 #[test]
@@ -57,10 +41,10 @@ fn rotates_the_key_despite_packet_loss() {
 fn key_rotation_takes_no_member_down() {
     for seed in 0..20 {
         let mut world = connected_cluster(seed, 7);
-        let before = down_count(&world);
+        let before = world.down_count();
         rotate_three_times(&mut world, 0.05);
         world.run(secs(10));
-        assert_eq!(down_count(&world), before, "seed {seed}");
+        assert_eq!(world.down_count(), before, "seed {seed}");
     }
 }
 
@@ -68,16 +52,12 @@ fn rotate_three_times(world: &mut GossipWorld, loss: f64) {
     world.loss = loss;
     for (rotation, at) in [1, 3, 7].into_iter().enumerate() {
         let password = (rotation == 1).then_some("Pears");
-        let operation = world.rotate_key(at, password);
-        let result = world.wait_for_result(at, operation);
         let seed = world.seed;
-        assert_eq!(unacknowledged(result), BTreeSet::new(), "seed {seed}");
+        assert_eq!(world.rotate_key_and_wait(at, password), [], "seed {seed}");
         let all = world.running();
         assert!(world.have_same_keys(&all), "seed {seed}");
         world.publish(2, "web", &rotation.to_string());
-        world.run_until(secs(3), "replicated", |world| {
-            world.is_replicated(2, "web", &rotation.to_string())
-        });
+        world.wait_for_record(secs(3), 2, "web", &rotation.to_string());
     }
 }
 
@@ -94,11 +74,8 @@ fn rejects_key_rotation_on_clients_and_with_a_fixed_key() {
     let error = world.call(1, |engine, now| engine.rotate_key(now, None).unwrap_err());
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     world.kill(3);
-    world.run_until(secs(5), "down", |world| {
-        world.member_state(1, 3) == Some(MemberState::Down)
-    });
-    let operation = world.call(1, |engine, now| engine.remove_member(now, addr(3)).unwrap());
-    world.wait_for_result(1, operation);
+    world.wait_until_down(secs(5), &[1], 3);
+    world.remove_member(1, 3).unwrap();
     world.run(secs(10));
     assert_eq!(key_id(&world, 1), 1);
 }
@@ -110,17 +87,11 @@ fn a_member_returns_after_any_number_of_rotations() {
         for away in [5, 4] {
             let mut world = connected_cluster(20 + u64::from(rotations), 5);
             world.kill(away);
-            world.run_until(secs(5), "down", |world| {
-                world.member_state(1, away) == Some(MemberState::Down)
-            });
+            world.wait_until_down(secs(5), &[1], away);
             for rotation in 0..rotations {
                 let at = if rotation % 2 == 0 { 1 } else { 3 };
                 let password = format!("password {rotation}");
-                let operation = world.rotate_key(at, Some(&password));
-                assert_eq!(
-                    unacknowledged(world.wait_for_result(at, operation)),
-                    BTreeSet::new()
-                );
+                assert_eq!(world.rotate_key_and_wait(at, Some(&password)), []);
             }
             // The restarted nodes do not know earlier keys.
             for at in [1, 2, 3] {
@@ -128,14 +99,12 @@ fn a_member_returns_after_any_number_of_rotations() {
                 world.restart(at);
             }
             world.restart(away);
-            world.run_until(secs(5), "all alive", GossipWorld::all_alive);
+            world.wait_until_all_alive(secs(5));
             let all = world.running();
             assert!(world.have_same_keys(&all));
             assert_eq!(key_id(&world, away) >> 16, rotations);
             world.publish(away, "web", "restored");
-            world.run_until(secs(2), "replicated", |world| {
-                world.is_replicated(away, "web", "restored")
-            });
+            world.wait_for_record(secs(2), away, "web", "restored");
         }
     }
 }
@@ -149,13 +118,8 @@ fn a_member_without_known_servers_must_join_again() {
     }
     for removed in [1, 3] {
         world.kill(removed);
-        world.run_until(secs(5), "down", |world| {
-            world.member_state(6, removed) == Some(MemberState::Down)
-        });
-        let operation = world.call(6, |engine, now| {
-            engine.remove_member(now, addr(removed)).unwrap()
-        });
-        world.wait_for_result(6, operation);
+        world.wait_until_down(secs(5), &[6], removed);
+        world.remove_member(6, removed).unwrap();
     }
     world.restart(4);
     world.run(secs(20));
@@ -166,7 +130,7 @@ fn a_member_without_known_servers_must_join_again() {
     // It joins with the password and receives the roster and the key.
     world.kill(4);
     world.join(4, 6);
-    world.run_until(secs(5), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(5));
     assert!(world.have_same_keys(&[2, 4, 6, 7]));
 }
 
@@ -177,20 +141,14 @@ fn concurrent_rotations_converge_on_one_key() {
         world.loss = 0.1;
         let operations = [1, 4, 6].map(|at| (at, world.rotate_key(at, Some(&at.to_string()))));
         for (at, operation) in operations {
-            world.wait_for_result(at, operation);
+            world.wait_for_acks(at, operation);
         }
         world.run_until(secs(10), "one key", |world| {
             world.have_same_keys(&world.running())
         });
         assert_eq!(key_id(&world, 2), 1 << 16 | 6);
-        assert_eq!(
-            world
-                .common_verifier(&[1, 3, 4, 6])
-                .unwrap()
-                .unwrap()
-                .expose(),
-            b"6"
-        );
+        let password = world.common_verifier(&[1, 3, 4, 6]).unwrap().unwrap();
+        assert_eq!(password.expose(), b"6");
         assert!(world.all_alive(), "seed {seed}");
     }
 }
@@ -205,11 +163,9 @@ fn rotations_on_both_sides_of_a_partition_converge() {
                 && world.member_state(4, 1) == Some(MemberState::Down)
         });
         // The password of one side is older than the key of the other.
-        let operation = world.rotate_key(1, Some("Pears"));
-        world.wait_for_result(1, operation);
+        world.rotate_key_and_wait(1, Some("Pears"));
         for at in [4, 6, 4] {
-            let operation = world.rotate_key(at, None);
-            world.wait_for_result(at, operation);
+            world.rotate_key_and_wait(at, None);
         }
         world.run(secs(20));
         world.loss = 0.1;
@@ -228,9 +184,7 @@ fn rotations_on_both_sides_of_a_partition_converge() {
         let password = world.common_verifier(&[1, 3, 4, 6, 7]).unwrap().unwrap();
         assert_eq!(password.expose(), b"Pears");
         world.publish(2, "web", "1");
-        world.run_until(secs(3), "replicated", |world| {
-            world.is_replicated(2, "web", "1")
-        });
+        world.wait_for_record(secs(3), 2, "web", "1");
     }
 }
 
@@ -240,29 +194,22 @@ fn a_removed_node_loses_access_after_a_partition() {
         let mut world = connected_cluster(seed, 7);
         // Node 7 is cut off together with servers that do not know of its removal and rotate the key more often.
         world.isolate(&[5, 6, 7]);
-        world.run_until(secs(10), "partitioned", |world| {
-            (1..=4).all(|at| world.member_state(at, 7) == Some(MemberState::Down))
-        });
-        let operation = world.call(3, |engine, now| engine.remove_member(now, addr(7)).unwrap());
-        world.wait_for_result(3, operation);
+        world.wait_until_down(secs(10), &[1, 2, 3, 4], 7);
+        world.remove_member(3, 7).unwrap();
         assert!(world.have_same_keys(&[1, 2, 3, 4]));
         assert_ne!(key_id(&world, 1), 1);
         for at in [6, 7, 6, 7] {
-            let operation = world.rotate_key(at, Some("known to 7"));
-            world.wait_for_result(at, operation);
+            world.rotate_key_and_wait(at, Some("known to 7"));
         }
         assert!(world.have_same_keys(&[5, 6, 7]));
         world.heal();
         // The key is rotated again when all members know the removal. It keeps the latest password.
-        let left: Vec<u16> = (1..=6).collect();
+        let remaining: Vec<u16> = (1..=6).collect();
         world.run_until(secs(20), "one key without the removed node", |world| {
             let key = world.engine(1).keys().key;
-            world.have_same_keys(&left)
+            world.have_same_keys(&remaining)
                 && key.removal_count == world.engine(1).roster().removal_count()
-                && left.iter().all(|at| {
-                    left.iter()
-                        .all(|of| world.member_state(*at, *of) == Some(MemberState::Alive))
-                })
+                && world.see_each_other(&remaining)
         });
         world.run_until(secs(10), "evicted", |world| world.hosts[&7].is_evicted);
         world.publish(7, "web", "a lie");
@@ -270,10 +217,15 @@ fn a_removed_node_loses_access_after_a_partition() {
         world.run(secs(10));
         let other_keys = world.engine(7).keys().key;
         assert!(
-            left.iter()
+            remaining
+                .iter()
                 .all(|at| world.engine(*at).keys().key.key != other_keys.key)
         );
-        assert!(left.iter().all(|at| world.record(*at, 7, "web").is_none()));
+        assert!(
+            remaining
+                .iter()
+                .all(|at| world.record(*at, 7, "web").is_none())
+        );
         assert!(world.record(7, 1, "web").is_none());
     }
 }
@@ -281,21 +233,18 @@ fn a_removed_node_loses_access_after_a_partition() {
 #[test]
 fn rotates_the_key_after_a_removal_or_replacement() {
     let mut world = connected_cluster(70, 4);
-    let operation = world.call(3, |engine, now| engine.remove_member(now, addr(3)).unwrap());
-    world.wait_for_result(3, operation);
+    world.remove_member(3, 3).unwrap();
     world.kill(3);
     world.run_until(secs(10), "another key", |world| {
         world.have_same_keys(&[1, 2, 4]) && key_id(world, 1) != 1
     });
     let before = key_id(&world, 1);
     world.kill(4);
-    world.run_until(secs(5), "down", |world| {
-        world.member_state(1, 4) == Some(MemberState::Down)
-    });
+    world.wait_until_down(secs(5), &[1], 4);
     let mut next = entry(40);
     (next.node, next.generation) = (addr(4), 2);
     let operation = world.call(1, |engine, now| engine.admit(now, next).unwrap());
-    world.wait_for_result(1, operation);
+    world.wait_for_acks(1, operation);
     world.run_until(secs(10), "another key", |world| {
         world.have_same_keys(&[1, 2]) && key_id(world, 1) != before
     });
@@ -307,11 +256,10 @@ fn replayed_key_messages_change_nothing() {
     world.is_recording = true;
     world.kill(4);
     for at in [1, 3, 1] {
-        let operation = world.rotate_key(at, Some("Pears"));
-        world.wait_for_result(at, operation);
+        world.rotate_key_and_wait(at, Some("Pears"));
     }
     world.restart(4);
-    world.run_until(secs(5), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(5));
     world.is_recording = false;
     let messages: Vec<_> = std::mem::take(&mut world.recording)
         .into_iter()
@@ -338,8 +286,7 @@ fn replayed_key_messages_change_nothing() {
 fn limits_the_rate_of_key_messages() {
     let mut world = connected_cluster(90, 3);
     world.is_recording = true;
-    let operation = world.rotate_key(1, None);
-    world.wait_for_result(1, operation);
+    world.rotate_key_and_wait(1, None);
     world.is_recording = false;
     let message = std::mem::take(&mut world.recording)
         .into_iter()
@@ -352,11 +299,7 @@ fn limits_the_rate_of_key_messages() {
     }
     world.run(ms(1));
     assert!(world.engine(2).rejections().key_messages >= before + 900);
-    let operation = world.rotate_key(3, None);
-    assert_eq!(
-        unacknowledged(world.wait_for_result(3, operation)),
-        BTreeSet::new()
-    );
+    assert_eq!(world.rotate_key_and_wait(3, None), []);
 }
 
 /// After random faults there is one key and one password, and removed nodes have neither.
@@ -365,11 +308,11 @@ fn converges_on_one_key_after_random_faults() {
     for seed in 100..106 {
         let mut world = connected_cluster(seed, 8);
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut left: Vec<u16> = (1..=8).collect();
-        let mut out = Vec::new();
+        let mut remaining: Vec<u16> = (1..=8).collect();
+        let mut removed = Vec::new();
         world.loss = 0.05;
         for _ in 0..12 {
-            let at = *left.choose(&mut rng).unwrap();
+            let at = *remaining.choose(&mut rng).unwrap();
             match rng.random_range(0..5) {
                 0 | 1 if role(at).admits() => {
                     let password = rng
@@ -378,7 +321,7 @@ fn converges_on_one_key_after_random_faults() {
                     world.rotate_key(at, password.as_deref());
                 }
                 2 => {
-                    let inside: Vec<u16> = left
+                    let inside: Vec<u16> = remaining
                         .iter()
                         .copied()
                         .filter(|_| rng.random_bool(0.5))
@@ -391,16 +334,16 @@ fn converges_on_one_key_after_random_faults() {
                     world.run(ms(rng.random_range(0..3_000)));
                     world.restart(at);
                 }
-                4 if left.len() > 5 && role(at).admits() => {
-                    let dead = left.iter().copied().find(|other| {
+                4 if remaining.len() > 5 && role(at).admits() => {
+                    let dead = remaining.iter().copied().find(|other| {
                         *other > 1 && world.member_state(at, *other) == Some(MemberState::Down)
                     });
                     if let Some(dead) = dead {
                         world.call(at, |engine, now| {
                             engine.remove_member(now, addr(dead)).unwrap()
                         });
-                        left.retain(|other| *other != dead);
-                        out.push(dead);
+                        remaining.retain(|other| *other != dead);
+                        removed.push(dead);
                     }
                 }
                 _ => world.heal(),
@@ -409,18 +352,17 @@ fn converges_on_one_key_after_random_faults() {
         }
         world.heal();
         world.run_until(secs(40), "one key", |world| {
-            let roster = world.engine(left[0]).roster();
-            world.have_same_keys(&left)
-                && world.engine(left[0]).keys().key.removal_count == roster.removal_count()
-                && left.iter().all(|at| world.engine(*at).roster() == roster)
-                && left.iter().all(|at| {
-                    left.iter()
-                        .all(|of| world.member_state(*at, *of) == Some(MemberState::Alive))
-                })
+            let roster = world.engine(remaining[0]).roster();
+            world.have_same_keys(&remaining)
+                && world.engine(remaining[0]).keys().key.removal_count == roster.removal_count()
+                && remaining
+                    .iter()
+                    .all(|at| world.engine(*at).roster() == roster)
+                && world.see_each_other(&remaining)
         });
-        let key = world.engine(left[0]).keys().key;
-        let roster = world.engine(left[0]).roster();
-        for at in out {
+        let key = world.engine(remaining[0]).keys().key;
+        let roster = world.engine(remaining[0]).roster();
+        for at in removed {
             // A removal does not count if its signer was removed before it could reach the others.
             if roster.holder(addr(at)).is_none() {
                 let other_keys = world.engine(at).keys().key;

@@ -8,5 +8,7 @@ mod chaos;
 mod failures;
 mod keys;
 mod large;
+#[path = "../nodes/mod.rs"]
+mod nodes;
 mod replication;
 mod world;

@@ -1,25 +1,18 @@
 //! Replication of records and the traffic that it causes.
 
-use arpanet_gossip::engine::OperationResult;
-
 use crate::world::*;
-
-fn is_acknowledged(outcome: &OperationResult) -> bool {
-    matches!(outcome, OperationResult::Completed { unacknowledged } if unacknowledged.is_empty())
-}
 
 #[test]
 fn replicates_a_change_within_ten_milliseconds() {
     for seed in 0..20 {
         let mut world = GossipWorld::with_joined(seed, 3);
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        world.wait_until_all_alive(secs(2));
         for round in 0..5 {
             let value = round.to_string();
             let operation = world.publish(2, "web", &value);
             world.run(ms(10));
             assert!(world.is_replicated(2, "web", &value), "seed {seed}");
-            let outcome = world.wait_for_result(2, operation);
-            assert!(is_acknowledged(&outcome), "{outcome:?}");
+            assert_eq!(world.wait_for_acks(2, operation), []);
             world.run(ms(130));
         }
         world.call(2, |engine, now| engine.retract(now, "web"));
@@ -31,12 +24,11 @@ fn replicates_a_change_within_ten_milliseconds() {
 #[test]
 fn twenty_five_joined_nodes_converge_within_a_second() {
     let mut world = GossipWorld::with_joined(1, 25);
-    world.run_until(secs(1), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(1));
     let operation = world.publish(25, "web", "1");
     world.run(ms(20));
     assert!(world.is_replicated(25, "web", "1"));
-    let outcome = world.wait_for_result(25, operation);
-    assert!(is_acknowledged(&outcome), "{outcome:?}");
+    assert_eq!(world.wait_for_acks(25, operation), []);
     // The last node has received all earlier records.
     world.publish(1, "early", "1");
     world.join(26, 3);
@@ -47,7 +39,7 @@ fn twenty_five_joined_nodes_converge_within_a_second() {
 fn replicates_a_large_record_despite_packet_loss() {
     for seed in 0..5 {
         let mut world = GossipWorld::with_joined(seed, 3);
-        world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+        world.wait_until_all_alive(secs(2));
         world.loss = 0.2;
         let large = "x".repeat(16 * 1024);
         world.publish(1, "large", &large);
@@ -60,8 +52,7 @@ fn replicates_a_large_record_despite_packet_loss() {
 
 #[test]
 fn a_starting_node_has_all_records_before_it_is_ready() {
-    let mut world = GossipWorld::with_roster(3, 4, ms(1));
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    let mut world = GossipWorld::connected(3, 4);
     let value = "x".repeat(100);
     for number in 0..300 {
         world.publish(1, &format!("key/{number}"), &value);
@@ -72,9 +63,7 @@ fn a_starting_node_has_all_records_before_it_is_ready() {
     world.kill(4);
     world.run(secs(5));
     world.restart(4);
-    world.run_until(secs(2), "ready", |world| {
-        world.hosts[&4].is_synced.is_some()
-    });
+    world.wait_until_ready(secs(2), 4);
     assert_eq!(world.hosts[&4].is_synced, Some(true));
     assert_eq!(world.hosts[&4].records.len(), 300);
 }
@@ -84,20 +73,11 @@ fn replicates_changes_made_during_a_cut() {
     for seed in 0..5 {
         let mut world = GossipWorld::with_roster(seed, 4, ms(1));
         world.publish(1, "old", "1");
-        world.run_until(secs(2), "all alive", |world| {
-            world.all_alive() && world.is_replicated(1, "old", "1")
-        });
+        world.wait_until_alive_with_record(secs(2), 1, "old", "1");
         world.isolate(&[4]);
         // The partition is not detected yet, so the operation finishes without node 4.
         let operation = world.publish(1, "new", "1");
-        let outcome = world.wait_for_result(1, operation);
-        let OperationResult::Completed {
-            unacknowledged: unconfirmed,
-        } = outcome
-        else {
-            panic!("{outcome:?}");
-        };
-        assert_eq!(unconfirmed.into_iter().collect::<Vec<_>>(), [addr(4)]);
+        assert_eq!(world.wait_for_acks(1, operation), [addr(4)]);
         world.call(1, |engine, now| engine.retract(now, "old"));
         world.run(secs(4));
         world.publish(4, "inside", "1");
@@ -115,9 +95,7 @@ fn retracted_records_stay_removed_when_their_owner_returns() {
     for seed in 0..40 {
         let mut world = GossipWorld::with_roster(seed, 4, ms(1));
         world.publish(3, "old", "1");
-        world.run_until(secs(2), "all alive", |world| {
-            world.all_alive() && world.is_replicated(3, "old", "1")
-        });
+        world.wait_until_alive_with_record(secs(2), 3, "old", "1");
         world.isolate(&[2]);
         world.run(secs(4));
         world.call(3, |engine, now| engine.retract(now, "old"));
@@ -181,12 +159,12 @@ fn an_idle_cluster_only_probes() {
 fn traffic_returns_to_idle_after_faults() {
     let mut world = GossipWorld::with_joined(8, 5);
     world.publish(5, "web", "1");
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(2));
     world.isolate(&[2]);
     world.run(secs(4));
     world.publish(2, "web", "2");
     world.heal();
-    world.run_until(secs(2), "all alive", GossipWorld::all_alive);
+    world.wait_until_all_alive(secs(2));
     world.kill(5);
     world.run(secs(4));
     world.join(6, 1);

@@ -13,21 +13,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use arpanet_core::admission::{
-    ClusterKey, ClusterKeys, Membership, NodeInfo, PasswordVerifier, Secret,
-};
+use arpanet_core::admission::{ClusterKeys, PasswordVerifier};
 use arpanet_core::discovery::{Member, MemberState, Record};
-use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
-use arpanet_core::{NodeAddr, NodeName};
+use arpanet_core::roster::{Role, Roster, RosterEntry};
+use arpanet_core::{NodeAddr, Result};
 use arpanet_gossip::engine::converged_cluster::ConvergedCluster;
 use arpanet_gossip::engine::{GossipEvent, OperationId, OperationResult};
 use arpanet_gossip::{GossipConfig, GossipEngine, GossipState};
 use bytes::Bytes;
-use ed25519_dalek::SigningKey;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-pub const CLUSTER: ClusterId = ClusterId::from_bytes([9; 16]);
+pub(crate) use crate::nodes::*;
 
 pub const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -35,28 +32,6 @@ pub const fn ms(ms: u64) -> Duration {
 
 pub const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
-}
-
-pub fn addr(index: u16) -> NodeAddr {
-    NodeAddr::from_index(index).unwrap()
-}
-
-pub fn name(index: u16) -> NodeName {
-    format!("node{index}").parse().unwrap()
-}
-
-pub fn signing_key(index: u16) -> Secret<32> {
-    let mut bytes = [7; 32];
-    bytes[..2].copy_from_slice(&index.to_be_bytes());
-    Secret::from_bytes(bytes)
-}
-
-pub fn identity(key: &Secret<32>) -> NodePublicKey {
-    NodePublicKey::from_bytes(
-        SigningKey::from_bytes(key.expose())
-            .verifying_key()
-            .to_bytes(),
-    )
 }
 
 pub fn endpoint(index: u16) -> SocketAddr {
@@ -73,14 +48,7 @@ pub fn role(index: u16) -> Role {
 }
 
 pub fn entry(index: u16) -> RosterEntry {
-    RosterEntry::new(
-        addr(index),
-        name(index),
-        role(index),
-        identity(&signing_key(index)),
-        index.into(),
-    )
-    .with_endpoint(Some(endpoint(index)))
+    roster_entry(index, role(index), endpoint(index))
 }
 
 /// Returns a record of about the size of an instance with an address and a tag.
@@ -92,20 +60,6 @@ fn encoded_instance(node: u16, service: u16) -> Bytes {
         addr(node)
     );
     Bytes::from(text)
-}
-
-pub fn cluster_key(byte: u8) -> ClusterKey {
-    ClusterKey::new(1, Secret::from_bytes([byte; 32]))
-}
-
-pub fn membership(index: u16, roster: Roster) -> Membership {
-    Membership::new(
-        NodeInfo::new(addr(index), name(index), role(index)),
-        identity(&signing_key(index)),
-        CLUSTER,
-        cluster_key(3),
-        roster,
-    )
 }
 
 #[derive(Debug)]
@@ -218,20 +172,22 @@ impl GossipWorld {
         world
     }
 
-    /// Creates a converged cluster, and returns it with its initial state. The nodes publish no events for this
-    /// state.
-    pub fn converged(seed: u64, count: u16, services: u16) -> (Self, ConvergedCluster) {
-        let steady = Self::converged_cluster(count, services);
-        (Self::from_converged(seed, count, &steady), steady)
+    /// Starts nodes that know the whole roster, and waits until they see each other.
+    pub fn connected(seed: u64, count: u16) -> Self {
+        let mut world = Self::with_roster(seed, count, ms(1));
+        world.wait_until_all_alive(secs(2));
+        world
+    }
+
+    /// Creates a converged cluster. The nodes publish no events for their initial state.
+    pub fn converged(seed: u64, count: u16, services: u16) -> Self {
+        Self::from_converged(seed, count, &Self::converged_cluster(count, services))
     }
 
     /// Creates a converged cluster without links between the nodes.
     pub fn converged_without_links(seed: u64, count: u16, services: u16) -> Self {
-        Self::from_converged(
-            seed,
-            count,
-            &Self::converged_cluster(count, services).without_links(),
-        )
+        let cluster = Self::converged_cluster(count, services).without_links();
+        Self::from_converged(seed, count, &cluster)
     }
 
     fn converged_cluster(count: u16, services: u16) -> ConvergedCluster {
@@ -247,15 +203,15 @@ impl GossipWorld {
         ConvergedCluster::new(CLUSTER, nodes)
     }
 
-    fn from_converged(seed: u64, count: u16, steady: &ConvergedCluster) -> Self {
+    fn from_converged(seed: u64, count: u16, cluster: &ConvergedCluster) -> Self {
         let mut world = Self::new(seed);
         for index in 1..=count {
-            world.add_converged(index, count, steady);
+            world.add_converged(index, count, cluster);
         }
         world
     }
 
-    fn add_converged(&mut self, index: u16, count: u16, steady: &ConvergedCluster) {
+    fn add_converged(&mut self, index: u16, count: u16, cluster: &ConvergedCluster) {
         let host = GossipHost {
             endpoint: Some(endpoint(index)),
             clock_offset: Duration::from_millis(self.rng.random_range(0..1_000_000_000)),
@@ -267,8 +223,8 @@ impl GossipWorld {
         // Distributes the probes of all nodes evenly.
         let now =
             host.clock_offset + self.now + Duration::from_micros(self.rng.random_range(0..150_000));
-        let (config, key, seed) = (self.config.clone(), cluster_key(3), self.rng.random());
-        let engine = steady.engine(config, addr(index), &key, &signing_key(index), now, seed);
+        let (config, key, seed) = (self.config.clone(), cluster_key(), self.rng.random());
+        let engine = cluster.engine(config, addr(index), &key, &signing_key(index), now, seed);
         self.hosts_by_endpoint.insert(endpoint(index), index);
         let engine = Some(engine.unwrap());
         self.hosts.insert(index, GossipHost { engine, ..host });
@@ -277,38 +233,32 @@ impl GossipWorld {
 
     pub fn join(&mut self, index: u16, seed: u16) {
         let operation = self.call(seed, |engine, now| engine.admit(now, entry(index)).unwrap());
-        let result = self.wait_for_result(seed, operation);
-        assert!(
-            matches!(result, OperationResult::Completed { .. }),
-            "{result:?}"
-        );
+        self.wait_for_acks(seed, operation);
         let roster = self.engine(seed).roster().clone();
         // A seed sends the same keys to a joining node.
         let mut keys = self.engine(seed).keys();
         keys.password_verifier = keys.password_verifier.filter(|_| role(index).admits());
         self.hosts.entry(index).or_default().keys = Some(keys);
         self.start(index, roster);
-        self.run_until(secs(5), "ready", |world| {
-            world.hosts[&index].is_synced.is_some()
-        });
+        self.wait_until_ready(secs(5), index);
     }
 
     pub fn start(&mut self, index: u16, roster: Roster) {
         let seed = self.rng.random();
-        let epoch = Duration::from_millis(self.rng.random_range(0..1_000_000_000));
+        let clock_offset = Duration::from_millis(self.rng.random_range(0..1_000_000_000));
         let host = self.hosts.entry(index).or_default();
         let at = *host.endpoint.get_or_insert(endpoint(index));
         self.hosts_by_endpoint.insert(at, index);
         host.start_count += 1;
         host.preset_members = 0;
-        host.clock_offset = epoch;
+        host.clock_offset = clock_offset;
         host.next_wake = None;
         host.is_synced = None;
         host.members.clear();
         host.alive_count = 0;
         host.records.clear();
         host.roster = roster.clone();
-        let mut membership = membership(index, roster);
+        let mut membership = membership(entry(index), roster);
         if let Some(keys) = host.keys.clone() {
             (membership.key, membership.password_verifier) = (keys.key, keys.password_verifier);
         }
@@ -317,7 +267,7 @@ impl GossipWorld {
             &membership,
             &signing_key(index),
             &host.state,
-            epoch + self.now,
+            clock_offset + self.now,
             seed,
         )
         .unwrap();
@@ -412,35 +362,44 @@ impl GossipWorld {
 
     /// Publishes a record when the node is ready.
     pub fn publish(&mut self, index: u16, key: &str, value: &str) -> OperationId {
-        self.run_until(secs(3), "ready", |world| {
-            world.hosts[&index].is_synced.is_some()
-        });
+        self.wait_until_ready(secs(3), index);
         let value = Bytes::copy_from_slice(value.as_bytes());
         self.call(index, |engine, now| {
             engine.publish(now, key, value).unwrap()
         })
     }
 
-    /// Runs until an operation has finished.
-    pub fn wait_for_result(&mut self, index: u16, operation: OperationId) -> OperationResult {
-        self.run_until(secs(10), "settled", |world| {
+    /// Runs until an operation has succeeded, and returns the members that did not acknowledge it.
+    pub fn wait_for_acks(&mut self, index: u16, operation: OperationId) -> Vec<NodeAddr> {
+        self.run_until(secs(10), "finished", |world| {
             world.hosts[&index].results.contains_key(&operation)
         });
-        self.hosts
-            .get_mut(&index)
-            .unwrap()
-            .results
-            .remove(&operation)
-            .unwrap()
+        match &self.hosts[&index].results[&operation] {
+            OperationResult::Completed { unacknowledged } => {
+                unacknowledged.iter().copied().collect()
+            }
+            result => panic!("{result:?}"),
+        }
+    }
+
+    /// Lets node `at` remove a member, and waits for the acknowledgements.
+    pub fn remove_member(&mut self, at: u16, member: u16) -> Result<Vec<NodeAddr>> {
+        let operation = self.call(at, |engine, now| engine.remove_member(now, addr(member)))?;
+        Ok(self.wait_for_acks(at, operation))
     }
 
     /// Rotates the key, with a new password if one is given.
     pub fn rotate_key(&mut self, index: u16, password: Option<&str>) -> OperationId {
         let bytes = password.map(|password| password.as_bytes().to_vec());
-        let credential = bytes.map(|bytes| PasswordVerifier::from_bytes(bytes).unwrap());
+        let verifier = bytes.map(|bytes| PasswordVerifier::from_bytes(bytes).unwrap());
         self.call(index, |engine, now| {
-            engine.rotate_key(now, credential).unwrap()
+            engine.rotate_key(now, verifier).unwrap()
         })
+    }
+
+    pub fn rotate_key_and_wait(&mut self, index: u16, password: Option<&str>) -> Vec<NodeAddr> {
+        let operation = self.rotate_key(index, password);
+        self.wait_for_acks(index, operation)
     }
 
     /// Whether these nodes have stored the same keys.
@@ -456,10 +415,10 @@ impl GossipWorld {
     /// Returns the password verifier of these nodes, if all that admit others have the same.
     pub fn common_verifier(&self, nodes: &[u16]) -> Option<Option<PasswordVerifier>> {
         let mut servers = nodes.iter().filter(|at| role(**at).admits());
-        let credential = self.engine(*servers.next()?).keys().password_verifier;
+        let verifier = self.engine(*servers.next()?).keys().password_verifier;
         servers
-            .all(|at| self.engine(*at).keys().password_verifier == credential)
-            .then_some(credential)
+            .all(|at| self.engine(*at).keys().password_verifier == verifier)
+            .then_some(verifier)
     }
 
     pub fn cut_one_way(&mut self, from: u16, to: u16) {
@@ -544,14 +503,33 @@ impl GossipWorld {
 
     /// Whether all running nodes see each other alive.
     pub fn all_alive(&self) -> bool {
-        let running: Vec<u16> = self.running();
-        let counts = |at: &u16| self.hosts[at].alive_count == running.len();
-        running.iter().all(counts)
-            && running.iter().all(|at| {
-                running
-                    .iter()
-                    .all(|member| self.member_state(*at, *member) == Some(MemberState::Alive))
-            })
+        self.all_count_alive() && self.see_each_other(&self.running())
+    }
+
+    pub fn see_each_other(&self, nodes: &[u16]) -> bool {
+        let sees = |at, other| self.member_state(at, other) == Some(MemberState::Alive);
+        nodes.iter().all(|at| nodes.iter().all(|of| sees(*at, *of)))
+    }
+
+    /// Whether node `at` considers the owner of the record `web` down, and has suspended the record.
+    pub fn is_suspended(&self, at: u16, owner: u16) -> bool {
+        let record = self.record(at, owner, "web");
+        self.member_state(at, owner) == Some(MemberState::Down)
+            && record.is_some_and(|record| record.suspended)
+    }
+
+    pub fn is_restored(&self, at: u16, owner: u16) -> bool {
+        self.record(at, owner, "web")
+            .is_some_and(|record| !record.suspended)
+    }
+
+    /// Returns how often any node saw a living member go down.
+    pub fn down_count(&self) -> usize {
+        self.hosts.values().map(|host| host.down_count).sum()
+    }
+
+    pub fn sent_bytes(&self) -> u64 {
+        self.hosts.values().map(|host| host.sent_bytes).sum()
     }
 
     /// Whether all running nodes count the right number of living members. Use this instead of
@@ -582,20 +560,63 @@ impl GossipWorld {
     /// Runs until a condition is met, and returns the duration.
     pub fn run_until(
         &mut self,
-        bound: Duration,
+        limit: Duration,
         what: &str,
         condition: impl Fn(&Self) -> bool,
     ) -> Duration {
         let begin = self.now;
         while !condition(self) {
             assert!(
-                self.now < begin + bound,
-                "timeout after {bound:?}: {what} (seed {})",
+                self.now < begin + limit,
+                "timeout after {limit:?}: {what} (seed {})",
                 self.seed
             );
             self.run(self.step);
         }
         self.now - begin
+    }
+
+    pub fn wait_until_ready(&mut self, limit: Duration, index: u16) {
+        self.run_until(limit, "ready", |world| {
+            world.hosts[&index].is_synced.is_some()
+        });
+    }
+
+    pub fn wait_until_all_alive(&mut self, limit: Duration) -> Duration {
+        self.run_until(limit, "all alive", Self::all_alive)
+    }
+
+    pub fn wait_until_down(&mut self, limit: Duration, observers: &[u16], member: u16) -> Duration {
+        self.run_until(limit, "down", |world| {
+            let sees_down = |at: &u16| world.member_state(*at, member) == Some(MemberState::Down);
+            observers.iter().all(sees_down)
+        })
+    }
+
+    /// Runs until all running nodes have this record.
+    pub fn wait_for_record(
+        &mut self,
+        limit: Duration,
+        owner: u16,
+        key: &str,
+        value: &str,
+    ) -> Duration {
+        self.run_until(limit, "replicated", |world| {
+            world.is_replicated(owner, key, value)
+        })
+    }
+
+    /// Runs until all running nodes see each other alive and have this record.
+    pub fn wait_until_alive_with_record(
+        &mut self,
+        limit: Duration,
+        owner: u16,
+        key: &str,
+        value: &str,
+    ) {
+        self.run_until(limit, "all alive and replicated", |world| {
+            world.all_alive() && world.is_replicated(owner, key, value)
+        });
     }
 
     pub fn run(&mut self, span: Duration) {
@@ -611,12 +632,9 @@ impl GossipWorld {
                 continue;
             }
             match event {
-                ScheduledEvent::TimerFires {
-                    node,
-                    start_count: life,
-                } => {
+                ScheduledEvent::TimerFires { node, start_count } => {
                     let host = self.hosts.get_mut(&node).unwrap();
-                    if host.start_count == life && host.engine.is_some() {
+                    if host.start_count == start_count && host.engine.is_some() {
                         host.next_wake = None;
                         self.call(node, |engine, now| engine.handle_timer(now));
                     }
@@ -674,10 +692,10 @@ impl GossipWorld {
         while let Some(event) = engine.poll_event() {
             host.apply_event(event);
         }
-        let (life, epoch) = (host.start_count, host.clock_offset);
+        let (start_count, clock_offset) = (host.start_count, host.clock_offset);
         let due = engine
             .next_deadline()
-            .map(|at| at.saturating_sub(epoch).max(self.now));
+            .map(|at| at.saturating_sub(clock_offset).max(self.now));
         let wake = due.filter(|due| host.next_wake.is_none_or(|wake| *due < wake));
         host.next_wake = wake.or(host.next_wake);
         host.engine = Some(engine);
@@ -686,7 +704,7 @@ impl GossipWorld {
                 at,
                 ScheduledEvent::TimerFires {
                     node: index,
-                    start_count: life,
+                    start_count,
                 },
             );
         }
@@ -713,7 +731,7 @@ impl GossipWorld {
 impl GossipHost {
     fn apply_event(&mut self, event: GossipEvent) {
         match event {
-            GossipEvent::Ready { is_synced: filled } => self.is_synced = Some(filled),
+            GossipEvent::Ready { is_synced } => self.is_synced = Some(is_synced),
             GossipEvent::Member(member) => {
                 let is_alive = member.state != MemberState::Down;
                 let preset = member.node.index() <= self.preset_members;
@@ -735,11 +753,8 @@ impl GossipHost {
                     None => self.records.remove(&(owner, key)),
                 };
             }
-            GossipEvent::OperationFinished {
-                id: operation,
-                result,
-            } => {
-                self.results.insert(operation, result);
+            GossipEvent::OperationFinished { id, result } => {
+                self.results.insert(id, result);
             }
             GossipEvent::Keys(keys) => self.keys = Some(keys),
             GossipEvent::Evicted(_) => self.is_evicted = true,

@@ -357,8 +357,11 @@ impl Discovery for ConsulDiscovery {
     }
 
     async fn remove_member(&self, node: NodeAddr) -> Result<()> {
-        let running = self.running("forget")?;
-        running.remove_member(node).await.operation("forget")
+        let running = self.running("remove a member")?;
+        running
+            .remove_member(node)
+            .await
+            .operation("remove a member")
     }
 
     async fn leave(&self, limit: Duration) -> Result<()> {

@@ -337,6 +337,17 @@ mod tests {
     }
 
     #[test]
+    fn rejects_all_previous_keys_after_a_removal() {
+        let mut sealer = sealer(1, 1);
+        let old = sealer.seal(b"old", &peer_id(1, 1), &mut StdRng::seed_from_u64(1));
+        let removed_at = Duration::from_secs(1);
+        sealer.rotate_key(&key(2), Duration::from_secs(5));
+        sealer.rotate_key(&key(3), removed_at);
+        let opened = sealer.open(&old, removed_at).unwrap();
+        assert!(!opened.previous_key.unwrap().is_accepted);
+    }
+
+    #[test]
     fn accepts_a_previous_key_for_a_limited_time() {
         let mut rng = StdRng::seed_from_u64(1);
         let until = Duration::from_secs(5);

@@ -202,3 +202,16 @@ fn resolves_concurrent_proposals_alike_on_both_sides() {
         }
     }
 }
+
+#[test]
+fn applies_a_removal_that_arrives_before_its_signer() {
+    let mut engine = engine_with_three_members();
+    let removal = roster_with_client().remove(node_addr(4)).unwrap().clone();
+    let entries = [(removal.clone(), 6), (entry(6), 5), (entry(5), 3)].map(|(entry, signer)| {
+        SignedEntry::sign(&CLUSTER, entry, node_addr(signer), &signing_key(signer))
+    });
+    let entries = entries.into();
+    receive(&mut engine, 3, GossipMessage::Roster { id: 1, entries });
+    let mut events = std::iter::from_fn(|| engine.poll_event());
+    assert!(events.any(|event| matches!(event, GossipEvent::Roster(entry) if entry == removal)));
+}

@@ -24,6 +24,10 @@ deny:
 demo:
     cargo run --release --bin arpanet2 -- demo
 
+# Updates docs/reference/cli.md from the help texts.
+cli-reference:
+    ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-cli --lib reference_matches_the_help
+
 # Draws the output of the demo for the README. Needs root.
 demo-picture:
     cargo build --release --bin arpanet2

@@ -158,6 +158,8 @@ pub(crate) enum Command {
     /// Print the output of a container
     Logs(commands::logs::LogsArgs),
     /// Run a command in a running container
+    ///
+    /// Exits with the code of the command, 127 if the command does not exist, 126 if it cannot be started, or 125 after any other error.
     Exec(commands::exec::ExecArgs),
     /// Stop and remove containers
     Rm(commands::rm::RmArgs),

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use arpanet_client::ErrorReport;
 use arpanet_core::{Error, ErrorKind};
 use clap::error::ContextKind;
+use itertools::Itertools;
 use owo_colors::{AnsiColors, OwoColorize, Style};
 
 const DEFAULT_HINT: &str = "--help shows the valid arguments";
@@ -47,7 +48,7 @@ fn print_report(report: &ErrorReport, is_json: bool) {
 
 /// Prints an error of the argument parser.
 ///
-/// If a type of arpanet2 has rejected a value, prints its message and hint like other errors. Otherwise exits like clap, also for
+/// If a type of arpanet2 has rejected a value, prints its message and hint like other errors. Otherwise prints what clap would, also for
 /// `--help`.
 #[must_use]
 pub fn print_usage_error(error: &clap::Error, is_json: bool) -> ExitCode {
@@ -55,15 +56,13 @@ pub fn print_usage_error(error: &clap::Error, is_json: bool) -> ExitCode {
     let Some(source) = source.and_then(|source| source.downcast_ref::<Error>()) else {
         // Help and version are errors of the parser, too.
         if !is_json || !error.use_stderr() {
-            error.exit();
+            let _ = error.print();
+            return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
         let text = error.render().to_string();
         // The usage follows after an empty line.
-        let message = text
-            .lines()
-            .map(str::trim)
-            .take_while(|line| !line.is_empty());
-        let message = message.collect::<Vec<_>>().join(" ");
+        let lines = text.lines().map(str::trim);
+        let message = lines.take_while(|line| !line.is_empty()).join(" ");
         let message = strip_error_prefix(message.as_bytes());
         return print_error(&usage_error(message, DEFAULT_HINT), is_json);
     };

@@ -3,120 +3,107 @@
 use std::fmt::Write;
 
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
+use itertools::Itertools;
 
 use crate::args::Cli;
 
-/// The commands in the order of the help text. [`EXAMPLES`] has the same order.
+/// The groups of the help text, with examples of their commands. A command belongs to the group that has its examples.
 const GROUPS: &[(&str, &[&str])] = &[
     (
         "Cluster",
         &[
-            "setup", "boot", "server", "client", "start", "stop", "reset",
+            "setup --dry-run",
+            "boot 0.1",
+            "boot 0.1 --password-file password",
+            "server 0.2 0.1 192.168.8.120",
+            "client 4.22 0.1 192.168.8.120",
+            "start",
+            "stop",
+            "reset",
         ],
     ),
-    ("Status", &["status", "doctor", "why", "nodes", "addr"]),
+    (
+        "Status",
+        &[
+            "status --json",
+            "doctor",
+            "why web db",
+            "why 0.1 10.1.0.5",
+            "nodes",
+            "addr 4.22",
+        ],
+    ),
     (
         "Containers",
         &[
-            "run", "ps", "exec", "logs", "rm", "pull", "attach", "detach",
+            "run --net 10.1.0.0/16 --service web --port 80 --image nginx",
+            "run --net shop --name test sleep 1h",
+            "ps",
+            "exec web ls -l /",
+            "exec -it web sh",
+            "logs --follow --tail 10 web",
+            "rm web db",
+            "pull nginx:1",
+            "attach web 10.2.0.0/16",
+            "detach web 10.2.0.7",
         ],
     ),
     (
         "Services and networks",
-        &["services", "resolve", "register", "deregister", "networks"],
+        &[
+            "services",
+            "resolve web",
+            "register db --ip 10.255.0.1 --port 5432",
+            "deregister 0.1:db:10.255.0.1:5432",
+            "networks",
+            "networks create shop 10.1.0.0/16",
+            "networks rm shop",
+        ],
     ),
     (
         "Maintenance",
         &[
-            "drain", "undrain", "forget", "rekey", "passwd", "hide", "expose",
+            "drain 0.2",
+            "undrain 0.2",
+            "forget 0.3",
+            "rekey",
+            "passwd",
+            "hide docker",
+            "expose docker",
         ],
     ),
-    ("Other programs", &["docker", "consul", "kv"]),
-    ("Learn and test", &["demo", "lab", "completions", "man"]),
-];
-
-const EXAMPLES: &[(&str, &[&str])] = &[
-    ("setup", &["arpanet2 setup --dry-run"]),
     (
-        "boot",
+        "Other programs",
         &[
-            "arpanet2 boot 0.1",
-            "arpanet2 boot 0.1 --password-file password",
+            "docker 0.2 ps --all",
+            "consul operator raft list-peers",
+            "kv put paas/web 3",
+            "kv get paas/web",
+            "kv del paas/web",
+            "kv ls paas/",
+            "kv watch paas/",
+            "kv lock paas/scheduler ./scheduler",
         ],
     ),
-    ("server", &["arpanet2 server 0.2 0.1 192.168.8.120"]),
-    ("client", &["arpanet2 client 4.22 0.1 192.168.8.120"]),
-    ("start", &["arpanet2 start"]),
-    ("stop", &["arpanet2 stop"]),
-    ("reset", &["arpanet2 reset"]),
-    ("status", &["arpanet2 status --json"]),
-    ("doctor", &["arpanet2 doctor"]),
-    ("why", &["arpanet2 why web db", "arpanet2 why 0.1 10.1.0.5"]),
-    ("nodes", &["arpanet2 nodes"]),
-    ("addr", &["arpanet2 addr 4.22"]),
     (
-        "run",
+        "Learn and test",
         &[
-            "arpanet2 run --net 10.1.0.0/16 --service web --port 80 --image nginx",
-            "arpanet2 run --net shop --name test sleep 1h",
+            "demo",
+            "lab up --hosts 3",
+            "lab exec node1 arpanet2 boot 0.1",
+            "lab engine restart node1",
+            "lab cut node3 --from node1",
+            "lab block node2 udp",
+            "lab heal",
+            "lab kill node2",
+            "lab readdress node2 192.168.8.200",
+            "lab start node2",
+            "lab status",
+            "lab down",
+            "completions bash > /etc/bash_completion.d/arpanet2",
+            "man",
         ],
     ),
-    ("ps", &["arpanet2 ps"]),
-    (
-        "exec",
-        &["arpanet2 exec web ls -l /", "arpanet2 exec -it web sh"],
-    ),
-    ("logs", &["arpanet2 logs --follow --tail 10 web"]),
-    ("rm", &["arpanet2 rm web db"]),
-    ("pull", &["arpanet2 pull nginx:1"]),
-    ("attach", &["arpanet2 attach web 10.2.0.0/16"]),
-    ("detach", &["arpanet2 detach web 10.2.0.7"]),
-    ("services", &["arpanet2 services"]),
-    ("resolve", &["arpanet2 resolve web"]),
-    (
-        "register",
-        &["arpanet2 register db --ip 10.255.0.1 --port 5432"],
-    ),
-    (
-        "deregister",
-        &["arpanet2 deregister 0.1:db:10.255.0.1:5432"],
-    ),
-    (
-        "networks",
-        &[
-            "arpanet2 networks create shop 10.1.0.0/16",
-            "arpanet2 networks",
-        ],
-    ),
-    ("drain", &["arpanet2 drain 0.2"]),
-    ("undrain", &["arpanet2 undrain 0.2"]),
-    ("forget", &["arpanet2 forget 0.3"]),
-    ("rekey", &["arpanet2 rekey"]),
-    ("passwd", &["arpanet2 passwd"]),
-    ("hide", &["arpanet2 hide docker"]),
-    ("expose", &["arpanet2 expose docker"]),
-    ("docker", &["arpanet2 docker 0.2 ps --all"]),
-    ("consul", &["arpanet2 consul operator raft list-peers"]),
-    (
-        "kv",
-        &[
-            "arpanet2 kv put paas/web 3",
-            "arpanet2 kv lock paas/scheduler ./scheduler",
-        ],
-    ),
-    ("demo", &["arpanet2 demo"]),
-    (
-        "lab",
-        &[
-            "arpanet2 lab up --hosts 3",
-            "arpanet2 lab exec node1 arpanet2 boot 0.1",
-        ],
-    ),
-    (
-        "completions",
-        &["arpanet2 completions bash > /etc/bash_completion.d/arpanet2"],
-    ),
-    ("man", &["arpanet2 man"]),
 ];
 
 /// Parses the arguments of this process.
@@ -128,26 +115,17 @@ pub(crate) fn parse() -> Result<Cli, clap::Error> {
 
 /// The description of the command line, with groups and examples.
 pub(crate) fn command() -> Command {
-    let mut command = Cli::command();
+    let command = Cli::command().mut_subcommands(|command| add_examples(command, ""));
     let header = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
     let mut groups = String::new();
-    for (title, names) in GROUPS {
+    for (title, examples) in GROUPS {
         let _ = writeln!(groups, "\n{header}{title}:{header:#}");
-        for name in *names {
+        for name in command_names(examples) {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
             let _ = writeln!(groups, "  {literal}{name:<13}{literal:#}{about}");
         }
-    }
-    for (name, examples) in EXAMPLES {
-        let title = if examples.len() == 1 {
-            "Example"
-        } else {
-            "Examples"
-        };
-        let text = format!("{header}{title}:{header:#}\n  {}", examples.join("\n  "));
-        command = command.mut_subcommand(name, |command| command.after_help(text));
     }
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{groups}\n{header}Global options:{header:#}\n{{options}}{{after-help}}"
@@ -157,9 +135,32 @@ pub(crate) fn command() -> Command {
         .after_help("`arpanet2 COMMAND --help` describes a command.")
 }
 
+/// Returns the names of the commands in these examples.
+fn command_names(examples: &[&'static str]) -> impl Iterator<Item = &'static str> {
+    let names = examples.iter().filter_map(|line| line.split(' ').next());
+    names.dedup()
+}
+
+/// Adds the examples to a command and its subcommands. `parents` has the names of the commands above it, each followed by a space.
+fn add_examples(command: Command, parents: &str) -> Command {
+    let prefix = format!("{parents}{} ", command.get_name());
+    let header = *command.get_styles().get_header();
+    let examples = GROUPS
+        .iter()
+        .flat_map(|(_, examples)| *examples)
+        .filter(|example| format!("{example} ").starts_with(&prefix))
+        .join("\n  arpanet2 ");
+    if examples.is_empty() {
+        return command;
+    }
+    let text = format!("{header}Examples:{header:#}\n  arpanet2 {examples}");
+    command
+        .after_help(text)
+        .mut_subcommands(|command| add_examples(command, &prefix))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use clap::Parser;
 
@@ -167,27 +168,56 @@ mod tests {
 
     #[test]
     fn every_command_is_in_one_group_and_has_a_valid_example() {
-        let command = Cli::command();
-        let visible = command
-            .get_subcommands()
-            .filter(|command| !command.is_hide_set());
-        let visible: BTreeSet<_> = visible.map(Command::get_name).collect();
-        let grouped: Vec<_> = GROUPS
-            .iter()
-            .flat_map(|(_, names)| *names)
-            .copied()
-            .collect();
-        assert_eq!(grouped.len(), visible.len());
-        assert_eq!(grouped.iter().copied().collect::<BTreeSet<_>>(), visible);
-        let explained: Vec<_> = EXAMPLES.iter().map(|(name, _)| *name).collect();
-        assert_eq!(explained, grouped);
-        for (name, examples) in EXAMPLES {
-            for example in *examples {
-                let words = example.split(' ').take_while(|word| *word != ">");
-                let parsed = Cli::try_parse_from(words);
-                assert!(parsed.is_ok(), "{example}: {}", parsed.unwrap_err());
-                assert_eq!(example.split(' ').nth(1), Some(*name));
+        let command = command();
+        let visible = || command.get_subcommands().filter(|it| !it.is_hide_set());
+        let grouped = GROUPS.iter().flat_map(|(_, lines)| command_names(lines));
+        itertools::assert_equal(grouped.sorted(), visible().map(Command::get_name).sorted());
+        for command in visible().chain(visible().flat_map(Command::get_subcommands)) {
+            assert!(command.get_after_help().is_some(), "{command}");
+        }
+        for example in GROUPS.iter().flat_map(|(_, examples)| *examples) {
+            let words = example.split(' ').take_while(|word| *word != ">");
+            let parsed = Cli::try_parse_from(["arpanet2"].into_iter().chain(words));
+            assert!(parsed.is_ok(), "{example}: {}", parsed.unwrap_err());
+        }
+    }
+
+    /// Formats the help of a command as a section of the reference.
+    fn section(heading: &str, name: &str, command: &Command) -> String {
+        let command = command.clone().bin_name(name).term_width(120);
+        let mut command = command
+            .disable_help_flag(true)
+            .disable_help_subcommand(true)
+            .mut_args(|argument| {
+                let has_variable = argument.get_env().is_some();
+                argument.hide_env_values(has_variable)
+            });
+        let help = command.render_long_help().to_string();
+        let help = help.lines().map(str::trim_end).join("\n");
+        format!("\n{heading} {name}\n\n```text\n{help}\n```\n")
+    }
+
+    #[test]
+    fn reference_matches_the_help() {
+        const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
+        const MARKER: &str = "<!-- `just cli-reference` generates the rest of this page. -->\n";
+        let page = std::fs::read_to_string(PATH).unwrap();
+        let (introduction, _) = page.split_once(MARKER).unwrap();
+        let root = command();
+        let mut expected = format!("{introduction}{MARKER}{}", section("##", "arpanet2", &root));
+        for (title, examples) in GROUPS {
+            expected += &format!("\n## {title}\n");
+            for name in command_names(examples) {
+                let command = root.find_subcommand(name).unwrap();
+                expected += &section("###", &format!("arpanet2 {name}"), command);
+                for nested in command.get_subcommands() {
+                    expected += &section("####", &format!("arpanet2 {name} {nested}"), nested);
+                }
             }
+        }
+        match std::env::var_os("ARPANET_UPDATE_DOCS") {
+            Some(_) => std::fs::write(PATH, expected).unwrap(),
+            None => assert!(page == expected, "outdated: run `just cli-reference`"),
         }
     }
 

@@ -66,6 +66,7 @@ pub(crate) fn exec_agent(context: &CommandContext, request: &StartRequest) -> Er
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut agent = agent_command(context)?;
         agent.arg("--foreground").envs(systemd).stdin(reader);
+        agent.args(context.global.json.then_some("--json"));
         Err(agent.exec())
     };
     let result: std::io::Result<()> = exec();

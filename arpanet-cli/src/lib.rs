@@ -30,18 +30,25 @@ use crate::commands::CommandContext;
 /// Runs the command in the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match help::parse() {
-        Ok(cli) => cli,
+    let code = match help::parse() {
         Err(error) => {
             let is_json = std::env::args_os().any(|argument| argument == "--json");
-            return error_output::print_usage_error(&error, is_json);
+            error_output::print_usage_error(&error, is_json)
+        }
+        Ok(cli) => {
+            let is_json = cli.global.json;
+            password::hide_password_argument(&cli);
+            match dispatch(cli) {
+                Ok(code) => return code,
+                Err(error) => error_output::print_error(&error, is_json),
+            }
         }
     };
-    let is_json = cli.global.json;
-    password::hide_password_argument(&cli);
-    match dispatch(cli) {
-        Ok(code) => code,
-        Err(error) => error_output::print_error(&error, is_json),
+    // Finds the command also if its arguments are invalid.
+    let matches = help::command().ignore_errors(true).try_get_matches();
+    match matches.unwrap_or_default().subcommand_name() {
+        Some("exec") if code != ExitCode::SUCCESS => commands::exec::ERROR_EXIT_CODE.into(),
+        _ => code,
     }
 }
 
@@ -95,7 +102,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Pull(args) => commands::pull::run(context, args).await,
         Command::Ps => commands::ps::run(context).await,
         Command::Logs(args) => commands::logs::run(context, &args).await,
-        Command::Exec(args) => return Ok(commands::exec::run(context, args).await),
+        Command::Exec(args) => return commands::exec::run(context, args).await,
         Command::Rm(args) => commands::rm::run(context, &args).await,
         Command::Attach(args) => commands::attach::run(context, &args).await,
         Command::Detach(args) => commands::detach::run(context, &args).await,

@@ -52,13 +52,17 @@ impl Printer {
 /// # Errors
 /// [`ErrorKind::Internal`] if standard output cannot be written.
 pub fn print_result(line: &str) -> Result<()> {
-    let mut stdout = anstream::stdout().lock();
-    match writeln!(stdout, "{line}").and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            let message = "could not write to standard output";
-            Err(Error::new(ErrorKind::Internal, message).with_source(error))
+    write_bytes(anstream::stdout(), format!("{line}\n").as_bytes()).map(drop)
+}
+
+/// Writes to standard output or standard error. Returns false if the reader has closed the pipe.
+pub(crate) fn write_bytes(mut stream: impl Write, bytes: &[u8]) -> Result<bool> {
+    match stream.write_all(bytes).and_then(|()| stream.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => {
+            Err(Error::new(ErrorKind::Internal, "could not write the output").with_source(error))
         }
-        _ => Ok(()),
     }
 }
 

@@ -2,18 +2,20 @@
 
 use std::process::ExitCode;
 
-use arpanet_client::ErrorReport;
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_core::runtime::ExecSpec;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
 use clap::Args;
 use console::Term;
 use nix::sys::termios::{self, SetArg, Termios};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{CommandContext, logs};
 use crate::error_output::print_error;
+
+/// The exit code for errors of arpanet2 itself, as in Docker. Scripts can distinguish it from the usual codes of commands.
+pub(crate) const ERROR_EXIT_CODE: u8 = 125;
 
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
@@ -30,30 +32,11 @@ pub(crate) struct ExecArgs {
     command: Vec<String>,
 }
 
-/// Returns the exit code of the command, or the ones of `docker exec`: 127 if the command does not exist, 126 if it cannot be
-/// started, 125 for all other errors.
-pub(crate) async fn run(context: &CommandContext, args: ExecArgs) -> ExitCode {
-    exec(context, args).await.unwrap_or_else(|error| {
-        let _ = print_error(&error, context.printer.is_json());
-        ExitCode::from(failure_code(&error))
-    })
-}
-
-fn failure_code(error: &Error) -> u8 {
-    if error.kind() != ErrorKind::InvalidInput {
-        return 125;
-    }
-    let ErrorReport {
-        message, causes, ..
-    } = ErrorReport::from(error);
-    let is_missing = |text: &String| {
-        let text = text.to_lowercase();
-        text.contains("not found") || text.contains("no such file")
-    };
-    match is_missing(&message) || causes.iter().any(is_missing) {
-        true => 127,
-        false => 126,
-    }
+/// Returns 127 if the command does not exist, and 126 if it cannot be started for another reason.
+fn start_failure_code(error: &Error) -> ExitCode {
+    let text = error.message_with_causes().to_lowercase();
+    let is_missing = text.contains("not found") || text.contains("no such file");
+    ExitCode::from(if is_missing { 127 } else { 126 })
 }
 
 /// Sends each key to the command, until it is dropped.
@@ -82,72 +65,57 @@ fn terminal_size() -> (u16, u16) {
     (columns, rows)
 }
 
-/// Returns the next size of the terminal. Never returns if the command has none.
-async fn next_size(resized: &mut Option<tokio::signal::unix::Signal>) -> (u16, u16) {
-    if let Some(resized) = resized
-        && resized.recv().await.is_some()
-    {
-        return terminal_size();
-    }
-    std::future::pending().await
-}
-
-async fn exec(context: &CommandContext, args: ExecArgs) -> Result<ExitCode> {
+/// Returns the exit code of the command, or [`start_failure_code`].
+pub(crate) async fn run(context: &CommandContext, args: ExecArgs) -> Result<ExitCode> {
     let mut spec = ExecSpec::new(args.command);
     spec.terminal = args.tty.then(terminal_size);
-    let stream = context.client()?.exec(&args.name, &spec).await?;
-    let _raw_mode = (args.tty && args.interactive).then(RawMode::enable);
-    let mut resized = args
-        .tty
-        .then(|| signal(SignalKind::window_change()).ok())
-        .flatten();
-    let (mut reader, mut writer) = tokio::io::split(stream);
-    let input = tokio::spawn(async move {
-        let mut stdin: Box<dyn AsyncRead + Send + Unpin> = if args.interactive {
-            Box::new(tokio::io::stdin())
-        } else {
-            Box::new(tokio::io::empty())
-        };
-        let mut buffer = vec![0; 32 * 1024];
-        loop {
-            let frame = tokio::select! {
-                read = stdin.read(&mut buffer) => match read {
-                    Ok(length @ 1..) => {
-                        stdio_frames::encode(StdioFrameKind::Stdin, &buffer[..length])
-                    }
-                    _ => break,
-                },
-                (columns, rows) = next_size(&mut resized) => {
-                    let size = [columns.to_be_bytes(), rows.to_be_bytes()].concat();
-                    stdio_frames::encode(StdioFrameKind::Resize, &size)
-                }
-            };
-            if writer.write_all(&frame).await.is_err() {
-                return;
-            }
+    let stream = match context.client()?.exec(&args.name, &spec).await {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            let _ = print_error(&error, context.printer.is_json());
+            return Ok(start_failure_code(&error));
         }
-        // Closes the input of the command. Dropping the writer would also end its output.
-        let end = stdio_frames::encode(StdioFrameKind::Stdin, &[]);
-        let _ = writer.write_all(&end).await;
-        let _ = writer.flush().await;
-        std::future::pending::<()>().await;
-    });
-    let mut exit_code = None;
+        stream => stream?,
+    };
+    let _raw_mode = (args.tty && args.interactive).then(RawMode::enable);
+    let (mut reader, writer) = tokio::io::split(stream);
+    // Its errors mean that the connection is closed, which the reader detects, too.
+    tokio::spawn(forward_input(writer, args.interactive, args.tty));
     while let Some((kind, payload)) = stdio_frames::read(&mut reader).await? {
-        match (kind, &payload[..]) {
-            (StdioFrameKind::Exit, [a, b, c, d]) => {
-                exit_code = Some(i32::from_be_bytes([*a, *b, *c, *d]));
-                // If the agent has not read all input, the connection ends with a reset.
-                break;
-            }
-            _ if !logs::write_output(kind, &payload)? => return Ok(ExitCode::SUCCESS),
-            _ => {}
+        if let (StdioFrameKind::Exit, Ok(code)) = (kind, payload[..].try_into()) {
+            return Ok(u8::try_from(i32::from_be_bytes(code)).unwrap_or(255).into());
+        }
+        if !logs::write_output(kind, &payload)? {
+            return Ok(ExitCode::SUCCESS);
         }
     }
-    input.abort();
-    let exit_code = exit_code.ok_or_else(|| {
-        let message = "the connection ended before the command";
-        Error::new(ErrorKind::Unavailable, message)
-    })?;
-    Ok(ExitCode::from(u8::try_from(exit_code).unwrap_or(255)))
+    let message = "the connection ended before the command";
+    Err(Error::new(ErrorKind::Unavailable, message))
+}
+
+/// Sends standard input and changes of the terminal's size to the command, then closes its input.
+async fn forward_input(
+    mut writer: impl AsyncWrite + Unpin,
+    is_interactive: bool,
+    has_terminal: bool,
+) -> std::io::Result<()> {
+    let mut resized = signal(SignalKind::window_change())?;
+    let mut stdin = tokio::io::stdin().take(if is_interactive { u64::MAX } else { 0 });
+    let mut buffer = vec![0; 32 * 1024];
+    loop {
+        let frame = tokio::select! {
+            read = stdin.read(&mut buffer) => match read {
+                Ok(length @ 1..) => stdio_frames::encode(StdioFrameKind::Stdin, &buffer[..length]),
+                _ => break,
+            },
+            Some(()) = resized.recv(), if has_terminal => {
+                let (columns, rows) = terminal_size();
+                let size = [columns.to_be_bytes(), rows.to_be_bytes()].concat();
+                stdio_frames::encode(StdioFrameKind::Resize, &size)
+            }
+        };
+        writer.write_all(&frame).await?;
+    }
+    let end = stdio_frames::encode(StdioFrameKind::Stdin, &[]);
+    writer.write_all(&end).await?;
+    writer.flush().await
 }

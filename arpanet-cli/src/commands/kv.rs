@@ -2,7 +2,7 @@
 
 mod lock;
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::process::ExitCode;
 
 use arpanet_client::NodeClient;
@@ -12,7 +12,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Args, Subcommand};
 
 use super::CommandContext;
-use crate::output::{print_message, print_result};
+use crate::output::{print_message, write_bytes};
 
 #[derive(Debug, Args)]
 pub(crate) struct KvArgs {
@@ -87,12 +87,7 @@ async fn get(context: &CommandContext, client: &NodeClient, key: &Key) -> Result
         return context.printer.print(&entry, |_| String::new());
     }
     // Values can be binary, so nothing is added.
-    let mut stdout = std::io::stdout().lock();
-    let written = stdout.write_all(&value).and_then(|()| stdout.flush());
-    written.map_err(|source| {
-        let message = "could not write to standard output";
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })
+    write_bytes(std::io::stdout(), &value).map(drop)
 }
 
 async fn put(
@@ -111,30 +106,29 @@ async fn put(
         })?;
     }
     let revision = client.kv_put(key, bytes, expect).await?;
-    if context.printer.is_json() {
-        let result = serde_json::json!({ "key": key.as_str(), "revision": revision });
-        return context.printer.print(&result, |_| String::new());
-    }
-    Ok(())
+    let result = serde_json::json!({ "key": key.as_str(), "revision": revision });
+    context.printer.print(&result, |_| String::new())
 }
 
 async fn watch(context: &CommandContext, client: &NodeClient, prefix: &str) -> Result<()> {
     let mut changes = client.kv_watch(prefix).await?;
     while let Some(change) = changes.next().await? {
-        if context.printer.is_json() {
-            let line = serde_json::to_string(&change).map_err(|source| {
-                let message = "could not convert the change to JSON";
-                Error::new(ErrorKind::Internal, message).with_source(source)
-            })?;
-            print_result(&line)?;
-            continue;
-        }
-        match change {
-            KvChange::Snapshot(entries) => entries.iter().try_for_each(print_entry)?,
-            KvChange::Put(entry) => print_entry(&entry)?,
-            KvChange::Deleted(key) => print_result(&format!("deleted {key}"))?,
-            KvChange::Stale => print_message("the key-value store is unreachable"),
-            KvChange::Fresh => print_message("the key-value store is reachable again"),
+        let lines = match &change {
+            _ if context.printer.is_json() => format!("{}\n", serde_json::json!(change)),
+            KvChange::Snapshot(entries) => entries.iter().map(format_entry).collect(),
+            KvChange::Put(entry) => format_entry(entry),
+            KvChange::Deleted(key) => format!("deleted {key}\n"),
+            KvChange::Stale => {
+                print_message("the key-value store is unreachable");
+                continue;
+            }
+            KvChange::Fresh => {
+                print_message("the key-value store is reachable again");
+                continue;
+            }
+        };
+        if !write_bytes(anstream::stdout(), lines.as_bytes())? {
+            return Ok(());
         }
     }
     Err(Error::new(
@@ -143,10 +137,9 @@ async fn watch(context: &CommandContext, client: &NodeClient, prefix: &str) -> R
     ))
 }
 
-fn print_entry(entry: &KvEntry) -> Result<()> {
-    let value = entry.value.as_ref().or(entry.hex.as_ref());
-    let value = value.map(String::as_str).unwrap_or_default();
-    print_result(&format!("{} {value}", entry.key))
+fn format_entry(entry: &KvEntry) -> String {
+    let value = entry.value.as_deref().or(entry.hex.as_deref());
+    format!("{} {}\n", entry.key, value.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! `arpanet2 logs NAME`
 
-use std::io::Write;
-
 use arpanet_client::LogQuery;
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
-use arpanet_core::{ContainerName, Error, ErrorKind, Result};
+use arpanet_core::{ContainerName, Result};
 use clap::Args;
 
 use super::CommandContext;
+use crate::output::write_bytes;
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
@@ -41,19 +40,9 @@ pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
 
 /// Writes output of a container to the same stream of this process. Returns false if its reader has closed the pipe.
 pub(super) fn write_output(kind: StdioFrameKind, payload: &[u8]) -> Result<bool> {
-    let written = match kind {
-        StdioFrameKind::Stdout => {
-            let mut stdout = std::io::stdout().lock();
-            stdout.write_all(payload).and_then(|()| stdout.flush())
-        }
-        StdioFrameKind::Stderr => std::io::stderr().lock().write_all(payload),
-        _ => Ok(()),
-    };
-    match written {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => {
-            Err(Error::new(ErrorKind::Internal, "could not write the output").with_source(error))
-        }
+    match kind {
+        StdioFrameKind::Stdout => write_bytes(std::io::stdout(), payload),
+        StdioFrameKind::Stderr => write_bytes(std::io::stderr(), payload),
+        _ => Ok(true),
     }
 }

@@ -1,6 +1,8 @@
-//! Commands that change a running node, `setup`, and the generated completions and manual pages.
+//! Commands that change a running node, `exec`, `setup`, conventions of the output, and the generated completions and manual pages.
 
 use std::process::Command;
+
+use arpanet_client::ErrorReport;
 
 use crate::test_lab::{BINARY, ProcessOutput, TestLab, wait_for};
 
@@ -46,12 +48,21 @@ fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
     wait_for_code("the address responds", 0);
     lab.arpanet2("node2", "hide docker");
     wait_for_code("the address is hidden", 1);
+    let notice = "the docker address of this node is closed";
+    assert!(lab.arpanet2("node2", "status").contains(notice));
     lab.arpanet2("node2", "expose docker");
     wait_for_code("the address responds again", 0);
+    assert!(!lab.arpanet2("node2", "status").contains(notice));
     lab.arpanet2("node2", "hide docker");
     lab.arpanet2("node2", "register api --port 80");
     let id = lab.arpanet2("node2", "register gone --port 81");
     lab.arpanet2("node2", &format!("deregister {id}"));
+    lab.expect_error(
+        "node2",
+        &format!("deregister {id}"),
+        1,
+        &["no instance", &id],
+    );
     let mode = lab.run("node2", "stat -c %a /var/lib/arpanet2/registrations.json");
     assert_eq!(mode, "600");
 
@@ -109,12 +120,91 @@ fn shows_the_steps_of_boot_only_in_a_terminal() {
 }
 
 #[test]
-fn completions_and_manual_pages_contain_all_commands() {
-    let run = |args: &[&str]| {
-        let output = Command::new(BINARY).args(args).output();
-        ProcessOutput::from(output.unwrap()).out
+fn exec_has_the_options_and_exit_codes_of_docker() {
+    let Some(lab) = TestLab::start_with_docker(1) else {
+        return;
     };
-    let help = run(&["--help"]);
+    for (runtime, image) in [("process", ""), ("docker", "--image arpanet2-lab ")] {
+        lab.arpanet2("node1", &format!("boot 0.1 Apples --runtime {runtime}"));
+        lab.arpanet2("node1", &format!("run {image}--name web sleep 600"));
+        for (args, code, text) in [
+            ("web echo -t --json", 0, "-t --json"),
+            ("web cat", 0, ""),
+            ("-i web cat", 0, "input"),
+            ("web test -t 1", 1, ""),
+            ("-t web test -t 1", 0, ""),
+            ("web sh -c 'exit 42'", 42, ""),
+            ("web nonexistent", 127, ""),
+            ("web /etc", 126, ""),
+            ("nonexistent true", 125, ""),
+            ("--nonexistent web true", 125, ""),
+            ("--config /nonexistent web true", 125, ""),
+        ] {
+            let script = format!("echo input | {BINARY} exec {args}");
+            let output = lab.try_run_args("node1", &["sh", "-c", &script]);
+            assert_eq!(output.code, Some(code), "{runtime}: {args}: {output:?}");
+            assert_eq!(output.out, text, "{runtime}: {args}");
+        }
+        lab.arpanet2("node1", "reset");
+    }
+}
+
+#[test]
+fn prints_errors_as_json() {
+    let Some(lab) = TestLab::start(1) else {
+        return;
+    };
+    for (line, code, kind) in [
+        ("status", 1, "unavailable"),
+        ("exec web ls", 125, "unavailable"),
+        ("addr 0.0", 2, "invalid-input"),
+        ("nonexistent", 2, "invalid-input"),
+        ("start", 1, "not-found"),
+        ("start --foreground", 1, "not-found"),
+    ] {
+        let line = format!("env ARPANET2_LOG=off {BINARY} --json {line}");
+        let output = lab.try_run("node1", &line);
+        assert_eq!((output.code, &*output.out), (Some(code), ""), "{line}");
+        let report: ErrorReport = serde_json::from_str(&output.err).expect(&output.err);
+        assert!(report.kind == kind && report.hint.is_some(), "{report:?}");
+    }
+}
+
+#[test]
+fn a_closed_pipe_is_no_error() {
+    let Some(lab) = TestLab::start_with_consul(1) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.arpanet2("node1", "kv put a b");
+    lab.arpanet2("node1", "run --name web vmstat 1");
+    for line in [
+        "--help",
+        "completions bash",
+        "man",
+        "status",
+        "logs -f web",
+        "exec web yes",
+        "kv get a",
+        "kv watch",
+    ] {
+        let (_, closed_pipe) = std::io::pipe().unwrap();
+        let script = format!("timeout 30 {BINARY} {line}");
+        let command = lab.hosts.command("node1", 0, &["sh", "-c", &script]);
+        let output = ProcessOutput::from(command.unwrap().stdout(closed_pipe).output().unwrap());
+        assert_eq!((output.code, &*output.err), (Some(0), ""), "{line}");
+    }
+}
+
+/// Runs a command that needs no node, outside of a lab.
+fn run_locally(line: &str) -> ProcessOutput {
+    let output = Command::new(BINARY).args(line.split(' ')).output();
+    output.unwrap().into()
+}
+
+#[test]
+fn completions_and_manual_pages_contain_all_commands() {
+    let help = run_locally("--help").out;
     let commands: Vec<&str> = help
         .lines()
         .skip_while(|line| *line != "Cluster:")
@@ -124,9 +214,9 @@ fn completions_and_manual_pages_contain_all_commands() {
         .collect();
     assert!(commands.len() >= 30, "{commands:?}");
     let directory = tempfile::tempdir().unwrap();
-    run(&["man", "--out", directory.path().to_str().unwrap()]);
+    run_locally(&format!("man --out {}", directory.path().display()));
     for shell in ["bash", "zsh", "fish"] {
-        let completions = run(&["completions", shell]);
+        let completions = run_locally(&format!("completions {shell}")).out;
         for command in &commands {
             assert!(completions.contains(command), "{shell}: {command}");
         }
@@ -134,5 +224,11 @@ fn completions_and_manual_pages_contain_all_commands() {
     for command in commands {
         let page = directory.path().join(format!("arpanet2-{command}.1"));
         assert!(page.exists(), "{}", page.display());
+        let help = run_locally(&format!("{command} -h"));
+        assert!(help.is_success(), "{help:?}");
+        assert!(
+            help.out.contains("\nGlobal options:\n      --json"),
+            "{help:?}"
+        );
     }
 }

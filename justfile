@@ -71,16 +71,19 @@ bench-scale:
 
 # Compares arpanet2 with Docker Swarm on the same engines. Needs root and Docker.
 bench-docker ROUNDS="10":
-    cargo bench -p arpanet-cli --bench docker {{ROUNDS}}
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench --print --rounds {{ROUNDS}} --systems arpanet2,driver,swarm --metrics container-start,docker-run,running-to-dns,attach
 
 # Compares a cluster that uses Consul with Consul alone. Needs root and Consul.
 bench-consul ROUNDS="5":
-    cargo bench -p arpanet-cli --bench consul {{ROUNDS}}
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench --print --rounds {{ROUNDS}} --systems arpanet2-consul,consul --metrics cluster-creation,server-join,join,dns-throughput
     cargo bench -p arpanet-consul --bench overhead
 
 # Compares joining a cluster that uses Weave with Weave alone. Needs root, and the path of `weaver` in ARPANET_WEAVER.
 bench-weave ROUNDS="5":
-    cargo bench -p arpanet-cli --bench weave {{ROUNDS}}
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench --print --rounds {{ROUNDS}} --systems weave,weave-router --metrics server-join,round-trip
 
 # Runs each fuzz target for ten seconds.
 fuzz-short:

@@ -1,14 +1,16 @@
-//! arpanet2, over WireGuard or over weave.
+//! arpanet2, with one of several sets of backends.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use arpanet_lab::IMAGE;
 use ipnet::Ipv4Net;
 
 use crate::dns_query::DnsQuery;
-use crate::lab_hosts::{HOST_COUNT, LabHosts, open_namespace};
-use crate::system::{Failure, Outcome, System, SystemKind};
+use crate::failure::{Failure, Outcome};
+use crate::lab_hosts::{DOCKER, HOST_COUNT, LabHosts, open_namespace, time};
+use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 /// The network of the containers.
@@ -19,43 +21,36 @@ const CONTAINER: &str = "bench-traffic";
 #[derive(Debug)]
 pub(crate) struct Arpanet2 {
     pub(crate) hosts: Arc<LabHosts>,
-    /// The program of the weave router, if it replaces WireGuard.
-    pub(crate) weaver: Option<PathBuf>,
+    pub(crate) kind: SystemKind,
+    /// The program of weave or Consul, if this kind uses one.
+    pub(crate) backend: PathBuf,
 }
 
 impl Arpanet2 {
-    /// Configures all hosts to use weave instead of WireGuard.
-    pub(crate) fn with_weave(hosts: Arc<LabHosts>, weaver: PathBuf) -> Outcome<Self> {
-        let settings = format!("overlay = \"weave\"\nweaver = \"{}\"", weaver.display());
-        let script = format!(
-            "mkdir -p /etc/arpanet2 && printf '%s\\n' '{settings}' > /etc/arpanet2/config.toml"
-        );
-        for host in 1..=HOST_COUNT {
-            hosts.shell(host, &script)?;
-        }
-        Ok(Self {
-            hosts,
-            weaver: Some(weaver),
-        })
+    /// Writes the configuration of all hosts.
+    pub(crate) fn configure(&self) -> Outcome<()> {
+        let settings = match self.kind {
+            SystemKind::Weave => format!("overlay = \"weave\"\nweaver = {:?}", self.backend),
+            SystemKind::Arpanet2Consul => {
+                format!("discovery = \"consul\"\nconsul = {:?}", self.backend)
+            }
+            _ => return Ok(()),
+        };
+        let script =
+            format!("mkdir -p /etc/arpanet2 && echo '{settings}' > /etc/arpanet2/config.toml");
+        self.hosts.shell_on_all(&script)
     }
 }
 
 impl System for Arpanet2 {
     fn kind(&self) -> SystemKind {
-        match self.weaver {
-            None => SystemKind::Arpanet2,
-            Some(_) => SystemKind::Weave,
-        }
+        self.kind
     }
 
     fn version(&self) -> Outcome<String> {
         let version = env!("CARGO_PKG_VERSION");
-        if let Some(weaver) = &self.weaver {
-            let weave = self
-                .hosts
-                .run(1, &[&weaver.to_string_lossy(), "--version"])?;
-            let weave = weave.lines().next().unwrap_or_default();
-            return Ok(weave.trim_start_matches("weave ").to_owned());
+        if self.kind == SystemKind::Weave {
+            return self.hosts.version(&self.backend, "weave ");
         }
         let status = self.hosts.arpanet2(1, "status --json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
@@ -85,8 +80,13 @@ impl System for Arpanet2 {
     }
 
     fn prepare(&self) -> Outcome<()> {
+        if self.kind == SystemKind::Driver {
+            let line =
+                format!("network create -d arpanet --ipam-driver arpanet --subnet {NET} shop");
+            self.hosts.docker(1, &line)?;
+        }
         let image = match self.hosts.has_docker {
-            true => format!("--image {} --pull never ", arpanet_lab::IMAGE),
+            true => format!("--image {IMAGE} --pull never "),
             false => String::new(),
         };
         for host in [1, 2] {
@@ -105,12 +105,32 @@ impl System for Arpanet2 {
         if !self.hosts.has_docker {
             return Err(Failure::Unsupported);
         }
-        let labels = format!(
-            "--label arpanet.net={NET} --label arpanet.service={service} --label arpanet.port=80"
-        );
-        let image = arpanet_lab::IMAGE;
-        let line = format!("run -d --name {service} {labels} {image} sleep 3600");
+        let options = match self.kind {
+            SystemKind::Driver => format!("--network shop --network-alias {service}"),
+            _ => format!("-l arpanet.net={NET} -l arpanet.service={service} -l arpanet.port=80"),
+        };
+        let line = format!("run -d --name {service} {options} {IMAGE} sleep 3600");
         self.hosts.docker(host, &line).map(drop)
+    }
+
+    fn container_start_time(&self, service: &str) -> Outcome<f64> {
+        self.hosts.container_start_time(service)
+    }
+
+    fn measure_attach(&self) -> Outcome<f64> {
+        if self.kind != SystemKind::Arpanet2 || !self.hosts.has_docker {
+            return Err(Failure::Unsupported);
+        }
+        let for_each = |command: String| {
+            let script = format!("set -e; for c in $(seq -f attached%g 20); do {command}; done");
+            self.hosts.shell(HOST_COUNT, &script)
+        };
+        for_each(format!("{DOCKER} run -d --name $c {IMAGE} sleep 3600"))?;
+        let program = self.hosts.arpanet2.display();
+        let attach = format!("for n in 1 2 3 4 5; do {program} attach $c 10.10$n.0.0/16; done");
+        let elapsed = time(|| for_each(attach));
+        for_each(format!("{DOCKER} rm -f $c"))?;
+        elapsed
     }
 
     fn remove_service(&self, host: u8, service: &str) -> Outcome<()> {

@@ -2,22 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, UNIX_EPOCH};
 
-use arpanet_cli::output::Spinner;
+use indicatif::ProgressBar;
 
 use crate::dns_load::DnsLoad;
 use crate::dns_query::{DnsQuery, has_address, time_until};
-use crate::lab_hosts::{HOST_COUNT, LabHosts};
+use crate::failure::{Failure, Outcome};
+use crate::lab_hosts::{HOST_COUNT, LabHosts, time};
 use crate::metric::Metric;
 use crate::report::Measurement;
-use crate::system::{Failure, Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 use crate::traffic;
 
 /// Metrics that are measured together, in this order.
 const STEPS: &[&[Metric]] = &[
     &[Metric::Registration],
-    &[Metric::ContainerStart],
+    &[
+        Metric::ContainerStart,
+        Metric::DockerRun,
+        Metric::RunningToDns,
+    ],
     &[Metric::HostFailure, Metric::HostRecovery],
     &[Metric::Memory],
     &[Metric::DnsThroughput],
@@ -26,6 +31,7 @@ const STEPS: &[&[Metric]] = &[
     &[Metric::NoOffloadTcpThroughput],
     &[Metric::RoundTrip],
     &[Metric::PacketRate],
+    &[Metric::Attach],
 ];
 const DNS_LOAD: DnsLoad = DnsLoad {
     clients: 2,
@@ -46,7 +52,7 @@ pub(crate) struct Benchmark {
     pub(crate) systems: Vec<Box<dyn System>>,
     pub(crate) metrics: Vec<Metric>,
     pub(crate) rounds: u16,
-    pub(crate) progress: Spinner,
+    pub(crate) progress: ProgressBar,
 }
 
 type Results = BTreeMap<(Metric, SystemKind), Measurement>;
@@ -75,7 +81,7 @@ impl Benchmark {
 
     /// Creates the clusters in each round, and keeps the last ones. Returns the systems that are ready for measurements.
     fn start_systems(&self, results: &mut Results) -> Vec<&dyn System> {
-        let metrics = [Metric::ClusterCreation, Metric::Join];
+        let metrics = [Metric::ClusterCreation, Metric::ServerJoin, Metric::Join];
         let is_measured = metrics.iter().any(|metric| self.metrics.contains(metric));
         let rounds = if is_measured { self.rounds } else { 1 };
         let mut systems: Vec<_> = self.systems.iter().map(Box::as_ref).collect();
@@ -159,12 +165,15 @@ impl Benchmark {
         let sample = match metric {
             Metric::Registration => {
                 let service = format!("registration{round}");
-                time_to_dns(system, &service, || system.register(1, &service))?
+                let query = system.dns_query(2, &service)?;
+                let time = query.time_until_published(|| system.register(1, &service))?;
+                system.remove_service(1, &service)?;
+                time
             }
             Metric::ContainerStart => {
-                let service = format!("container{round}");
-                time_to_dns(system, &service, || system.start_container(1, &service))?
+                return measure_container(system, &format!("container{round}"));
             }
+            Metric::Attach => system.measure_attach()?,
             Metric::Memory => system.agent_memory()?,
             Metric::DnsThroughput => {
                 let service = "queried";
@@ -195,12 +204,8 @@ impl Benchmark {
             }
             Metric::RoundTrip => traffic::measure_round_trip(&system.traffic_path()?, ROUND_TRIPS)?,
             Metric::PacketRate => traffic::measure_packet_rate(&system.traffic_path()?, DURATION)?,
-            // These are measured together with others.
-            Metric::ClusterCreation
-            | Metric::Join
-            | Metric::HostFailure
-            | Metric::HostRecovery
-            | Metric::CpuTime => return Err(Failure::Unsupported),
+            // All others are measured together with one of these, or with the cluster.
+            _ => return Err(Failure::Unsupported),
         };
         Ok(vec![sample])
     }
@@ -231,38 +236,34 @@ impl Benchmark {
     fn show_progress(&self, metric: Metric, system: &dyn System, round: u16) {
         let (title, round) = (metric.title(), round + 1);
         let message = format!("{title}: {}, round {round}", system.kind());
-        self.progress.set_message(&message);
+        self.progress.set_message(message);
     }
 }
 
-/// Returns the times to create a cluster and to add the last host, in milliseconds.
+/// Returns the times to create a cluster and to add each host, in milliseconds.
 fn create_cluster(system: &dyn System, replace: bool) -> Outcome<Vec<f64>> {
     if replace {
         system.remove_cluster()?;
     }
-    let time = |action: &dyn Fn() -> Outcome<()>| {
-        let started = Instant::now();
-        action().map(|()| started.elapsed().as_secs_f64() * 1e3)
-    };
-    let creation = time(&|| system.create_cluster())?;
-    let mut join = 0.0;
+    let mut times = vec![time(|| system.create_cluster())?];
     for host in 2..=HOST_COUNT {
-        join = time(&|| system.join(host))?;
+        times.push(time(|| system.join(host))?);
     }
-    Ok(vec![creation, join])
+    Ok(times)
 }
 
-/// Returns the milliseconds from the start of `publish`, which adds a service on the first host, to the first DNS response with its
-/// address on the second host.
-fn time_to_dns(
-    system: &dyn System,
-    service: &str,
-    publish: impl FnOnce() -> Outcome<()>,
-) -> Outcome<f64> {
-    let query = system.dns_query(2, service)?;
-    let time = query.time_until_published(publish)?;
+/// Starts a container on the first host, and queries its service on the second. Returns the milliseconds from `docker run` to the
+/// address in DNS, of `docker run` alone, and from the start of the container to the address in DNS.
+fn measure_container(system: &dyn System, service: &str) -> Outcome<Vec<f64>> {
+    let (mut issued_at, mut command) = (0.0, 0.0);
+    let to_dns = system.dns_query(2, service)?.time_until_published(|| {
+        issued_at = UNIX_EPOCH.elapsed()?.as_secs_f64();
+        command = time(|| system.start_container(1, service))?;
+        Ok(())
+    })?;
+    let to_running = (system.container_start_time(service)? - issued_at) * 1e3;
     system.remove_service(1, service)?;
-    Ok(time)
+    Ok(vec![to_dns, command, to_dns - to_running])
 }
 
 /// Adds a service on one host, and waits until it is in DNS on another. Returns the query for it.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::dns_query::DnsQuery;
+use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts, retry};
-use crate::system::{Failure, Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 
 /// Consul's files on each host.
 const DIRECTORY: &str = "/run/bench-consul";
@@ -55,9 +56,7 @@ impl System for Consul {
     }
 
     fn version(&self) -> Outcome<String> {
-        let version = self.consul(1, &["version"])?;
-        let version = version.lines().next().unwrap_or_default();
-        Ok(version.trim_start_matches("Consul v").to_owned())
+        self.hosts.version(&self.program, "Consul v")
     }
 
     fn create_cluster(&self) -> Outcome<()> {
@@ -74,7 +73,7 @@ impl System for Consul {
             "pid=$(cat {DIRECTORY}/pid) && kill -9 $pid && while test -e /proc/$pid; do sleep 0.01; done && \
              rm -r {DIRECTORY}"
         );
-        (1..=HOST_COUNT).try_for_each(|host| self.hosts.shell(host, &script).map(drop))
+        self.hosts.shell_on_all(&script)
     }
 
     fn register(&self, host: u8, service: &str) -> Outcome<()> {

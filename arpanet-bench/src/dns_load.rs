@@ -1,4 +1,4 @@
-//! Measures how many queries a DNS server answers. The benchmarks of `arpanet-dns` and `arpanet-cli` use this file, too.
+//! Measures how many queries a DNS server answers. The benchmarks of `arpanet-dns`  use this file, too.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};

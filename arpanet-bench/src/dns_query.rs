@@ -10,7 +10,7 @@ use arpanet_netlink::Namespace;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 
-use crate::system::{Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
 /// All servers respond from memory, except for unknown names that they forward. There is no server to forward to.

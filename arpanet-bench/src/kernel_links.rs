@@ -3,8 +3,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use crate::failure::Outcome;
 use crate::lab_hosts::LabHosts;
-use crate::system::{Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 const VXLAN_LINK: &str = "bench-vxlan";

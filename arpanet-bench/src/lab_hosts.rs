@@ -12,7 +12,7 @@ use arpanet_netlink::Namespace;
 use ipnet::{IpNet, Ipv4Net};
 use tokio::runtime::Handle;
 
-use crate::system::{Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 use crate::traffic::TrafficPath;
 
 pub(crate) const HOST_COUNT: u8 = 3;
@@ -70,6 +70,24 @@ impl LabHosts {
     pub(crate) fn docker(&self, host: u8, line: &str) -> Outcome<String> {
         let args: Vec<_> = [DOCKER].into_iter().chain(line.split(' ')).collect();
         self.run(host, &args)
+    }
+
+    /// Runs a script on each host.
+    pub(crate) fn shell_on_all(&self, script: &str) -> Outcome<()> {
+        (1..=HOST_COUNT).try_for_each(|host| self.shell(host, script).map(drop))
+    }
+
+    /// Returns the first line of `PROGRAM --version`, without a prefix.
+    pub(crate) fn version(&self, program: &Path, prefix: &str) -> Outcome<String> {
+        let output = self.run(1, &[&program.to_string_lossy(), "--version"])?;
+        let line = output.lines().next().unwrap_or_default();
+        Ok(line.trim_start_matches(prefix).to_owned())
+    }
+
+    /// Returns when a container of the first host started, in seconds since 1970.
+    pub(crate) fn container_start_time(&self, name: &str) -> Outcome<f64> {
+        let date = self.docker(1, &format!("inspect -f {{{{.State.StartedAt}}}} {name}"))?;
+        Ok(self.run(1, &["date", "-d", &date, "+%s.%N"])?.parse()?)
     }
 
     pub(crate) fn namespace(&self, host: u8) -> Outcome<Namespace> {
@@ -192,4 +210,10 @@ pub(crate) fn retry<T>(timeout: Duration, mut action: impl FnMut() -> Outcome<T>
             result => return result,
         }
     }
+}
+
+/// Returns the duration of an action in milliseconds.
+pub(crate) fn time<T>(action: impl FnOnce() -> Outcome<T>) -> Outcome<f64> {
+    let started = Instant::now();
+    action().map(|_| started.elapsed().as_secs_f64() * 1e3)
 }

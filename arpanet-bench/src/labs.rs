@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arpanet_cli::output::print_message;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig};
-use arpanet_node::host::find_in_path;
+use arpanet_node::host::{current_program, find_in_path};
 use tokio::runtime::Handle;
 
 use crate::arpanet2::Arpanet2;
@@ -17,6 +17,7 @@ use crate::metric::Metric;
 use crate::swarm::Swarm;
 use crate::system::{System, SystemKind};
 use crate::tunnel::TunnelSystem;
+use crate::weave_router::WeaveRouter;
 use crate::wireguard_go::WireguardGo;
 
 /// These programs start Docker engines on the hosts.
@@ -37,8 +38,9 @@ impl Labs {
         metrics: &[Metric],
     ) -> Result<Vec<Box<dyn System>>> {
         // The engines need several seconds to start.
-        let needs_docker =
-            systems.contains(&SystemKind::Swarm) || metrics.contains(&Metric::ContainerStart);
+        let needs_docker = systems.contains(&SystemKind::Swarm)
+            || systems.contains(&SystemKind::Driver)
+            || metrics.iter().any(|metric| metric.needs_docker());
         let has_docker = DOCKER_PROGRAMS
             .iter()
             .all(|program| Path::new(program).exists());
@@ -63,38 +65,55 @@ impl Labs {
         hosts: &Arc<LabHosts>,
     ) -> Result<Box<dyn System>> {
         let hosts = Arc::clone(hosts);
+        let consul = || find_program("consul", "ARPANET_CONSUL");
+        let weaver = || find_program("weaver", "ARPANET_WEAVER");
         Ok(match kind {
             SystemKind::Arpanet2 => Box::new(Arpanet2 {
                 hosts,
-                weaver: None,
+                kind,
+                backend: PathBuf::new(),
             }),
             SystemKind::Tunnel => Box::new(TunnelSystem::new(hosts)),
             SystemKind::Swarm if hosts.has_docker => Box::new(Swarm { hosts }),
-            SystemKind::Swarm => {
+            SystemKind::Driver if hosts.has_docker => {
+                self.start_variant(kind, PathBuf::new()).await?
+            }
+            SystemKind::Swarm | SystemKind::Driver => {
                 let message = "Debian's packages docker.io and busybox-static are not installed";
                 return Err(Error::new(ErrorKind::NotFound, message));
             }
             SystemKind::Consul => {
-                let program = find_program("consul", "ARPANET_CONSUL")?;
+                let program = consul()?;
                 Box::new(Consul { hosts, program })
             }
             SystemKind::WireguardGo => {
                 let program = find_program("wireguard-go", "ARPANET_WIREGUARD_GO")?;
                 Box::new(WireguardGo { hosts, program })
             }
-            SystemKind::Weave => {
-                let weaver = find_program("weaver", "ARPANET_WEAVER")?;
-                // A host can be in only one cluster of arpanet2.
-                let hosts = self.start_lab(false).await?;
-                let system = Arpanet2::with_weave(hosts, weaver).map_err(|failure| {
-                    let message = format!("could not configure weave: {failure}");
-                    Error::new(ErrorKind::Internal, message)
-                })?;
-                Box::new(system)
-            }
+            SystemKind::Weave => self.start_variant(kind, weaver()?).await?,
+            SystemKind::Arpanet2Consul => self.start_variant(kind, consul()?).await?,
+            SystemKind::WeaveRouter => Box::new(WeaveRouter {
+                program: weaver()?,
+                hosts: self.start_lab(false).await?,
+            }),
             SystemKind::Vxlan => Box::new(Vxlan { hosts }),
             SystemKind::Veth => Box::new(Veth { hosts }),
         })
+    }
+
+    /// Creates a variant of arpanet2 on separate hosts, because a host can be in only one cluster.
+    async fn start_variant(&mut self, kind: SystemKind, backend: PathBuf) -> Result<Box<Arpanet2>> {
+        let hosts = self.start_lab(kind == SystemKind::Driver).await?;
+        let system = Arpanet2 {
+            hosts,
+            kind,
+            backend,
+        };
+        system.configure().map_err(|failure| {
+            let message = format!("could not configure {kind}: {failure}");
+            Error::new(ErrorKind::Internal, message)
+        })?;
+        Ok(Box::new(system))
     }
 
     async fn start_lab(&mut self, has_docker: bool) -> Result<Arc<LabHosts>> {
@@ -132,11 +151,7 @@ impl Labs {
 
 /// Finds the program `arpanet2` in the directory of this program.
 fn find_arpanet2() -> Result<PathBuf> {
-    let this_program = std::env::current_exe().map_err(|source| {
-        let message = "could not find the directory of this program";
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })?;
-    let program = this_program.with_file_name("arpanet2");
+    let program = current_program()?.with_file_name("arpanet2");
     if program.is_file() {
         return Ok(program);
     }

@@ -11,6 +11,7 @@ mod chart;
 mod consul;
 mod dns_load;
 mod dns_query;
+mod failure;
 mod kernel_links;
 mod lab_hosts;
 mod labs;
@@ -21,6 +22,7 @@ mod system;
 mod table;
 mod traffic;
 mod tunnel;
+mod weave_router;
 mod wireguard_go;
 
 use std::io;
@@ -28,7 +30,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arpanet_cli::error_output::{print_error, print_usage_error};
-use arpanet_cli::output::{Spinner, print_message};
+use arpanet_cli::output::{print_message, print_result, spinner};
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
@@ -54,13 +56,16 @@ struct Args {
     /// Only update the table and the chart from the existing benchmark.json
     #[arg(long)]
     redraw: bool,
+    /// Print the table instead of changing the documentation
+    #[arg(long, conflicts_with = "redraw")]
+    print: bool,
     /// Number of samples for each result
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Measure only these metrics
+    /// Measure these metrics [default: those in the documentation]
     #[arg(long, value_delimiter = ',')]
     metrics: Vec<Metric>,
-    /// Measure only these systems
+    /// Measure these systems [default: those in the documentation]
     #[arg(long, value_delimiter = ',')]
     systems: Vec<SystemKind>,
 }
@@ -79,17 +84,11 @@ fn main() -> ExitCode {
 fn run(args: Args) -> Result<()> {
     let results = args.docs.join("benchmark.json");
     if !args.redraw {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(|source| {
-                let message = "could not start an async runtime";
-                Error::new(ErrorKind::Internal, message).with_source(source)
-            })?;
-        let report = runtime.block_on(measure(&args));
-        // Does not wait for an interrupted measurement.
-        runtime.shutdown_background();
-        report?.save(&results)?;
+        let report = arpanet_cli::block_on(measure(&args))?;
+        if args.print {
+            return print_result(&table::format_table(&report));
+        }
+        report.save(&results)?;
     }
     let report = BenchmarkReport::load(&results)?;
     table::update(&args.docs.join("performance.md"), &report)?;
@@ -124,11 +123,10 @@ async fn measure(args: &Args) -> Result<BenchmarkReport> {
 
 async fn measure_in(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
     let machine = Machine::detect();
-    let progress = Spinner::start("starting hosts");
-    let metrics = selected_or_all(&args.metrics);
-    let systems = labs
-        .start(&selected_or_all(&args.systems), &metrics)
-        .await?;
+    let progress = spinner("starting hosts");
+    let metrics = selected_or_up_to(&args.metrics, Metric::Memory);
+    let systems = selected_or_up_to(&args.systems, SystemKind::Veth);
+    let systems = labs.start(&systems, &metrics).await?;
     let benchmark = Benchmark {
         hosts: labs.hosts.clone(),
         systems,
@@ -136,10 +134,7 @@ async fn measure_in(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
         rounds: args.rounds,
         progress,
     };
-    let measured = tokio::task::spawn_blocking(move || benchmark.run()).await;
-    let (versions, results) = measured.map_err(|source| {
-        Error::new(ErrorKind::Internal, "a measurement panicked").with_source(source)
-    })?;
+    let (versions, results) = tokio::task::spawn_blocking(move || benchmark.run()).await?;
     Ok(BenchmarkReport {
         machine,
         rounds: args.rounds,
@@ -148,9 +143,11 @@ async fn measure_in(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
     })
 }
 
-fn selected_or_all<T: ValueEnum + Copy>(selected: &[T]) -> Vec<T> {
+/// Returns the selected variants, or by default all up to `last`.
+fn selected_or_up_to<T: ValueEnum + Copy + Ord>(selected: &[T], last: T) -> Vec<T> {
+    let variants = T::value_variants().iter().copied();
     match selected {
-        [] => T::value_variants().to_vec(),
+        [] => variants.filter(|variant| *variant <= last).collect(),
         selected => selected.to_vec(),
     }
 }

@@ -3,7 +3,8 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A value that is measured for each system. `docs/performance.md` describes how.
+/// A value that is measured for each system. `docs/performance.md` describes those up to `Memory`; the others are measured only on
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Metric {
@@ -22,6 +23,10 @@ pub(crate) enum Metric {
     PacketRate,
     CpuTime,
     Memory,
+    ServerJoin,
+    DockerRun,
+    RunningToDns,
+    Attach,
 }
 
 impl Metric {
@@ -42,17 +47,15 @@ impl Metric {
             Self::PacketRate => "64-byte datagrams",
             Self::CpuTime => "CPU time for TCP",
             Self::Memory => "Memory of the agent",
+            Self::ServerJoin => "Join of the second host",
+            Self::DockerRun => "docker run",
+            Self::RunningToDns => "Running container to DNS",
+            Self::Attach => "100 times arpanet2 attach",
         }
     }
 
     pub(crate) const fn unit(self) -> &'static str {
         match self {
-            Self::ClusterCreation
-            | Self::Join
-            | Self::Registration
-            | Self::ContainerStart
-            | Self::HostFailure
-            | Self::HostRecovery => "ms",
             Self::DnsThroughput => "queries/s",
             Self::TcpThroughput | Self::ParallelTcpThroughput | Self::NoOffloadTcpThroughput => {
                 "Gbit/s"
@@ -61,7 +64,15 @@ impl Metric {
             Self::PacketRate => "packets/s",
             Self::CpuTime => "s/Gbit",
             Self::Memory => "MiB",
+            _ => "ms",
         }
+    }
+
+    pub(crate) const fn needs_docker(self) -> bool {
+        matches!(
+            self,
+            Self::ContainerStart | Self::DockerRun | Self::RunningToDns | Self::Attach
+        )
     }
 
     /// Whether higher values are better. This is the case for all rates.

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::thread::available_parallelism;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::files::file_error;
 use serde::{Deserialize, Serialize};
 
 use crate::metric::Metric;
@@ -89,24 +90,15 @@ impl Machine {
         let memory = read_field(&read("/proc/meminfo"), "MemTotal");
         let memory_kib: f64 = memory.trim_end_matches(" kB").parse().unwrap_or_default();
         let load = read("/proc/loadavg");
+        let (load, _) = load.split_once(' ').unwrap_or_default();
         let kernel = read("/proc/sys/kernel/osrelease");
         Self {
             cpu,
             cores: available_parallelism().map_or(1, usize::from),
             memory_gib: (memory_kib / f64::from(1 << 20)).round(),
             // Without the suffix of the distribution.
-            kernel: kernel
-                .trim()
-                .split('-')
-                .next()
-                .unwrap_or_default()
-                .to_owned(),
-            load: load
-                .split(' ')
-                .next()
-                .unwrap_or_default()
-                .parse()
-                .unwrap_or_default(),
+            kernel: kernel.trim().chars().take_while(|c| *c != '-').collect(),
+            load: load.parse().unwrap_or_default(),
         }
     }
 }
@@ -167,17 +159,11 @@ pub(crate) fn format_value(value: f64) -> String {
 }
 
 pub(crate) fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).map_err(|source| {
-        let message = format!("could not read {}", path.display());
-        Error::new(ErrorKind::InvalidInput, message).with_source(source)
-    })
+    fs::read_to_string(path).map_err(file_error("read", path))
 }
 
 pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text).map_err(|source| {
-        let message = format!("could not write {}", path.display());
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })
+    fs::write(path, text).map_err(file_error("write", path))
 }
 
 #[cfg(test)]

@@ -9,8 +9,9 @@ use arpanet_netlink::Namespace;
 use ipnet::Ipv4Net;
 
 use crate::dns_query::DnsQuery;
+use crate::failure::Outcome;
 use crate::lab_hosts::{HOST_COUNT, LabHosts, open_namespace, retry};
-use crate::system::{Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 const ADDRESS_POOL: &str = "172.30.0.0/16";
@@ -73,6 +74,10 @@ impl System for Swarm {
         let options = format!("--network {NETWORK} --network-alias {service}");
         let line = format!("run -d --name {service}-swarm {options} {IMAGE} sleep 3600");
         self.hosts.docker(host, &line).map(drop)
+    }
+
+    fn container_start_time(&self, service: &str) -> Outcome<f64> {
+        self.hosts.container_start_time(&format!("{service}-swarm"))
     }
 
     fn remove_service(&self, host: u8, service: &str) -> Outcome<()> {

@@ -1,15 +1,15 @@
 //! The systems that are compared.
 
-use std::error::Error;
 use std::fmt;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::dns_query::DnsQuery;
+use crate::failure::{Failure, Outcome};
 use crate::traffic::TrafficPath;
 
-/// A system that is measured. `docs/performance.md` describes each.
+/// A system that is measured. `docs/performance.md` describes those up to `Veth`; the others are measured only on request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SystemKind {
@@ -22,6 +22,12 @@ pub(crate) enum SystemKind {
     Weave,
     Vxlan,
     Veth,
+    /// arpanet2 with containers in a network of its Docker driver.
+    Driver,
+    /// arpanet2 with Consul for service discovery.
+    Arpanet2Consul,
+    /// Weave routers without arpanet2.
+    WeaveRouter,
 }
 
 impl fmt::Display for SystemKind {
@@ -35,47 +41,12 @@ impl fmt::Display for SystemKind {
             Self::Weave => "Weave",
             Self::Vxlan => "VXLAN",
             Self::Veth => "veth",
+            Self::Driver => "arpanet2 network driver",
+            Self::Arpanet2Consul => "arpanet2 with Consul",
+            Self::WeaveRouter => "Weave alone",
         })
     }
 }
-
-/// The reason why there is no result.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// The system does not have this function.
-    Unsupported,
-    /// A message with all causes.
-    Error(String),
-}
-
-impl Failure {
-    pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self::Error(message.into())
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unsupported => f.write_str("unsupported"),
-            Self::Error(message) => f.write_str(message),
-        }
-    }
-}
-
-impl<E: Error> From<E> for Failure {
-    fn from(error: E) -> Self {
-        let mut message = error.to_string();
-        let mut cause = error.source();
-        while let Some(error) = cause {
-            message = format!("{message}: {error}");
-            cause = error.source();
-        }
-        Self::Error(message)
-    }
-}
-
-pub(crate) type Outcome<T> = Result<T, Failure>;
 
 /// A system on the hosts of a lab, which are numbered from 1.
 ///
@@ -115,6 +86,16 @@ pub(crate) trait System: Send + Sync {
 
     /// Starts a container that provides a service.
     fn start_container(&self, _host: u8, _service: &str) -> Outcome<()> {
+        Err(Failure::Unsupported)
+    }
+
+    /// Returns when the container of a service on the first host started, in seconds since 1970.
+    fn container_start_time(&self, _service: &str) -> Outcome<f64> {
+        Err(Failure::Unsupported)
+    }
+
+    /// Returns the milliseconds to attach each of 20 running containers to five networks.
+    fn measure_attach(&self) -> Outcome<f64> {
         Err(Failure::Unsupported)
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::ValueEnum;
+use itertools::Itertools;
 
 use crate::metric::Metric;
 use crate::report::{BenchmarkReport, format_value, read, write};
@@ -31,17 +32,11 @@ pub(crate) fn update(path: &Path, report: &BenchmarkReport) -> Result<()> {
 }
 
 /// Formats a table with a row for each metric and a column for each system, followed by errors, machine and versions.
-fn format_table(report: &BenchmarkReport) -> String {
+pub(crate) fn format_table(report: &BenchmarkReport) -> String {
     let mut systems = SystemKind::value_variants().to_vec();
     systems.retain(|system| report.results.iter().any(|result| result.system == *system));
     let mut errors = String::new();
-    let mut text = format!(
-        "| |{}\n",
-        systems
-            .iter()
-            .map(|it| format!(" {it} |"))
-            .collect::<String>()
-    );
+    let mut text = format!("| | {} |\n", systems.iter().join(" | "));
     text += &format!("| --- |{}\n", " ---: |".repeat(systems.len()));
     for metric in Metric::value_variants() {
         let cells = systems.iter().map(|system| {

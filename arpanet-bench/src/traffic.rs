@@ -11,7 +11,7 @@ use arpanet_netlink::Namespace;
 use nix::unistd::{SysconfVar, sysconf};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::system::{Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 
 /// The segment size for a WireGuard MTU of 1420 bytes. All systems use it, whatever their MTU is.
 const TCP_SEGMENT_BYTES: u32 = 1380;

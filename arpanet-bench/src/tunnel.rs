@@ -1,6 +1,5 @@
 //! The WireGuard implementation of arpanet2 between the first two hosts, without the rest of arpanet2.
 
-use std::fmt;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -8,8 +7,9 @@ use arpanet_wireguard::tunnel::{
     PeerConfig, PrivateKey, PublicKey, Tunnel as _, UserspaceTunnel, UserspaceTunnelConfig,
 };
 
+use crate::failure::Outcome;
 use crate::lab_hosts::LabHosts;
-use crate::system::{Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 const LINK: &str = "bench-tunnel";
@@ -47,12 +47,6 @@ impl TunnelSystem {
         let script = format!("ip address add {ip}/24 dev {LINK} && ip link set {LINK} up");
         self.hosts.shell(host, &script)?;
         Ok(tunnel)
-    }
-}
-
-impl fmt::Debug for TunnelSystem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tunnel").finish_non_exhaustive()
     }
 }
 

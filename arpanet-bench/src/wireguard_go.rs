@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use arpanet_wireguard::tunnel::PrivateKey;
 
+use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, retry};
-use crate::system::{Failure, Outcome, System, SystemKind};
+use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 const LINK: &str = "bench-wg";
@@ -43,8 +44,8 @@ impl WireguardGo {
         let peer_public = PrivateKey::from_bytes(peer_key).public_key();
         let request = format!(
             "set=1\nprivate_key={}\nlisten_port={PORT}\npublic_key={}\nendpoint={}:{PORT}\nallowed_ip={}/32\n\n",
-            hex(key),
-            hex(peer_public.as_bytes()),
+            hex::encode(key),
+            hex::encode(peer_public.as_bytes()),
             LabHosts::ip(peer),
             inner_ip(peer),
         );
@@ -68,20 +69,13 @@ const fn inner_ip(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(172, 31, 99, host)
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl System for WireguardGo {
     fn kind(&self) -> SystemKind {
         SystemKind::WireguardGo
     }
 
     fn version(&self) -> Outcome<String> {
-        let program = self.program.to_string_lossy();
-        let version = self.hosts.run(1, &[&program, "--version"])?;
-        let version = version.lines().next().unwrap_or_default();
-        Ok(version.trim_start_matches("wireguard-go v").to_owned())
+        self.hosts.version(&self.program, "wireguard-go v")
     }
 
     fn prepare(&self) -> Outcome<()> {

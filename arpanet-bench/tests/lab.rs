@@ -144,12 +144,13 @@ fn measures_weave_on_separate_hosts() {
     symlink(this_program, directory.path().join("program")).unwrap();
     let (_, report) = measure(
         "cluster-creation,round-trip",
-        "weave,veth",
+        "weave,veth,weave-router",
         Path::new(""),
         &weaver,
     );
     let expected = [
         "cluster-creation weave",
+        "cluster-creation weave-router",
         "round-trip weave",
         "round-trip veth",
     ];

@@ -1,13 +1,13 @@
 //! Finds the registry credentials of `docker login`, in the `config.json` of the Docker client or in a credential helper.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::files::{file_error, if_exists};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
@@ -66,13 +66,11 @@ enum CredentialSource {
 pub(crate) async fn find_credentials(
     registry: Option<&str>,
 ) -> Result<Option<RegistryCredentials>> {
-    let Some(file) = docker_config_file() else {
+    let Some(file) = docker_config_dir().map(|directory| directory.join("config.json")) else {
         return Ok(None);
     };
-    let text = match std::fs::read(&file) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(read_error(&file).with_source(error)),
+    let Some(text) = if_exists(std::fs::read(&file)).map_err(file_error("read", &file))? else {
+        return Ok(None);
     };
     let config = serde_json::from_slice(&text);
     let config: DockerClientConfig =
@@ -92,10 +90,6 @@ pub(crate) fn docker_config_dir() -> Option<PathBuf> {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty())?;
         Some(PathBuf::from(home).join(".docker"))
     })
-}
-
-fn docker_config_file() -> Option<PathBuf> {
-    docker_config_dir().map(|directory| directory.join("config.json"))
 }
 
 fn read_error(file: &Path) -> Error {

@@ -7,7 +7,7 @@ use arpanet_client::ErrorReport;
 use arpanet_core::{Error, ErrorKind};
 use clap::error::ContextKind;
 use itertools::Itertools;
-use owo_colors::{AnsiColors, OwoColorize, Style};
+use owo_colors::{OwoColorize, Style};
 
 const DEFAULT_HINT: &str = "--help shows the valid arguments";
 
@@ -35,13 +35,13 @@ fn print_report(report: &ErrorReport, is_json: bool) {
         let _ = writeln!(stderr, "{json}");
         return;
     }
-    let label = "error".style(bold(AnsiColors::Red));
+    let label = "error".style(Style::new().red().bold());
     let _ = writeln!(stderr, "{label}: {}", report.message);
     for cause in &report.causes {
         let _ = writeln!(stderr, "caused by: {cause}");
     }
     if let Some(hint) = &report.hint {
-        let label = "hint".style(bold(AnsiColors::Cyan));
+        let label = "hint".style(Style::new().cyan().bold());
         let _ = writeln!(stderr, "{label}: {hint}");
     }
 }
@@ -82,8 +82,4 @@ pub fn strip_error_prefix(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let text = text.trim_end();
     text.strip_prefix("error: ").unwrap_or(text).to_owned()
-}
-
-fn bold(color: AnsiColors) -> Style {
-    Style::new().color(color).bold()
 }

@@ -1,11 +1,15 @@
-//! The help texts: commands in groups, and an example for each command.
+//! The help texts: commands in groups, examples, shell completions, and manual pages.
 
 use std::fmt::Write;
+use std::path::Path;
 
+use arpanet_core::{Error, ErrorKind, Result};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
+use clap_complete::Shell;
 use itertools::Itertools;
 
 use crate::args::Cli;
+use crate::output::write_bytes;
 
 /// The groups of the help text, with examples of their commands. A command belongs to the group that has its examples.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -157,6 +161,27 @@ fn add_examples(command: Command, parents: &str) -> Command {
     command
         .after_help(text)
         .mut_subcommands(|command| add_examples(command, &prefix))
+}
+
+/// `arpanet2 completions SHELL`
+pub(crate) fn print_completions(shell: Shell) -> Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "arpanet2", &mut script);
+    write_bytes(std::io::stdout(), &script).map(drop)
+}
+
+/// `arpanet2 man`: prints the main page, or writes all pages to a directory.
+pub(crate) fn print_manual(directory: Option<&Path>) -> Result<()> {
+    let mut page = Vec::new();
+    let written = match directory {
+        Some(directory) => std::fs::create_dir_all(directory)
+            .and_then(|()| clap_mangen::generate_to(command(), directory)),
+        None => clap_mangen::Man::new(command()).render(&mut page),
+    };
+    written.map_err(|source| {
+        Error::new(ErrorKind::Internal, "could not write the manual").with_source(source)
+    })?;
+    write_bytes(std::io::stdout(), &page).map(drop)
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! Launches the agent, and waits until its node can be used.
 
+use std::convert::Infallible;
 use std::ffi::OsStr;
-use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -11,12 +10,14 @@ use std::process::{Child, Command, Stdio};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_node::agent_lock;
 use arpanet_node::created_files::CreatedFiles;
+use arpanet_node::files::create_dir;
 use arpanet_node::start_protocol::{StartRequest, StartupEvent};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::commands::CommandContext;
-use crate::output::{Spinner, print_message};
+use crate::context::CommandContext;
+use crate::log_file::open_log;
+use crate::output::{print_message, spinner};
 use crate::systemd_unit;
 
 /// Environment variables that the agent inherits. Others can contain secrets of the user.
@@ -57,7 +58,7 @@ fn agent_command(context: &CommandContext) -> std::io::Result<Command> {
 /// Replaces this process with an agent in the foreground, which clears its arguments, environment and memory. Returns only after an
 /// error.
 pub(crate) fn exec_agent(context: &CommandContext, request: &StartRequest) -> Error {
-    let exec = || {
+    let exec = || -> std::io::Result<Infallible> {
         let (reader, mut writer) = std::io::pipe()?;
         request.write(&mut writer)?;
         drop(writer);
@@ -69,12 +70,12 @@ pub(crate) fn exec_agent(context: &CommandContext, request: &StartRequest) -> Er
         agent.args(context.global.json.then_some("--json"));
         Err(agent.exec())
     };
-    let result: std::io::Result<()> = exec();
-    let error = Error::new(ErrorKind::Internal, "could not start the agent");
-    match result {
-        Ok(()) => error,
-        Err(source) => error.with_source(source),
-    }
+    let Err(source) = exec();
+    launch_error(source)
+}
+
+fn launch_error(source: std::io::Error) -> Error {
+    Error::new(ErrorKind::Internal, "could not start the agent").with_source(source)
 }
 
 /// Starts an agent in the background and returns when its node can be used. `operation` is shown meanwhile.
@@ -90,28 +91,16 @@ pub(crate) fn start_in_background(
     let created_files = CreatedFiles::by_launcher(&paths);
     // Fails early if an agent is running. The new agent acquires the lock itself.
     drop(agent_lock::acquire(&paths)?);
-    let failed = |source: std::io::Error| {
-        Error::new(ErrorKind::Internal, "could not start the agent").with_source(source)
-    };
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(paths.state_dir())
-        .map_err(failed)?;
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(paths.log_file())
-        .map_err(failed)?;
+    create_dir(paths.state_dir(), 0o700)?;
+    let log = open_log(&paths.log_file()).map_err(launch_error)?;
     let mut agent = agent_command(context)
-        .map_err(failed)?
+        .map_err(launch_error)?
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(log)
         .spawn()
-        .map_err(failed)?;
-    let spinner = Spinner::start(operation);
+        .map_err(launch_error)?;
+    let spinner = spinner(operation);
     // If the agent has already failed, its events contain the reason.
     let sent = agent
         .stdin
@@ -121,10 +110,10 @@ pub(crate) fn start_in_background(
     let mut warnings = Vec::new();
     if let Some(stdout) = agent.stdout.take() {
         let mut events = BufReader::new(stdout);
-        while events.read_line(&mut line).map_err(failed)? > 0 {
+        while events.read_line(&mut line).map_err(launch_error)? > 0 {
             match serde_json::from_str(&line) {
                 Ok(StartupEvent::Progress(step)) => {
-                    spinner.set_message(&format!("{operation}: {step}"));
+                    spinner.set_message(format!("{operation}: {step}"));
                 }
                 Ok(StartupEvent::Warning(warning)) => warnings.push(warning),
                 _ => break,
@@ -132,7 +121,7 @@ pub(crate) fn start_in_background(
             line.clear();
         }
     }
-    spinner.finish();
+    spinner.finish_and_clear();
     for warning in warnings {
         print_message(format!("warning: {warning}"));
     }

@@ -1,7 +1,6 @@
 //! The progress of an image pull on standard error: a bar for each layer on a terminal, otherwise a line for each phase.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 
 use arpanet_core::runtime::{PullPhase, PullProgress};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
@@ -15,59 +14,31 @@ const SHORT_ID_LENGTH: usize = 12;
 #[derive(Debug)]
 pub(crate) struct LayerProgress {
     image: String,
-    /// `None` if standard error is not a terminal.
-    bars: Option<MultiProgress>,
-    layers: BTreeMap<String, DisplayedLayer>,
-}
-
-#[derive(Debug)]
-struct DisplayedLayer {
-    phase: PullPhase,
-    bar: Option<ProgressBar>,
+    /// Hidden if standard error is not a terminal.
+    bars: MultiProgress,
+    layers: BTreeMap<String, ProgressBar>,
 }
 
 impl LayerProgress {
     pub(crate) fn start(image: &str) -> Self {
         Self {
             image: image.to_owned(),
-            bars: std::io::stderr().is_terminal().then(MultiProgress::new),
+            bars: MultiProgress::new(),
             layers: BTreeMap::new(),
         }
     }
 
     pub(crate) fn update(&mut self, progress: &PullProgress) {
-        if self.layers.is_empty() && self.bars.is_none() {
+        if self.layers.is_empty() && self.bars.is_hidden() {
             print_message(format!("pulling {}", self.image));
         }
-        let previous_phase = self.layers.get(&progress.layer).map(|layer| layer.phase);
-        let is_new_phase = previous_phase != Some(progress.phase);
-        let bars = &self.bars;
-        let layer = self
-            .layers
-            .entry(progress.layer.clone())
-            .or_insert_with(|| DisplayedLayer {
-                phase: progress.phase,
-                bar: bars.as_ref().map(|bars| bars.add(ProgressBar::no_length())),
-            });
-        layer.phase = progress.phase;
-        match &layer.bar {
-            Some(bar) => update_bar(bar, progress, is_new_phase),
-            None if is_new_phase => print_message(format_line(progress)),
-            None => {}
+        let layer = self.layers.entry(progress.layer.clone());
+        let bar = layer.or_insert_with(|| self.bars.add(ProgressBar::no_length()));
+        let is_new_phase = bar.message() != phase_name(progress.phase);
+        if is_new_phase && self.bars.is_hidden() {
+            print_message(format_line(progress));
         }
-    }
-
-    /// Removes the bars. Printed lines remain.
-    pub(crate) fn clear(&mut self) {
-        if let Some(bars) = self.bars.take() {
-            let _ = bars.clear();
-        }
-    }
-}
-
-impl Drop for LayerProgress {
-    fn drop(&mut self) {
-        self.clear();
+        update_bar(bar, progress, is_new_phase);
     }
 }
 

@@ -1,14 +1,15 @@
 //! The command line of `arpanet2`.
 //!
-//! [`main`] parses the arguments and runs a command. There is one module per command in `commands`. Most of them send requests to
+//! [`main`] parses the arguments and runs a command. The commands are in `commands`. Most of them send requests to
 //! the agent by `arpanet-client`. The agent itself is a process of this program that runs `arpanet-node`; `launch` starts it.
 //!
-//! The library exists for the benchmark, which prints its results with [`output`] and [`error_output`].
+//! The library exists for the benchmark, which shares [`output`], [`error_output`] and [`block_on`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod args;
 mod commands;
+mod context;
 mod docker_login;
 pub mod error_output;
 mod help;
@@ -17,6 +18,7 @@ mod layer_progress;
 mod log_file;
 pub mod output;
 mod password;
+mod password_argument;
 mod systemd_unit;
 
 use std::process::ExitCode;
@@ -25,7 +27,7 @@ use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, Result};
 
 use crate::args::{Cli, Command};
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 
 /// Runs the command in the arguments of this process.
 #[must_use]
@@ -37,7 +39,7 @@ pub fn main() -> ExitCode {
         }
         Ok(cli) => {
             let is_json = cli.global.json;
-            password::hide_password_argument(&cli);
+            password_argument::hide_password_argument(&cli);
             match dispatch(cli) {
                 Ok(code) => return code,
                 Err(error) => error_output::print_error(&error, is_json),
@@ -69,15 +71,14 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
     }
     let context = CommandContext::new(cli.global)?;
     match cli.command {
-        Command::Boot(args) => commands::boot::run(&context, args),
-        Command::Server(args) => commands::join::run(&context, args, Role::Server),
-        Command::Client(args) => commands::join::run(&context, args, Role::Client),
-        Command::Start(args) => commands::start::run(&context, &args),
+        Command::Boot(args) => commands::start::boot(&context, args),
+        Command::Server(args) => commands::start::join(&context, args, Role::Server),
+        Command::Client(args) => commands::start::join(&context, args, Role::Client),
+        Command::Start { foreground } => commands::start::resume(&context, foreground),
         Command::Docker(args) => commands::docker::run(&context, &args),
-        Command::Addr(args) => commands::addr::run(&context, &args),
-        Command::Completions(args) => commands::completions::run(&args),
-        Command::Hello(args) => commands::hello::serve(&args),
-        Command::Man(args) => commands::man::run(&args),
+        Command::Addr { address } => commands::nodes::addr(&context, address),
+        Command::Completions { shell } => help::print_completions(shell),
+        Command::Man { out } => help::print_manual(out.as_deref()),
         Command::Agent { foreground } => return commands::agent::run(&context, foreground),
         command => return block_on(dispatch_async(&context, command)),
     }
@@ -87,36 +88,37 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
 async fn dispatch_async(context: &CommandContext, command: Command) -> Result<ExitCode> {
     match command {
         Command::Setup(args) => return commands::setup::run(context, &args).await,
-        Command::Stop => commands::stop::run(context).await,
-        Command::Reset => commands::reset::run(context).await,
+        Command::Stop => commands::stop::stop(context).await,
+        Command::Reset => commands::stop::reset(context).await,
         Command::Status => commands::status::run(context).await,
         Command::Doctor => return commands::doctor::run(context).await,
-        Command::Nodes => commands::nodes::run(context).await,
-        Command::Services => commands::services::run(context).await,
+        Command::Nodes => commands::nodes::list(context).await,
+        Command::Services => commands::services::list(context).await,
         Command::Networks(args) => commands::networks::run(context, args).await,
-        Command::Resolve(args) => commands::resolve::run(context, &args).await,
+        Command::Resolve { name } => commands::services::resolve(context, &name).await,
         Command::Why(args) => commands::why::run(context, args).await,
-        Command::Register(args) => commands::register::run(context, args).await,
-        Command::Deregister(args) => commands::deregister::run(context, &args).await,
+        Command::Register(args) => commands::services::register(context, args).await,
+        Command::Deregister { id } => context.client()?.deregister(&id).await,
         Command::Run(args) => commands::run::run(context, *args).await,
-        Command::Pull(args) => commands::pull::run(context, args).await,
-        Command::Ps => commands::ps::run(context).await,
+        Command::Pull { image } => commands::pull::run(context, image).await,
+        Command::Ps => commands::containers::ps(context).await,
         Command::Logs(args) => commands::logs::run(context, &args).await,
         Command::Exec(args) => return commands::exec::run(context, args).await,
-        Command::Rm(args) => commands::rm::run(context, &args).await,
-        Command::Attach(args) => commands::attach::run(context, &args).await,
-        Command::Detach(args) => commands::detach::run(context, &args).await,
-        Command::Expose(args) => commands::expose::run(context, &args).await,
-        Command::Hide(args) => commands::hide::run(context, &args).await,
-        Command::Forget(args) => commands::forget::run(context, &args).await,
-        Command::Rekey => commands::rekey::run(context).await,
-        Command::Passwd(args) => commands::passwd::run(context, args).await,
-        Command::Drain(args) => commands::drain::drain(context, &args).await,
-        Command::Undrain(args) => commands::drain::undrain(context, &args).await,
+        Command::Rm(args) => commands::containers::rm(context, &args).await,
+        Command::Attach(args) => commands::containers::attach(context, &args).await,
+        Command::Detach(args) => context.client()?.detach(&args.name, args.ip).await,
+        Command::Expose { subnet } => context.client()?.expose(subnet).await,
+        Command::Hide { subnet } => context.client()?.hide(subnet).await,
+        Command::Forget { address } => commands::nodes::forget(context, address).await,
+        Command::Rekey => commands::keys::rekey(context).await,
+        Command::Passwd(args) => commands::keys::passwd(context, args).await,
+        Command::Drain { address } => context.client()?.drain(address).await,
+        Command::Undrain { address } => context.client()?.undrain(address).await,
         Command::Consul(args) => return commands::consul::run(context, &args).await,
         Command::Kv(args) => return commands::kv::run(context, args).await,
         Command::Demo => commands::demo::run(context).await,
-        Command::Fetch(args) => commands::hello::fetch(&args).await,
+        Command::Fetch { url } => commands::hello::fetch(&url).await,
+        Command::Hello { port } => commands::hello::serve(port).await,
         Command::Lab(args) => return commands::lab::run(context, args).await,
         _ => {
             let message = "this command must not run in an async runtime";
@@ -126,7 +128,8 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
     .map(|()| ExitCode::SUCCESS)
 }
 
-fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs a command in a new async runtime with one thread, and returns its result.
+pub fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -135,7 +138,7 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
             Error::new(ErrorKind::Internal, message).with_source(source)
         })?;
     let result = runtime.block_on(command);
-    // Does not wait for a thread that reads from standard input.
+    // Does not wait for blocked threads, such as one that reads from standard input.
     runtime.shutdown_background();
     result
 }

@@ -3,54 +3,48 @@
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A larger file is renamed, and replaces the previous one.
 const MAX_FILE_BYTES: u64 = 4 << 20;
+
+/// Opens a log that only root can read, for appending.
+pub(crate) fn open_log(path: &Path) -> std::io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.create(true).append(true).mode(0o600).open(path)
+}
 
 /// A log file and its predecessor, with the extension `log.1`.
 #[derive(Debug)]
 pub(crate) struct BoundedLog {
     path: PathBuf,
     file: Option<File>,
-    size: u64,
 }
 
 impl BoundedLog {
     /// The first write opens the file.
     pub(crate) const fn new(path: PathBuf) -> Self {
-        Self {
-            path,
-            file: None,
-            size: 0,
-        }
+        Self { path, file: None }
     }
 
     fn file(&mut self) -> std::io::Result<&mut File> {
-        if self.file.is_some() && self.size > MAX_FILE_BYTES {
+        if let Some(file) = &self.file
+            && file.metadata()?.len() > MAX_FILE_BYTES
+        {
             std::fs::rename(&self.path, self.path.with_extension("log.1"))?;
             self.file = None;
         }
-        if self.file.is_none() {
-            let file = OpenOptions::new()
-                .create(true)
-                .append(true)
-                .mode(0o600)
-                .open(&self.path)?;
-            self.size = file.metadata()?.len();
-            self.file = Some(file);
-        }
-        self.file
-            .as_mut()
-            .ok_or_else(|| std::io::Error::other("the log file is closed"))
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => open_log(&self.path)?,
+        };
+        Ok(self.file.insert(file))
     }
 }
 
 impl Write for BoundedLog {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let written = self.file()?.write(bytes)?;
-        self.size += written as u64;
-        Ok(written)
+        self.file()?.write(bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

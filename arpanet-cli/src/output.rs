@@ -1,51 +1,11 @@
 //! Prints results on standard output, and everything else on standard error.
 
-use std::io::{IsTerminal, Write};
-use std::time::{Duration, Instant};
+use std::io::Write;
+use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use comfy_table::{ContentArrangement, Table, presets};
-use indicatif::{ProgressBar, ProgressStyle};
-use serde::Serialize;
-
-/// Prints results as text or as JSON.
-#[derive(Debug, Clone, Copy)]
-pub struct Printer {
-    json: bool,
-}
-
-impl Printer {
-    /// Creates a printer. `json` selects the format.
-    #[must_use]
-    pub const fn new(json: bool) -> Self {
-        Self { json }
-    }
-
-    /// Whether results are printed as JSON.
-    #[must_use]
-    pub const fn is_json(self) -> bool {
-        self.json
-    }
-
-    /// Prints a result. `to_text` formats it if the format is text. An empty text prints nothing.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Internal`] if standard output cannot be written.
-    pub fn print<T: Serialize>(self, result: &T, to_text: impl FnOnce(&T) -> String) -> Result<()> {
-        if self.json {
-            let json = serde_json::to_string_pretty(result).map_err(|source| {
-                let message = "could not convert the result to JSON";
-                Error::new(ErrorKind::Internal, message).with_source(source)
-            })?;
-            return print_result(&json);
-        }
-        let text = to_text(result);
-        match text.is_empty() {
-            true => Ok(()),
-            false => print_result(text.trim_end_matches('\n')),
-        }
-    }
-}
+use comfy_table::{Table, presets};
+use indicatif::ProgressBar;
 
 /// Prints a line on standard output. Succeeds if the reader has closed the pipe, as `head` does.
 ///
@@ -74,58 +34,25 @@ pub fn print_message(text: impl AsRef<str>) {
 /// Formats a table without borders.
 pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table
-        .load_preset(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled)
-        .set_header(header);
+    table.load_preset(presets::NOTHING).set_header(header);
     table.add_rows(rows);
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    table
-        .lines()
-        .map(|line| line.trim_end().to_owned())
-        .collect::<Vec<_>>()
-        .join("\n")
+    table.trim_fmt()
 }
 
-/// Shows the current step of an operation. Prints nothing if standard error is not a terminal.
-#[derive(Debug)]
-pub struct Spinner {
-    bar: Option<ProgressBar>,
-    started_at: Instant,
+/// Shows the current step of an operation until it is dropped. Prints nothing if standard error is not a terminal.
+#[must_use]
+pub fn spinner(message: &str) -> ProgressBar {
+    let spinner = ProgressBar::new_spinner().with_message(message.to_owned());
+    if !spinner.is_hidden() {
+        spinner.enable_steady_tick(Duration::from_millis(100));
+    }
+    spinner
 }
 
-impl Spinner {
-    /// Shows a message until [`finish`](Self::finish).
-    #[must_use]
-    pub fn start(message: &str) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::new_spinner().with_message(message.to_owned());
-            if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
-                bar.set_style(style);
-            }
-            bar.enable_steady_tick(Duration::from_millis(100));
-            bar
-        });
-        Self {
-            bar,
-            started_at: Instant::now(),
-        }
-    }
-
-    /// Replaces the message.
-    pub fn set_message(&self, message: &str) {
-        if let Some(bar) = &self.bar {
-            bar.set_message(message.to_owned());
-        }
-    }
-
-    /// Removes the spinner, and returns the elapsed time.
-    pub fn finish(self) -> Duration {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-        self.started_at.elapsed()
-    }
+/// Formats an optional cell of a table.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

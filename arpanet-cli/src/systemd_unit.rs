@@ -5,7 +5,7 @@ use std::process::Command;
 
 use arpanet_core::{Error, ErrorKind, Result};
 
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 
 pub(crate) const UNIT_NAME: &str = "arpanet2.service";
 

@@ -1,6 +1,8 @@
 //! The client: one method for each request of the API.
 
+use std::fmt;
 use std::io;
+use std::marker::PhantomData;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,16 +14,17 @@ use arpanet_core::{
     AppAddr, ContainerName, Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName,
 };
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, Lines};
 use tokio_util::io::StreamReader;
 
-use crate::kv::{KeyQuery, KvChange, LockEvent, PrefixQuery, REVISION_HEADER};
+use crate::kv::{KeyQuery, KvChange, LockEvent, REVISION_HEADER};
 use crate::{
-    Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, JsonLines, KeyRotation, ListedContainer,
+    Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, KeyRotation, ListedContainer,
     ListedNetwork, ListedNode, ListedService, LogQuery, NetworkRequest, NewPassword, NodeRemoval,
     PullEvent, Registration, Shutdown, Status, UPGRADE_PROTOCOL, WhyQuery,
 };
@@ -277,26 +280,21 @@ impl NodeClient {
 
     /// Lists the keys that start with a prefix.
     pub async fn kv_list(&self, prefix: &str) -> Result<Vec<String>> {
-        let prefix = prefix.to_owned();
         let request = self.request(Method::GET, "/v1/kv");
-        self.json(request.query(&PrefixQuery { prefix })).await
+        self.json(request.query(&[("prefix", prefix)])).await
     }
 
     /// Watches the entries whose keys start with a prefix.
     pub async fn kv_watch(&self, prefix: &str) -> Result<JsonLines<KvChange>> {
-        let prefix = prefix.to_owned();
         let request = self.request(Method::GET, "/v1/kv/watch");
-        let request = request.query(&PrefixQuery { prefix });
+        let request = request.query(&[("prefix", prefix)]);
         self.send(request).await.map(JsonLines::new)
     }
 
     /// Requests a lock. Dropping the events releases it.
     pub async fn kv_lock(&self, key: &Key) -> Result<JsonLines<LockEvent>> {
-        let query = KeyQuery {
-            key: key.to_string(),
-            expect: None,
-        };
-        let request = self.request(Method::POST, "/v1/kv/lock").query(&query);
+        let request = self.request(Method::POST, "/v1/kv/lock");
+        let request = request.query(&[("key", key.as_str())]);
         self.send(request).await.map(JsonLines::new)
     }
 }
@@ -346,6 +344,41 @@ impl NodeClient {
     }
 }
 
+type Body = StreamReader<BoxStream<'static, std::io::Result<Bytes>>, Bytes>;
+
+/// A stream of events from the node. Dropping it cancels the operation that sends them.
+pub struct JsonLines<T> {
+    lines: Lines<Body>,
+    _event: PhantomData<fn() -> T>,
+}
+
+impl<T> fmt::Debug for JsonLines<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JsonLines").finish_non_exhaustive()
+    }
+}
+
+impl<T: DeserializeOwned> JsonLines<T> {
+    fn new(response: Response) -> Self {
+        let body = response.bytes_stream().map_err(std::io::Error::other);
+        Self {
+            lines: StreamReader::new(body.boxed()).lines(),
+            _event: PhantomData,
+        }
+    }
+
+    /// Waits for the next event. Returns `None` at the end.
+    ///
+    /// # Errors
+    /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the connection is lost, and
+    /// [`Incompatible`](arpanet_core::ErrorKind::Incompatible) for an unknown event.
+    pub async fn next(&mut self) -> Result<Option<T>> {
+        let line = self.lines.next_line().await.map_err(connection_lost)?;
+        let event = line.map(|line| serde_json::from_str(&line));
+        event.transpose().map_err(unreadable_response)
+    }
+}
+
 /// Explains why the socket cannot be opened, by the I/O error at the root of the chain.
 fn connect_error(socket: &Path, error: &reqwest::Error) -> Error {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
@@ -384,7 +417,7 @@ pub(crate) fn connection_lost(source: impl std::error::Error + Send + Sync + 'st
     Error::new(ErrorKind::Unavailable, message).with_source(source)
 }
 
-pub(crate) fn unreadable_response(source: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn unreadable_response(source: impl std::error::Error + Send + Sync + 'static) -> Error {
     let message = "the agent sent a response that cannot be read";
     Error::new(ErrorKind::Incompatible, message)
         .with_hint(VERSION_HINT)

@@ -61,10 +61,7 @@ impl KvEntry {
     #[must_use]
     pub fn new(key: impl ToString, value: &[u8], revision: u64) -> Self {
         let text = std::str::from_utf8(value).ok().map(str::to_owned);
-        let hex = text.is_none().then(|| {
-            let digits = value.iter().map(|byte| format!("{byte:02x}"));
-            digits.collect()
-        });
+        let hex = text.is_none().then(|| hex::encode(value));
         Self {
             key: key.to_string(),
             value: text,

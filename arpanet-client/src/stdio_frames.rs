@@ -6,6 +6,8 @@ use arpanet_core::{Error, ErrorKind, Result};
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::client::connection_lost;
+
 /// The limit for payloads of received frames.
 const MAX_PAYLOAD_BYTES: u32 = 1 << 20;
 
@@ -51,9 +53,6 @@ pub fn encode(kind: StdioFrameKind, payload: &[u8]) -> Bytes {
 pub async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<(StdioFrameKind, Bytes)>> {
-    let connection_lost = |source: std::io::Error| {
-        Error::new(ErrorKind::Unavailable, "the connection was lost").with_source(source)
-    };
     let kind = match stream.read_u8().await {
         Ok(kind) => kind,
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),

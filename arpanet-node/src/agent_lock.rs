@@ -3,13 +3,13 @@
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use nix::fcntl::{Flock, FlockArg};
 
+use crate::files::{create_dir, file_error};
 use crate::paths::Paths;
 
 /// Limit for an agent that shuts down.
@@ -33,23 +33,8 @@ pub struct AgentLock {
     last_descriptor: Option<OwnedFd>,
 }
 
-impl AgentLock {
-    /// Holds the lock until the process ends.
-    pub(crate) fn hold_until_exit(self) {
-        std::mem::forget(self);
-    }
-}
-
 fn open(paths: &Paths) -> Result<File> {
-    let failed = |source| {
-        let message = format!("could not open {}", paths.lock_file().display());
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    };
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(paths.run_dir())
-        .map_err(failed)?;
+    create_dir(paths.run_dir(), 0o700)?;
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -57,7 +42,7 @@ fn open(paths: &Paths) -> Result<File> {
         .truncate(false)
         .mode(0o600)
         .open(paths.lock_file())
-        .map_err(failed)
+        .map_err(file_error("open", &paths.lock_file()))
 }
 
 /// Acquires the lock. Blocks while a killed agent is exiting.
@@ -144,39 +129,29 @@ fn is_current_file(lock: &File, paths: &Paths) -> bool {
 /// # Errors
 /// [`ErrorKind::Timeout`] after 30 seconds.
 pub async fn wait_until_free(paths: &Paths) -> Result<()> {
-    let free = async {
-        let mut interval = tokio::time::interval(Duration::from_millis(20));
-        loop {
-            interval.tick().await;
-            match acquire(paths) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                result => return result.map(drop),
-            }
+    let started_at = Instant::now();
+    while started_at.elapsed() < SHUTDOWN_TIMEOUT {
+        match acquire(paths) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            result => return result.map(drop),
         }
-    };
-    tokio::time::timeout(SHUTDOWN_TIMEOUT, free)
-        .await
-        .unwrap_or_else(|_| {
-            let seconds = SHUTDOWN_TIMEOUT.as_secs();
-            let message = format!("the agent did not end within {seconds} s");
-            Err(Error::new(ErrorKind::Timeout, message))
-        })
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let seconds = SHUTDOWN_TIMEOUT.as_secs();
+    let message = format!("the agent did not end within {seconds} s");
+    Err(Error::new(ErrorKind::Timeout, message))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::process::{Command, Stdio};
+    use std::process::Command;
 
     use super::*;
 
     #[test]
     fn detects_killed_processes() {
         assert!(!is_exiting(&std::process::id().to_string()));
-        let mut child = Command::new("sleep")
-            .arg("60")
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = child.id().to_string();
         assert!(!is_exiting(&pid));
         child.kill().unwrap();

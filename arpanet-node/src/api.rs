@@ -1,83 +1,32 @@
 //! The HTTP API of the agent: JSON on a Unix socket that only root can open.
 //!
 //! [`router`] lists all routes. The [`handlers`](crate::handlers) implement them, and
-//! [`error_middleware`](crate::error_middleware) turns the remaining errors into JSON. Requests and responses are types of
+//! [`api_error`](crate::api_error) turns all errors into JSON. Requests and responses are types of
 //! `arpanet-client`.
 
-use std::sync::Arc;
-
-use arpanet_client::{ErrorReport, Shutdown};
-use arpanet_core::{Cluster, Error, ErrorKind};
+use arpanet_client::Shutdown;
+use arpanet_core::Cluster;
 use axum::extract::FromRef;
-use axum::http::StatusCode;
 use axum::middleware::map_response;
-use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use tokio::sync::mpsc;
 
-use crate::dns::ClusterDns;
-use crate::error_middleware::report_errors_as_json;
+use crate::api_error::report_errors_as_json;
 use crate::handlers::{
     addresses, cluster, containers, images, keys, kv, networks, services, status, why,
 };
 use crate::metrics;
-use crate::network_driver::NetworkDriverSubsystem;
-use crate::operator_state::OperatorState;
-use crate::overlay::TunnelStatus;
+use crate::node_builder::NodeParts;
 
-/// The parts of the node that the handlers use.
-#[derive(Debug, Clone)]
-pub(crate) struct ApiState {
-    pub(crate) cluster: Cluster,
-    pub(crate) dns: Arc<ClusterDns>,
-    pub(crate) operator_state: Arc<OperatorState>,
-    /// `None` if the overlay has only one kind of tunnel.
-    pub(crate) tunnel: Option<Arc<dyn TunnelStatus>>,
-    /// `None` without a Docker engine.
-    pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
-    pub(crate) shutdown_requests: mpsc::Sender<Shutdown>,
-}
-
-impl FromRef<ApiState> for Cluster {
-    fn from_ref(state: &ApiState) -> Self {
+impl FromRef<NodeParts> for Cluster {
+    fn from_ref(state: &NodeParts) -> Self {
         state.cluster.clone()
     }
 }
 
-/// An error as an HTTP response with an [`ErrorReport`].
-#[derive(Debug)]
-pub(crate) struct ApiError(Error);
-
-impl From<Error> for ApiError {
-    fn from(error: Error) -> Self {
-        Self(error)
-    }
-}
-
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
-        let status = match self.0.kind() {
-            ErrorKind::NotFound => StatusCode::NOT_FOUND,
-            ErrorKind::AlreadyExists | ErrorKind::Conflict => StatusCode::CONFLICT,
-            ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
-            ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
-            ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
-            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::Timeout => StatusCode::GATEWAY_TIMEOUT,
-            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
-            ErrorKind::Exhausted => StatusCode::INSUFFICIENT_STORAGE,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        (status, Json(ErrorReport::from(&self.0))).into_response()
-    }
-}
-
-/// The result of a handler that returns JSON.
-pub(crate) type ApiResult<T> = Result<Json<T>, ApiError>;
-
 /// The whole API.
-pub(crate) fn router(state: ApiState) -> Router {
+pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>) -> Router {
     Router::new()
         .route("/v1/ping", get(async || Json(())))
         .route("/v1/status", get(status::read))
@@ -118,13 +67,14 @@ pub(crate) fn router(state: ApiState) -> Router {
         .route("/metrics", get(metrics::render))
         .merge(cluster_router(state.cluster.clone()))
         .with_state(state)
+        .layer(Extension(shutdown_requests))
         .layer(map_response(report_errors_as_json))
 }
 
 /// The routes for images and the key-value store, which need only a [`Cluster`].
 pub fn cluster_router<S: Clone + Send + Sync + 'static>(cluster: Cluster) -> Router<S> {
     Router::new()
-        .nest("/v1/images", images::router())
+        .route("/v1/images/pull", post(images::pull))
         .nest("/v1/kv", kv::router())
         .with_state(cluster)
 }

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::bridge_filter::{accept_only_from, local_links};
-use crate::dns::DNS_PORT;
+
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// Retry interval for a port that is in use, and for errors of the engine. Neither sends an event when it recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,23 +58,18 @@ impl BridgeDns {
         }
     }
 
-    /// Follows restarts of the engine, after which the bridge can have another address. Returns if the runtime has no engine.
+    /// Returns if the runtime has no engine.
     pub(crate) async fn run(mut self) {
-        let mut containers = match self.runtime.watch().await {
-            Ok(containers) => containers,
-            Err(error) => {
-                self.warn_once(format!("DNS could not watch the container engine: {error}"));
-                return;
-            }
-        };
-        let host = Namespace::current().and_then(|host| Ok((host.netlink()?, host.monitor()?)));
-        let (host, mut link_changes) = match host {
-            Ok(host) => host,
-            Err(error) => {
-                self.warn_once(format!("DNS is not available on Docker's bridge: {error}"));
-                return;
-            }
-        };
+        if let Err(error) = self.follow_engine().await {
+            self.warn_once(format!("DNS is not available on Docker's bridge: {error}"));
+        }
+    }
+
+    /// Follows restarts of the engine, after which the bridge can have another address.
+    async fn follow_engine(&mut self) -> Result<()> {
+        let mut containers = self.runtime.watch().await?;
+        let namespace = Namespace::current()?;
+        let (host, mut link_changes) = (namespace.netlink()?, namespace.monitor()?);
         loop {
             let is_done = match self.serve_bridge(&host).await {
                 Ok(is_done) => is_done,
@@ -96,7 +92,7 @@ impl BridgeDns {
                 never = update_filters(&self.sockets, &host, &mut link_changes) => match never {},
             };
             if !has_engine {
-                return;
+                return Ok(());
             }
         }
     }

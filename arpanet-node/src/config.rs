@@ -116,6 +116,30 @@ impl HostConfig {
         )
     }
 
+    /// The overlay network: `overlay`, or the one of the stack.
+    #[must_use]
+    pub fn overlay_kind(&self) -> OverlayKind {
+        let from_stack = self.stack.map(StackKind::overlay);
+        self.overlay.or(from_stack).unwrap_or_default()
+    }
+
+    /// The service discovery: `discovery`, or the one of the stack.
+    #[must_use]
+    pub fn discovery_kind(&self) -> DiscoveryKind {
+        let from_stack = self.stack.map(StackKind::discovery);
+        self.discovery.or(from_stack).unwrap_or_default()
+    }
+
+    /// The container runtime: `runtime`, the one of the stack, or Docker if its engine is installed.
+    #[must_use]
+    pub fn runtime_kind(&self) -> RuntimeKind {
+        match self.runtime.or(self.stack.and_then(StackKind::runtime)) {
+            Some(runtime) => runtime,
+            None if self.docker_config().socket.exists() => RuntimeKind::Docker,
+            None => RuntimeKind::Process,
+        }
+    }
+
     /// The image of weave.
     #[must_use]
     pub fn weave_image(&self) -> &str {

@@ -4,7 +4,7 @@
 //! containers ([`bridge_dns`](crate::bridge_dns)).
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
@@ -12,16 +12,15 @@ use arpanet_core::{Error, ErrorKind, Result, Runtime};
 use arpanet_dns::{DnsConfig, DnsServer};
 use arpanet_netlink::Namespace;
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
-use crate::bridge_dns::BridgeDns;
+use crate::bridge_dns::{BridgeDns, DNS_PORT};
 use crate::consul::AnonymousAccess;
 use crate::dns_clients;
 use crate::overlay::RouterHost;
 use crate::settings::DnsKind;
-
-pub(crate) const DNS_PORT: u16 = 53;
 
 /// Serves DNS on 169.254.1.1 for containers, and on 10.253.A.B for hosts.
 #[derive(Debug)]
@@ -31,17 +30,18 @@ pub(crate) struct ClusterDns {
     runtime: Arc<dyn Runtime>,
     server: Mutex<Option<Arc<DnsServer>>>,
     bridge_address: watch::Sender<Option<Ipv4Addr>>,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
+    tasks: Mutex<JoinSet<()>>,
     /// Set if queries are forwarded to a Consul with ACLs.
     anonymous_access: Option<AnonymousAccess>,
 }
 
 impl ClusterDns {
-    /// Starts nothing.
+    /// Starts nothing. `has_acls` adds a check after the start whether Consul's ACLs allow DNS queries.
     pub(crate) fn new(
         config: DnsConfig,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
+        has_acls: bool,
     ) -> Self {
         Self {
             config,
@@ -50,21 +50,13 @@ impl ClusterDns {
             server: Mutex::new(None),
             bridge_address: watch::Sender::default(),
             tasks: Mutex::default(),
-            anonymous_access: None,
+            anonymous_access: has_acls.then(AnonymousAccess::default),
         }
-    }
-
-    /// Checks after the start whether Consul's ACLs allow DNS queries.
-    pub(crate) fn check_anonymous_access(mut self) -> Self {
-        self.anonymous_access = Some(AnonymousAccess::default());
-        self
     }
 
     /// Returns a recommendation to the operator, if any.
     pub(crate) fn advice(&self) -> Option<String> {
-        self.anonymous_access
-            .as_ref()
-            .and_then(AnonymousAccess::advice)
+        self.anonymous_access.as_ref()?.advice()
     }
 
     /// The address on the bridge of Docker, while DNS is served there.
@@ -72,16 +64,12 @@ impl ClusterDns {
         self.bridge_address.subscribe()
     }
 
-    fn tasks(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Resolves a name like a DNS query of this host.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] while the server is not running.
     pub(crate) async fn resolve(&self, name: &str) -> Result<Vec<Ipv4Addr>> {
-        let server = self.server().clone().ok_or_else(|| {
+        let server = self.server.lock().clone().ok_or_else(|| {
             let message = "the DNS server is not running";
             Error::new(ErrorKind::Unavailable, message)
         })?;
@@ -94,10 +82,6 @@ impl ClusterDns {
             Some(_) => DnsKind::Consul,
         }
     }
-
-    fn server(&self) -> MutexGuard<'_, Option<Arc<DnsServer>>> {
-        self.server.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[async_trait]
@@ -107,7 +91,7 @@ impl Subsystem for ClusterDns {
     }
 
     async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        if self.server().is_some() {
+        if self.server.lock().is_some() {
             return Ok(());
         }
         let router = self.router.router_namespace().await?;
@@ -119,7 +103,7 @@ impl Subsystem for ClusterDns {
         let discovery = Arc::clone(&context.discovery);
         let server = DnsServer::start(self.config.clone(), discovery, sockets).await?;
         let server = Arc::new(server);
-        *self.server() = Some(Arc::clone(&server));
+        *self.server.lock() = Some(Arc::clone(&server));
         let bridge = BridgeDns::new(
             Arc::clone(&self.runtime),
             Arc::clone(&server),
@@ -127,24 +111,21 @@ impl Subsystem for ClusterDns {
             self.bridge_address.clone(),
         );
         let clients = dns_clients::update_clients(Arc::clone(&self.runtime), Arc::clone(&server));
-        let mut tasks = vec![tokio::spawn(bridge.run()), tokio::spawn(clients)];
+        let mut tasks = self.tasks.lock();
+        tasks.spawn(bridge.run());
+        tasks.spawn(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
             let domain = self.config.domain.clone();
-            let check = anonymous_access.watch(server, domain, context.clone());
-            tasks.push(tokio::spawn(check));
+            tasks.spawn(anonymous_access.watch(server, domain, context.clone()));
         }
-        *self.tasks() = tasks;
         Ok(())
     }
 
     async fn stop(&self) -> Result<()> {
-        let tasks = std::mem::take(&mut *self.tasks());
-        for task in tasks {
-            task.abort();
-            let _ = task.await;
-        }
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
+        tasks.shutdown().await;
         self.bridge_address.send_replace(None);
-        let server = self.server().take();
+        let server = self.server.lock().take();
         if let Some(server) = server {
             server.stop().await;
         }

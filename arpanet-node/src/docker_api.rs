@@ -1,7 +1,7 @@
 //! The Docker API of the node at 10.254.A.B, in the router namespace. Only hosts of the cluster can reach it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT, ROUTER_ADDRESS};
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
@@ -9,8 +9,9 @@ use arpanet_core::discovery::Instance;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::docker_certificates::DockerCertificates;
 use crate::overlay::RouterHost;
@@ -29,13 +30,7 @@ pub(crate) struct DockerApiSubsystem {
 #[derive(Debug)]
 struct RunningDockerApis {
     apis: Arc<[DockerApi]>,
-    dns_updates: JoinHandle<()>,
-}
-
-impl Drop for RunningDockerApis {
-    fn drop(&mut self) {
-        self.dns_updates.abort();
-    }
+    _dns_updates: AbortOnDropHandle<()>,
 }
 
 impl DockerApiSubsystem {
@@ -74,10 +69,6 @@ impl DockerApiSubsystem {
             Error::new(ErrorKind::Unavailable, message).with_source(source)
         })
     }
-
-    fn running(&self) -> MutexGuard<'_, Option<RunningDockerApis>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[async_trait]
@@ -87,7 +78,7 @@ impl Subsystem for DockerApiSubsystem {
     }
 
     async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        if self.running().is_some() {
+        if self.running.lock().is_some() {
             return Ok(());
         }
         let node = context.membership.local_node.node;
@@ -103,8 +94,8 @@ impl Subsystem for DockerApiSubsystem {
         let apis: Arc<[DockerApi]> = apis.into();
         let dns = self.config.dns.clone();
         let dns_updates = update_bridge_dns(Arc::clone(&apis), dns, self.bridge_address.clone());
-        let dns_updates = tokio::spawn(dns_updates);
-        *self.running() = Some(RunningDockerApis { apis, dns_updates });
+        let _dns_updates = AbortOnDropHandle::new(tokio::spawn(dns_updates));
+        *self.running.lock() = Some(RunningDockerApis { apis, _dns_updates });
         let instance = Instance::new(
             format!("{node}:docker").parse()?,
             "docker".parse()?,
@@ -119,7 +110,7 @@ impl Subsystem for DockerApiSubsystem {
     }
 
     async fn stop(&self) -> Result<()> {
-        let running = self.running().take();
+        let running = self.running.lock().take();
         if let Some(running) = running {
             for api in running.apis.iter() {
                 api.stop().await;

@@ -1,9 +1,6 @@
 //! Certificates of the node for the Docker APIs of the cluster. Their certificate authority is derived from the cluster key.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::admission::{ClusterKey, ClusterKeys};
@@ -12,11 +9,14 @@ use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::{ApiCertificates, ServerTls};
 use arpanet_util::file::replace_file_unsynced;
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 use zeroize::Zeroizing;
 
+use crate::files::{create_dir, file_error};
 use crate::paths::{DockerClientFiles, Paths};
 
 /// Certificates expire after this time if no agent runs.
@@ -34,7 +34,7 @@ pub(crate) struct DockerCertificates {
     files: DockerClientFiles,
     names: Vec<String>,
     server: Mutex<Option<watch::Receiver<ServerTls>>>,
-    renewal: Mutex<Option<AbortHandle>>,
+    renewal: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl DockerCertificates {
@@ -54,17 +54,9 @@ impl DockerCertificates {
     /// # Errors
     /// [`Unavailable`](ErrorKind::Unavailable) before the subsystem has started.
     pub(crate) fn server(&self) -> Result<watch::Receiver<ServerTls>> {
-        let server = self.server.lock().unwrap_or_else(PoisonError::into_inner);
-        server.clone().ok_or_else(|| {
-            Error::new(
-                ErrorKind::Unavailable,
-                "the Docker API has no certificate yet",
-            )
-        })
-    }
-
-    fn renewal(&self) -> MutexGuard<'_, Option<AbortHandle>> {
-        self.renewal.lock().unwrap_or_else(PoisonError::into_inner)
+        let message = "the Docker API has no certificate yet";
+        let server = self.server.lock().clone();
+        server.ok_or_else(|| Error::new(ErrorKind::Unavailable, message))
     }
 }
 
@@ -75,7 +67,7 @@ impl Subsystem for DockerCertificates {
     }
 
     async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        if self.renewal().is_some() {
+        if self.renewal.lock().is_some() {
             return Ok(());
         }
         let keys = match context.discovery.watch_keys().await {
@@ -109,15 +101,13 @@ impl Subsystem for DockerCertificates {
             ));
         }
         let task = tokio::spawn(renewal.run(keys, written.is_ok()));
-        *self.renewal() = Some(task.abort_handle());
-        *self.server.lock().unwrap_or_else(PoisonError::into_inner) = Some(receiver);
+        *self.renewal.lock() = Some(AbortOnDropHandle::new(task));
+        *self.server.lock() = Some(receiver);
         Ok(())
     }
 
     async fn stop(&self) -> Result<()> {
-        if let Some(task) = self.renewal().take() {
-            task.abort();
-        }
+        *self.renewal.lock() = None;
         Ok(())
     }
 }
@@ -179,11 +169,8 @@ impl Renewal {
                 },
                 () = sleep_until(next) => Ok(()),
             };
-            if self
-                .former_accepted_until
-                .is_some_and(|until| until <= Instant::now())
-            {
-                self.former_accepted_until = None;
+            let has_passed = |until: &mut Instant| *until <= Instant::now();
+            if self.former_accepted_until.take_if(has_passed).is_some() {
                 self.certificates.drop_previous();
             }
             let result = match renewed.and_then(|()| self.certificates.server(expiry())) {
@@ -221,26 +208,18 @@ impl Renewal {
         let client = self.certificates.client(&self.client_key, expiry())?;
         let (files, key) = (self.files.clone(), self.client_key.clone());
         let write = move || {
+            create_dir(files.directory(), 0o700)?;
             replace(&files.ca_certificates(), &client.authorities)?;
             replace(&files.key(), &key)?;
             replace(&files.certificate(), &client.certificate)
         };
-        let written = spawn_blocking(write).await.map_err(std::io::Error::from);
-        written.and_then(|written| written).map_err(|source| {
-            let directory = self.files.directory().display();
-            Error::new(ErrorKind::Internal, format!("could not write {directory}"))
-                .with_source(source)
-        })
+        spawn_blocking(write).await?
     }
 }
 
 /// Writes a file atomically, for root only. Does not sync it to the disk, because each start of the agent writes it again.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path.parent().unwrap_or(path))?;
-    replace_file_unsynced(path, text.as_bytes(), 0o600)
+fn replace(path: &Path, text: &str) -> Result<()> {
+    replace_file_unsynced(path, text.as_bytes(), 0o600).map_err(file_error("write", path))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! DNS servers, programs and ports of this host.
 
+use std::fs::Metadata;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_consul::agent::find_program;
@@ -47,16 +49,8 @@ pub fn current_program() -> Result<PathBuf> {
 
 /// Identifies the build of this program by the size and modification time of its file.
 pub(crate) fn build_id() -> String {
-    let file = std::fs::metadata("/proc/self/exe").ok();
-    file.map_or_else(String::new, |file| {
-        let modified = file.modified().ok();
-        let modified = modified.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-        format!(
-            "{:x}-{:x}",
-            modified.unwrap_or_default().as_nanos(),
-            file.len()
-        )
-    })
+    let id = |file: Metadata| format!("{}.{}-{}", file.mtime(), file.mtime_nsec(), file.len());
+    std::fs::metadata("/proc/self/exe").map_or(String::new(), id)
 }
 
 /// Finds the program consul: the configured one, or the one in `PATH`.

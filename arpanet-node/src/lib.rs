@@ -3,7 +3,7 @@
 
 pub mod agent_lock;
 mod api;
-pub mod atomic_file;
+mod api_error;
 mod bridge_dns;
 mod bridge_filter;
 mod cleanup;
@@ -15,7 +15,7 @@ mod dns;
 mod dns_clients;
 mod docker_api;
 mod docker_certificates;
-mod error_middleware;
+pub mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod handlers;

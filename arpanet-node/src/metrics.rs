@@ -8,15 +8,15 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::api::ApiError;
+use crate::api_error::ApiError;
 
-type Labels = Vec<(String, String)>;
+type Labels = Vec<(&'static str, String)>;
 
 pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, ApiError> {
     let members = Family::<Labels, Gauge>::default();
     let round_trips = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
     for node in cluster.nodes().await? {
-        let label = vec![("node".to_owned(), node.address.to_string())];
+        let label = vec![("node", node.address.to_string())];
         members
             .get_or_create(&label)
             .set(i64::from(node.state != MemberState::Down));
@@ -29,11 +29,8 @@ pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, Api
     let instances = Family::<Labels, Gauge>::default();
     for instance in cluster.instances().await? {
         let label = vec![
-            ("service".to_owned(), instance.service.to_string()),
-            (
-                "passing".to_owned(),
-                (instance.health == Health::Passing).to_string(),
-            ),
+            ("service", instance.service.to_string()),
+            ("passing", (instance.health == Health::Passing).to_string()),
         ];
         instances.get_or_create(&label).inc();
     }

@@ -1,13 +1,13 @@
 //! Docker's network driver `arpanet`, on top of the cluster.
 //!
 //! Docker connects to a plugin socket, which a process of its own serves: the plugin proxy. It outlives the agent, so that Docker
-//! can remove networks while no agent runs. [`ProxyLauncher`] starts it, and [`run_plugin_proxy`] is its main function.
+//! can remove networks while no agent runs. [`ensure_proxy`] starts it, and [`run_plugin_proxy`] is its main function.
 
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
@@ -19,8 +19,9 @@ use arpanet_docker::driver::{
     PluginProxyConfig,
 };
 use async_trait::async_trait;
-use tokio::task::JoinHandle;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::HostConfig;
 use crate::host;
@@ -95,7 +96,6 @@ impl NetworkBackend for ClusterNetworkBackend {
 #[derive(Debug)]
 pub(crate) struct NetworkDriverSubsystem {
     paths: Paths,
-    plugin_socket: PathBuf,
     engine_socket: PathBuf,
     cluster: Arc<OnceLock<Cluster>>,
     running: Mutex<Option<RunningNetworkDriver>>,
@@ -107,13 +107,7 @@ struct RunningNetworkDriver {
     _endpoint_gc: OrphanedEndpointGc,
     driver: Arc<NetworkDriver>,
     sync: Arc<OnceLock<NetworkSync>>,
-    proxy_watch: JoinHandle<()>,
-}
-
-impl Drop for RunningNetworkDriver {
-    fn drop(&mut self) {
-        self.proxy_watch.abort();
-    }
+    _proxy_watch: AbortOnDropHandle<()>,
 }
 
 impl NetworkDriverSubsystem {
@@ -121,7 +115,6 @@ impl NetworkDriverSubsystem {
     pub(crate) fn new(paths: &Paths, engine_socket: PathBuf) -> Self {
         Self {
             paths: paths.clone(),
-            plugin_socket: driver::PLUGIN_SOCKET.into(),
             engine_socket,
             cluster: Arc::default(),
             running: Mutex::default(),
@@ -133,25 +126,11 @@ impl NetworkDriverSubsystem {
         let _ = self.cluster.set(cluster.clone());
     }
 
-    fn running(&self) -> MutexGuard<'_, Option<RunningNetworkDriver>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the networks that all Docker engines of the cluster have, with their names.
     pub(crate) fn networks(&self) -> Vec<(AppNet, String)> {
-        let running = self.running();
+        let running = self.running.lock();
         let sync = running.as_ref().and_then(|running| running.sync.get());
         sync.map(NetworkSync::networks).unwrap_or_default()
-    }
-
-    /// Starts the plugin proxy if it is not running.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if it does not start within 5 seconds.
-    pub(crate) async fn ensure_proxy(&self) -> Result<()> {
-        ProxyLauncher::new(&self.paths, &self.plugin_socket)
-            .ensure()
-            .await
     }
 }
 
@@ -162,10 +141,10 @@ impl Subsystem for NetworkDriverSubsystem {
     }
 
     async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        if self.running().is_some() {
+        if self.running.lock().is_some() {
             return Ok(());
         }
-        self.ensure_proxy().await?;
+        ensure_proxy(&self.paths).await?;
         let sync = Arc::new(OnceLock::new());
         let backend = Arc::new(ClusterNetworkBackend {
             cluster: Arc::clone(&self.cluster),
@@ -191,27 +170,26 @@ impl Subsystem for NetworkDriverSubsystem {
             Some(&journal),
         );
         let server = server.await?;
-        let launcher = ProxyLauncher::new(&self.paths, &self.plugin_socket);
-        *self.running() = Some(RunningNetworkDriver {
+        *self.running.lock() = Some(RunningNetworkDriver {
             _server: server,
             _endpoint_gc: OrphanedEndpointGc::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,
-            proxy_watch: tokio::spawn(launcher.watch()),
+            _proxy_watch: AbortOnDropHandle::new(tokio::spawn(watch_proxy(self.paths.clone()))),
         });
         Ok(())
     }
 
     /// The proxy continues to run while the engine has networks of the driver, to process their removal.
     async fn stop(&self) -> Result<()> {
-        let Some(running) = self.running().take() else {
+        let Some(running) = self.running.lock().take() else {
             return Ok(());
         };
         let has_networks = !running.driver.networks().is_empty();
         drop(running);
         match has_networks {
             true => Ok(()),
-            false => driver::stop_proxy(&self.plugin_socket).await,
+            false => driver::stop_proxy(Path::new(driver::PLUGIN_SOCKET)).await,
         }
     }
 }
@@ -231,66 +209,50 @@ pub(crate) async fn remove_driver(config: &HostConfig) -> Result<()> {
     driver::stop_proxy(plugin_socket).await
 }
 
-/// Starts the plugin proxy, and replaces one of another version.
-#[derive(Debug)]
-struct ProxyLauncher {
-    paths: Paths,
-    plugin_socket: PathBuf,
-    version: String,
+/// Starts the plugin proxy if it is not running, and replaces one of another version.
+///
+/// # Errors
+/// [`ErrorKind::Unavailable`] if it does not start within 5 seconds.
+pub(crate) async fn ensure_proxy(paths: &Paths) -> Result<()> {
+    let socket = Path::new(driver::PLUGIN_SOCKET);
+    let version = format!("{} {}", driver::PROXY_VERSION, host::build_id());
+    let is_running = || async { driver::proxy_version(socket).await.as_ref() == Some(&version) };
+    if is_running().await {
+        return Ok(());
+    }
+    let failed = || {
+        let message = format!("could not start the plugin proxy at {}", socket.display());
+        Error::new(ErrorKind::Unavailable, message)
+    };
+    let mut proxy = Command::new(host::current_program()?)
+        .arg("plugin-proxy")
+        .arg(socket)
+        .arg(paths.driver_socket())
+        .arg(paths.driver_journal())
+        .arg(&version)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(|source| failed().with_source(source))?;
+    let started_at = Instant::now();
+    while !is_running().await {
+        let exit_status = proxy.try_wait().ok().flatten();
+        if exit_status.is_some() || started_at.elapsed() > PROXY_START_TIMEOUT {
+            return Err(failed());
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+    // Reaps the process if it ends before the agent.
+    tokio::task::spawn_blocking(move || proxy.wait());
+    Ok(())
 }
 
-impl ProxyLauncher {
-    fn new(paths: &Paths, plugin_socket: &Path) -> Self {
-        Self {
-            paths: paths.clone(),
-            plugin_socket: plugin_socket.to_owned(),
-            version: format!("{} {}", driver::PROXY_VERSION, host::build_id()),
-        }
-    }
-
-    async fn is_running(&self) -> bool {
-        driver::proxy_version(&self.plugin_socket).await.as_ref() == Some(&self.version)
-    }
-
-    async fn ensure(&self) -> Result<()> {
-        if self.is_running().await {
-            return Ok(());
-        }
-        let failed = || {
-            let socket = self.plugin_socket.display();
-            let message = format!("could not start the plugin proxy at {socket}");
-            Error::new(ErrorKind::Unavailable, message)
-        };
-        let mut proxy = Command::new(host::current_program()?)
-            .arg("plugin-proxy")
-            .arg(&self.plugin_socket)
-            .arg(self.paths.driver_socket())
-            .arg(self.paths.driver_journal())
-            .arg(&self.version)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .map_err(|source| failed().with_source(source))?;
-        let started_at = Instant::now();
-        while !self.is_running().await {
-            let exit_status = proxy.try_wait().ok().flatten();
-            if exit_status.is_some() || started_at.elapsed() > PROXY_START_TIMEOUT {
-                return Err(failed());
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
-        // Reaps the process if it ends before the agent.
-        tokio::task::spawn_blocking(move || proxy.wait());
-        Ok(())
-    }
-
-    async fn watch(self) {
-        loop {
-            sleep(PROXY_CHECK_INTERVAL).await;
-            if let Err(error) = self.ensure().await {
-                tracing::warn!(%error, "Docker cannot use the network driver");
-            }
+async fn watch_proxy(paths: Paths) {
+    loop {
+        sleep(PROXY_CHECK_INTERVAL).await;
+        if let Err(error) = ensure_proxy(&paths).await {
+            tracing::warn!(%error, "Docker cannot use the network driver");
         }
     }
 }

@@ -12,6 +12,7 @@ use arpanet_docker::DockerRuntime;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig, PasswordHash};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
+use arpanet_wireguard::WireGuardOverlay;
 
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
 use crate::consul::{ConsulBackend, ConsulInstallation};
@@ -19,9 +20,9 @@ use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
 use crate::host;
-use crate::network_driver::NetworkDriverSubsystem;
+use crate::network_driver::{NetworkDriverSubsystem, ensure_proxy};
 use crate::operator_state::OperatorState;
-use crate::overlay::{OverlayParts, TunnelStatus};
+use crate::overlay::OverlayParts;
 use crate::settings::{DiscoveryKind, DnsKind, RuntimeKind};
 use crate::start_protocol::NodeSpec;
 use crate::state_files::{MembershipFile, load_or_create_identity};
@@ -29,20 +30,20 @@ use crate::state_files::{MembershipFile, load_or_create_identity};
 /// Time in which a new first node listens for an existing cluster. Members contact a lost node at least twice per second.
 const CLUSTER_DETECTION_TIME: Duration = Duration::from_millis(550);
 
-/// A node that has not started, and the parts of it that the API uses.
-#[derive(Debug)]
+/// A node, and the parts of it that the API uses.
+#[derive(Debug, Clone)]
 pub(crate) struct NodeParts {
     pub(crate) cluster: Cluster,
     pub(crate) dns: Arc<ClusterDns>,
     pub(crate) operator_state: Arc<OperatorState>,
-    /// `None` if the overlay has only one kind of tunnel.
-    pub(crate) tunnel: Option<Arc<dyn TunnelStatus>>,
+    /// `None` with weave.
+    pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
     /// `None` without a Docker engine.
     pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
 }
 
 impl NodeParts {
-    /// Creates the node. `is_new` is for hosts that are not members yet: only these fail without the Docker engine, and download
+    /// Creates the node without starting it. `is_new` is for hosts that are not members yet: only these fail without the Docker engine, and download
     /// images.
     ///
     /// # Errors
@@ -75,14 +76,13 @@ impl NodeParts {
 
         let dns_config = dns_config(config, node);
         let domain = dns_config.domain.clone();
-        let mut dns = ClusterDns::new(
+        let has_acls = settings.dns == DnsKind::Consul && config.consul_token_file.is_some();
+        let dns = ClusterDns::new(
             dns_config,
-            Arc::clone(&overlay.router),
-            Arc::clone(&runtime),
+            overlay.router.clone(),
+            runtime.clone(),
+            has_acls,
         );
-        if settings.dns == DnsKind::Consul && config.consul_token_file.is_some() {
-            dns = dns.check_anonymous_access();
-        }
         let dns = Arc::new(dns);
         let certificates = Arc::new(DockerCertificates::new(&paths, &domain));
 
@@ -93,9 +93,9 @@ impl NodeParts {
                 Some(Arc::new(NetworkDriverSubsystem::new(&paths, engine)))
             }
         };
-        if let Some(docker_networks) = docker_networks.as_ref().filter(|_| !is_new) {
+        if docker_networks.is_some() && !is_new {
             // The Docker engine may be starting at the same time, and needs the driver.
-            docker_networks.ensure_proxy().await?;
+            ensure_proxy(&paths).await?;
         }
         let gossip: Arc<dyn Discovery> = Arc::new(gossip);
         let consul = match settings.discovery {
@@ -162,7 +162,7 @@ impl NodeParts {
             cluster,
             dns,
             operator_state,
-            tunnel: overlay.tunnel,
+            wireguard: overlay.wireguard,
             docker_networks,
         })
     }

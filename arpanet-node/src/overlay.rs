@@ -12,7 +12,7 @@ use arpanet_gossip::UdpTransport;
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
 use arpanet_router::{PacketTransport, RoutedOverlay, RouterConfig, UNDERLAY_MARK};
 use arpanet_weave::{ExistingRouter, Weave, WeaveConfig, WeaveOverlay};
-use arpanet_wireguard::{TunnelKind, WireGuardConfig, WireGuardOverlay};
+use arpanet_wireguard::{WireGuardConfig, WireGuardOverlay};
 use async_trait::async_trait;
 
 use crate::config::HostConfig;
@@ -42,21 +42,6 @@ impl<C: PacketTransport> RouterHost for RoutedOverlay<C> {
     }
 }
 
-/// An overlay with several kinds of tunnels.
-pub(crate) trait TunnelStatus: fmt::Debug + Send + Sync {
-    /// The kind in use, `kernel` or `user`. `None` before the overlay has started.
-    fn tunnel_kind(&self) -> Option<&'static str>;
-}
-
-impl TunnelStatus for WireGuardOverlay {
-    fn tunnel_kind(&self) -> Option<&'static str> {
-        match self.transport().tunnel_kind()? {
-            TunnelKind::Kernel => Some("kernel"),
-            _ => Some("user"),
-        }
-    }
-}
-
 /// An overlay that has not started, as the interfaces that other parts of the node need.
 pub(crate) struct OverlayParts {
     pub(crate) overlay: Arc<dyn Overlay>,
@@ -64,8 +49,8 @@ pub(crate) struct OverlayParts {
     pub(crate) prober: Arc<dyn Prober>,
     /// Sends gossip on the UDP port of the node.
     pub(crate) datagrams: Arc<dyn DatagramTransport>,
-    /// `None` if the overlay has only one kind of tunnel.
-    pub(crate) tunnel: Option<Arc<dyn TunnelStatus>>,
+    /// `None` with weave.
+    pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
 }
 
 impl OverlayParts {
@@ -81,9 +66,8 @@ impl OverlayParts {
                 wireguard.tunnel_port = config.tunnel_port;
                 let overlay = Arc::new(WireGuardOverlay::new(wireguard)?);
                 let datagrams = overlay.transport().datagram_transport();
-                let tunnel = Arc::clone(&overlay) as Arc<dyn TunnelStatus>;
                 Ok(Self {
-                    tunnel: Some(tunnel),
+                    wireguard: Some(Arc::clone(&overlay)),
                     ..Self::from_routed(overlay, datagrams)
                 })
             }
@@ -121,7 +105,7 @@ impl OverlayParts {
             router: Arc::clone(&overlay) as _,
             overlay,
             datagrams,
-            tunnel: None,
+            wireguard: None,
         }
     }
 }

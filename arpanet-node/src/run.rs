@@ -1,25 +1,23 @@
 //! Runs a node from its start to its shutdown.
 
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use arpanet_client::{ErrorReport, Shutdown};
-use arpanet_core::admission::{Password, Seed};
+use arpanet_core::admission::Seed;
 use arpanet_core::cluster::ClusterEvent;
-use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
-use arpanet_join::PasswordHash;
 use arpanet_netlink::TransportProtocol;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::api::{self, ApiState};
 use crate::created_files::CreatedFiles;
+use crate::files::{create_dir, file_error};
 use crate::node_builder::NodeParts;
 use crate::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
 use crate::state_files::{NodeState, read_json};
-use crate::{HostConfig, Paths, agent_lock, host};
+use crate::{HostConfig, Paths, agent_lock, api, host};
 
 /// Limit for blocking tasks when the agent ends.
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,81 +51,37 @@ pub fn run(
         on_event(StartupEvent::Failed(ErrorReport::from(error)));
     }
     runtime.shutdown_timeout(BLOCKING_TASKS_TIMEOUT);
-    // A process that waits for the lock expects that the agent has released everything.
-    if let Some(lock) = lock {
-        lock.hold_until_exit();
-    }
+    // Holds the lock until the process ends: a process that waits for it expects that the agent has released everything.
+    std::mem::forget(lock);
     result
 }
 
-/// A start request, complemented by the state files.
-enum StartPlan {
-    Boot(Password),
-    Join {
-        password: Password,
-        role: Role,
-        seed: Seed,
-        replace: bool,
-    },
-    Resume(Box<NodeState>),
-}
-
-fn plan_start(paths: &Paths, request: StartRequest) -> Result<(NodeSpec, StartPlan)> {
-    let state: Option<NodeState> = read_json(&paths.node_file())?;
-    let password = || {
-        let message = "the start request has no password";
-        let missing = || Error::new(ErrorKind::InvalidInput, message);
-        request.password.ok_or_else(missing)
+/// Returns the node to start. Only members can resume, and only other hosts can boot or join.
+fn node_spec(task: &StartTask, state: Option<&NodeState>) -> Result<NodeSpec> {
+    let Some(state) = state else {
+        let (StartTask::Boot { node } | StartTask::Join { node, .. }) = task else {
+            let message = "this host is not a member of a cluster";
+            return Err(Error::new(ErrorKind::NotFound, message).with_hint(
+                "create a cluster with arpanet2 boot, or join one with arpanet2 server or client",
+            ));
+        };
+        return Ok(node.clone());
     };
-    let (node, plan) = match request.task {
-        StartTask::Resume => {
-            let state = state.ok_or_else(|| {
-                Error::new(
-                    ErrorKind::NotFound,
-                    "this host is not a member of a cluster",
-                )
-                .with_hint(
-                    "create a cluster with arpanet2 boot, or join one with arpanet2 server or client",
-                )
-            })?;
-            let info = &state.membership.local_node;
-            let node = NodeSpec {
-                address: info.node,
-                name: info.name.clone(),
-                advertise: info.advertise,
-                settings: state.settings.clone(),
-            };
-            return Ok((node, StartPlan::Resume(Box::new(state))));
-        }
-        StartTask::Boot { node } => (node, StartPlan::Boot(password()?)),
-        StartTask::Join {
-            node,
-            role,
-            seed,
-            endpoint,
-            replace,
-        } => (
-            node,
-            StartPlan::Join {
-                password: password()?,
-                role,
-                seed: Seed::new(seed, endpoint),
-                replace,
-            },
-        ),
-    };
-    if let Some(state) = state {
-        let info = &state.membership.local_node;
-        return Err(Error::new(
-            ErrorKind::AlreadyExists,
-            format!(
-                "this host is already node {} ({}) of the cluster {}",
-                info.node, info.name, state.membership.cluster
-            ),
-        )
-        .with_hint("arpanet2 start resumes the node, and arpanet2 reset removes it"));
+    let info = &state.membership.local_node;
+    if !matches!(task, StartTask::Resume) {
+        let message = format!(
+            "this host is already node {} ({}) of the cluster {}",
+            info.node, info.name, state.membership.cluster
+        );
+        return Err(Error::new(ErrorKind::AlreadyExists, message)
+            .with_hint("arpanet2 start resumes the node, and arpanet2 reset removes it"));
     }
-    Ok((node, plan))
+    Ok(NodeSpec {
+        address: info.node,
+        name: info.name.clone(),
+        advertise: info.advertise,
+        settings: state.settings.clone(),
+    })
 }
 
 async fn run_node(
@@ -136,48 +90,36 @@ async fn run_node(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let paths = config.paths();
-    let (node, plan) = plan_start(&paths, request)?;
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(paths.state_dir())
-        .map_err(|source| {
-            let message = format!("could not create {}", paths.state_dir().display());
-            Error::new(ErrorKind::Internal, message).with_source(source)
-        })?;
-    let was_member = matches!(plan, StartPlan::Resume(_));
+    let state: Option<NodeState> = read_json(&paths.node_file())?;
+    let node = node_spec(&request.task, state.as_ref())?;
+    create_dir(paths.state_dir(), 0o700)?;
+    let was_member = state.is_some();
     let created_files = CreatedFiles::by_agent(&paths);
-    match start_node(config, &node, plan, on_event).await {
-        Ok((parts, listener)) => {
-            let result = serve_until_shutdown(&node, parts, listener, on_event).await;
-            let _ = std::fs::remove_file(paths.socket());
-            result
-        }
-        Err(error) => {
-            let _ = std::fs::remove_file(paths.socket());
-            if !was_member {
-                created_files.remove(&paths);
-            }
-            Err(error)
-        }
+    let started = start_node(config, &node, request, state, on_event).await;
+    if started.is_err() && !was_member {
+        created_files.remove(&paths);
     }
+    let result = match started {
+        Ok((parts, listener)) => serve_until_shutdown(parts, listener, on_event).await,
+        Err(error) => Err(error),
+    };
+    let _ = std::fs::remove_file(paths.socket());
+    result
 }
 
 /// Starts the node. Binds its sockets first, so that a conflict is found before the host is changed.
 async fn start_node(
     config: &HostConfig,
     node: &NodeSpec,
-    plan: StartPlan,
+    request: StartRequest,
+    state: Option<NodeState>,
     on_event: &impl Fn(StartupEvent),
 ) -> Result<(NodeParts, UnixListener)> {
     let listener = bind_socket(&config.paths())?;
     host::require_free_port(TransportProtocol::Tcp, node.settings.port)?;
-    let (is_new, password_hash): (bool, Option<PasswordHash>) = match &plan {
-        StartPlan::Resume(state) => (false, state.verifier.clone()),
-        _ => (true, None),
-    };
-    let parts = NodeParts::build(config, node, is_new, password_hash).await?;
-    start_cluster(&parts.cluster, plan, on_event).await?;
+    let password_hash = state.as_ref().and_then(|state| state.verifier.clone());
+    let parts = NodeParts::build(config, node, state.is_none(), password_hash).await?;
+    start_cluster(&parts.cluster, request, state, on_event).await?;
     if let Err(error) = parts.operator_state.restore(&parts.cluster).await {
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
     }
@@ -186,20 +128,29 @@ async fn start_node(
 
 async fn start_cluster(
     cluster: &Cluster,
-    plan: StartPlan,
+    request: StartRequest,
+    state: Option<NodeState>,
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let mut events = cluster.events();
     let start = async {
-        match plan {
-            StartPlan::Boot(password) => cluster.boot(&password).await,
-            StartPlan::Join {
-                password,
+        if let Some(state) = state {
+            return cluster.resume(state.membership).await;
+        }
+        let missing = || Error::new(ErrorKind::InvalidInput, "the start request has no password");
+        let password = request.password.ok_or_else(missing)?;
+        match request.task {
+            StartTask::Join {
                 role,
                 seed,
+                endpoint,
                 replace,
-            } => cluster.join(&password, role, seed, replace).await,
-            StartPlan::Resume(state) => cluster.resume(state.membership).await,
+                ..
+            } => {
+                let seed = Seed::new(seed, endpoint);
+                cluster.join(&password, role, seed, replace).await
+            }
+            _ => cluster.boot(&password).await,
         }
     };
     tokio::pin!(start);
@@ -218,23 +169,15 @@ async fn start_cluster(
 }
 
 async fn serve_until_shutdown(
-    node: &NodeSpec,
     parts: NodeParts,
     listener: UnixListener,
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
-    let cluster = parts.cluster;
+    let cluster = parts.cluster.clone();
     let (shutdown_requests, mut receiver) = mpsc::channel(1);
-    let api = api::router(ApiState {
-        cluster: cluster.clone(),
-        dns: parts.dns,
-        operator_state: parts.operator_state,
-        tunnel: parts.tunnel,
-        docker_networks: parts.docker_networks,
-        shutdown_requests,
-    });
+    let api = api::router(parts, shutdown_requests);
     let server = tokio::spawn(async move { axum::serve(listener, api).await });
-    tracing::info!(node = %node.address, "ready");
+    tracing::info!(node = %cluster.local_node(), "ready");
     notify_systemd(&[sd_notify::NotifyState::Ready]);
     on_event(StartupEvent::Ready);
     let shutdown = wait_for_shutdown(&mut receiver).await?;
@@ -263,10 +206,7 @@ fn bind_socket(paths: &Paths) -> Result<UnixListener> {
     let listener = UnixListener::bind(&path).and_then(|listener| {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map(|()| listener)
     });
-    listener.map_err(|source| {
-        let message = format!("could not create the socket {}", path.display());
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })
+    listener.map_err(file_error("create the socket", &path))
 }
 
 /// Waits for a request or a signal. Signals only detach, so that a restart of the agent does not affect the cluster.

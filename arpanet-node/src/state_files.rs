@@ -7,18 +7,14 @@ use arpanet_core::admission::{Membership, MembershipStore, Secret};
 use arpanet_core::blocking::{PersistedValue, SerialExecutor};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
+use arpanet_util::file::replace_file_durably;
 use async_trait::async_trait;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::atomic_file::{FileModes, write_atomically};
+use crate::files::{create_dir, file_error, if_exists, remove_file};
 use crate::paths::Paths;
 use crate::settings::NodeSettings;
-
-const PRIVATE_MODES: FileModes = FileModes {
-    file: 0o600,
-    directory: 0o700,
-};
 
 /// The content of `node.json`, with which a node resumes without a password.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -41,13 +37,8 @@ struct IdentityFile {
 /// # Errors
 /// [`ErrorKind::Corrupt`] for an invalid file, which is left unchanged.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => {
-            let message = format!("could not read {}", path.display());
-            return Err(Error::new(ErrorKind::Internal, message).with_source(error));
-        }
+    let Some(bytes) = if_exists(std::fs::read(path)).map_err(file_error("read", path))? else {
+        return Ok(None);
     };
     serde_json::from_slice(&bytes).map(Some).map_err(|source| {
         let message = format!("the state file {} is damaged", path.display());
@@ -62,13 +53,11 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 /// Writes a state file. It is durable when this returns, and unchanged after an error.
 ///
 /// # Errors
-/// See [`write_atomically`].
+/// See [`file_error`].
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    let bytes = serde_json::to_vec(value).map_err(|source| {
-        let message = format!("could not write {}", path.display());
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })?;
-    write_atomically(path, &bytes, PRIVATE_MODES)
+    create_dir(path.parent().unwrap_or(path), 0o700)?;
+    let write = || replace_file_durably(path, &serde_json::to_vec(value)?, 0o600);
+    write().map_err(file_error("write", path))
 }
 
 /// Opens a value that is stored in its own file. Without a file, it has its default value.
@@ -79,20 +68,6 @@ where
     let value = read_json(&path)?.unwrap_or_default();
     let write = move |value: &T| write_json(&path, value);
     Ok(PersistedValue::new(value, write))
-}
-
-/// Removes a state file. Does nothing if it does not exist.
-///
-/// # Errors
-/// [`ErrorKind::Internal`] if the file remains.
-pub fn remove_file(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            let message = format!("could not remove {}", path.display());
-            Err(Error::new(ErrorKind::Internal, message).with_source(error))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Returns the key pair of this host. The first call generates it.

@@ -11,13 +11,13 @@ use arpanet_node::start_protocol::{StartRequest, StartupEvent};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::EnvFilter;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::log_file::BoundedLog;
 use crate::output::print_message;
 
 pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode> {
+    let _log_guard = start_logging(context, foreground);
     if foreground {
-        let _log_guard = start_logging(context, foreground);
         let request = StartRequest::read(&mut std::io::stdin().lock())?;
         arpanet_node::run(&context.config, request, |event| match event {
             StartupEvent::Ready => print_message("the node is up"),
@@ -28,7 +28,6 @@ pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode
     }
     // Leaves the terminal of the launcher. Fails if the process already leads a session.
     let _ = nix::unistd::setsid();
-    let _log_guard = start_logging(context, foreground);
     let result = StartRequest::read(&mut std::io::stdin().lock())
         .and_then(|request| arpanet_node::run(&context.config, request, send_to_launcher));
     // The launcher prints the error.
@@ -36,12 +35,8 @@ pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode
 }
 
 fn send_to_launcher(event: StartupEvent) {
-    let mut stdout = std::io::stdout().lock();
     // Fails if the launcher has been interrupted. The agent continues.
-    let _ = serde_json::to_writer(&mut stdout, &event)
-        .map_err(std::io::Error::from)
-        .and_then(|()| writeln!(stdout));
-    let _ = stdout.flush();
+    let _ = writeln!(std::io::stdout(), "{}", serde_json::json!(event));
 }
 
 /// Starts a thread that writes the log, so that no task waits for a slow disk. Dropping the guard writes the rest.

@@ -10,7 +10,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_node::{consul_container, host};
 use clap::Args;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsulArgs {

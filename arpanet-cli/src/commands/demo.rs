@@ -1,23 +1,20 @@
 //! `arpanet2 demo`: shows the main features with three simulated hosts, in a few seconds.
 
-use std::ffi::OsString;
 use std::fs::{OpenOptions, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig};
+use arpanet_node::files::file_error;
 use arpanet_node::host;
 use serde::Serialize;
 use tempfile::TempDir;
-use tokio::runtime::Handle;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::error_output::strip_error_prefix;
-use crate::output::{Printer, Spinner, print_result};
+use crate::output::{print_result, spinner};
 
 const DNS_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,26 +47,31 @@ pub(crate) async fn run(context: &CommandContext) -> Result<()> {
     let program = copy
         .as_ref()
         .map_or(program, |copy| copy.path().join(PROGRAM_NAME));
-    let result = run_all_steps(context.printer, &config, program).await;
+    let mut steps = StepLog {
+        is_printed: !context.global.json,
+        steps: Vec::new(),
+    };
+    let text = "three hosts on one switch: 192.168.8.120, .121 and .122";
+    let result = match steps.run("lab", text, Lab::up(config.clone(), 3)).await {
+        Ok(lab) => {
+            Demo { lab, program }
+                .run_until_interrupted(&mut steps)
+                .await
+        }
+        Err(error) => Err(error),
+    };
     // The hosts are removed also after an error.
-    let teardown = Instant::now();
     if let Ok(lab) = Lab::open(config) {
-        lab.down().await?;
+        steps
+            .run("down", "everything is removed again", lab.down())
+            .await?;
     }
-    let mut steps = result?;
-    steps.push(DemoStep {
-        step: "down",
-        ms: milliseconds(teardown.elapsed()),
-        description: "everything is removed again".to_owned(),
-    });
-    if !context.printer.is_json() {
-        steps.last().map_or(Ok(()), print)?;
-    }
+    result?;
     let report = DemoReport {
-        steps,
+        steps: steps.steps,
         total_ms: milliseconds(started_at.elapsed()),
     };
-    context.printer.print(&report, |report| {
+    context.print(&report, |report| {
         format!("total: {:.1} s", report.total_ms / 1000.0)
     })
 }
@@ -144,220 +146,140 @@ pub(crate) fn become_root() -> Result<()> {
     })
 }
 
-/// Runs the steps on another thread, and prints each one when it is complete.
-async fn run_all_steps(
-    printer: Printer,
-    config: &LabConfig,
-    program: PathBuf,
-) -> Result<Vec<DemoStep>> {
-    let started_at = Instant::now();
-    let (reports, receiver): (Sender<DemoStep>, Receiver<DemoStep>) = channel();
-    let lab = Arc::new(Lab::up(config.clone(), 3).await?);
-    let _ = reports.send(DemoStep {
-        step: "lab",
-        ms: milliseconds(started_at.elapsed()),
-        description: "three hosts on one switch: 192.168.8.120, .121 and .122".to_owned(),
-    });
-    let spinner = Spinner::start("running the demo");
-    let runner = DemoRunner {
-        lab,
-        program,
-        reports,
-        handle: Handle::current(),
-    };
-    let mut steps = Vec::new();
-    let mut task = tokio::task::spawn_blocking(move || runner.run_all());
-    let mut interval = tokio::time::interval(Duration::from_millis(50));
-    let result = loop {
-        let result = tokio::select! {
-            result = &mut task => Some(result),
-            _ = interval.tick() => None,
-            _ = tokio::signal::ctrl_c() => {
-                spinner.finish();
-                let message = "interrupted; everything is removed again";
-                return Err(Error::new(ErrorKind::Unavailable, message));
-            }
-        };
-        for step in receiver.try_iter() {
-            spinner.set_message(&step.description);
-            if !printer.is_json() {
-                print(&step)?;
-            }
-            steps.push(step);
-        }
-        if let Some(result) = result {
-            break result;
-        }
-    };
-    spinner.finish();
-    result.map_err(|source| {
-        Error::new(ErrorKind::Internal, "the demo panicked").with_source(source)
-    })??;
-    Ok(steps)
-}
-
-fn print(step: &DemoStep) -> Result<()> {
-    print_result(&format!("{:>8.0} ms  {}", step.ms, step.description))
-}
-
 /// Rounded to 10 microseconds.
 fn milliseconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e5).round() / 1e2
 }
 
-/// Runs commands on the simulated hosts. Its methods block.
-struct DemoRunner {
-    lab: Arc<Lab>,
-    program: PathBuf,
-    reports: Sender<DemoStep>,
-    handle: Handle,
+/// The completed steps.
+struct StepLog {
+    /// Whether each step is printed when it is complete.
+    is_printed: bool,
+    steps: Vec<DemoStep>,
 }
 
-impl DemoRunner {
-    fn run_all(&self) -> Result<()> {
-        for (step, host, line, result) in [
-            (
-                "boot",
-                "node1",
-                "boot 0.1 Apples",
-                "creates a cluster as 0.1",
-            ),
-            (
-                "server",
-                "node2",
-                "server 0.2 Apples 0.1 192.168.8.120",
-                "joins as 0.2",
-            ),
-            (
-                "client",
-                "node3",
-                "client 0.14 Apples 0.1 192.168.8.120",
-                "joins as 0.14",
-            ),
-        ] {
-            let words: Vec<&str> = line.split(' ').collect();
-            let description = format!("{host} {result}: arpanet2 {line}");
-            self.step(step, &description, || self.arpanet2(host, &words).map(drop))?;
-        }
-        self.step(
-            "run",
-            "node3 runs the service web in the network 10.1.0.0/16",
-            || {
-                let options = "run --net 10.1.0.0/16 --service web --port 80 --name w1 --";
-                let options: Vec<&str> = options.split(' ').collect();
-                self.container("node3", &options, &["hello", "--port", "80"])
-            },
-        )?;
-        self.step("resolve", "node2 resolves web", || {
-            self.wait_until(|| !self.resolve().is_empty(), "node2 did not resolve web")
-        })?;
-        self.step(
-            "fetch",
-            "a container on node2 in the same network fetches http://web.service.consul/",
-            || self.fetch("c1", "10.1.0.0/16").map(drop),
-        )?;
-        self.step(
-            "isolate",
-            "a container in 10.2.0.0/16 is rejected immediately",
-            || match self.fetch("c2", "10.2.0.0/16") {
-                Ok(_) => Err(Error::new(
-                    ErrorKind::Internal,
-                    "the other network was not isolated",
-                )),
-                Err(_) => Ok(()),
-            },
-        )?;
-        self.handle.block_on(self.lab.cut("node3", None))?;
-        self.step(
-            "cut",
-            "node3 is disconnected: DNS on node2 no longer returns web",
-            || {
-                self.wait_until(
-                    || self.resolve().is_empty(),
-                    "DNS still returns a service of a disconnected host",
-                )
-            },
-        )?;
-        self.handle.block_on(self.lab.heal(None))?;
-        self.step("heal", "node3 is connected again: DNS returns web", || {
-            self.wait_until(
-                || !self.resolve().is_empty(),
-                "DNS did not return the service of a connected host",
-            )
-        })?;
-        self.step("reset", "arpanet2 reset on all hosts", || {
-            ["node3", "node2", "node1"]
-                .iter()
-                .try_for_each(|host| self.arpanet2(host, &["reset"]).map(drop))
-        })
-    }
-
-    fn step(
-        &self,
+impl StepLog {
+    /// Runs a step, and records its duration.
+    async fn run<T>(
+        &mut self,
         step: &'static str,
         description: &str,
-        operation: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
-        let started_at = Instant::now();
-        operation().map_err(|error| error.context(format!("the demo failed at: {description}")))?;
-        let step = DemoStep {
+        operation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let (started_at, spinner) = (Instant::now(), spinner(description));
+        let failed = |error: Error| error.context(format!("the demo failed at: {description}"));
+        let value = operation.await.map_err(failed)?;
+        let ms = milliseconds(started_at.elapsed());
+        spinner.finish_and_clear();
+        if self.is_printed {
+            print_result(&format!("{ms:>8.0} ms  {description}"))?;
+        }
+        self.steps.push(DemoStep {
             step,
-            ms: milliseconds(started_at.elapsed()),
+            ms,
             description: description.to_owned(),
+        });
+        Ok(value)
+    }
+}
+
+/// The simulated hosts, and the path of this program on them.
+struct Demo {
+    lab: Lab,
+    program: PathBuf,
+}
+
+impl Demo {
+    async fn run_until_interrupted(&self, steps: &mut StepLog) -> Result<()> {
+        tokio::select! {
+            result = self.run(steps) => result,
+            _ = tokio::signal::ctrl_c() => Err(Error::new(ErrorKind::Unavailable, "interrupted")),
+        }
+    }
+
+    async fn run(&self, steps: &mut StepLog) -> Result<()> {
+        let line = "boot 0.1 Apples";
+        let text = format!("node1 creates a cluster as 0.1: arpanet2 {line}");
+        steps.run("boot", &text, self.exec("node1", line)).await?;
+        for (role, host, node) in [("server", "node2", "0.2"), ("client", "node3", "0.14")] {
+            let line = format!("{role} {node} Apples 0.1 192.168.8.120");
+            let text = format!("{host} joins as {node}: arpanet2 {line}");
+            steps.run(role, &text, self.exec(host, &line)).await?;
+        }
+
+        let text = "node3 runs the service web in the network 10.1.0.0/16";
+        let line =
+            "run --net 10.1.0.0/16 --service web --port 80 --name w1 arpanet2 hello --port 80";
+        steps.run("run", text, self.exec("node3", line)).await?;
+
+        let text = "node2 resolves web";
+        let ip = steps.run("resolve", text, self.wait_for_dns(true)).await?;
+
+        let text = "a container on node2 in the same network fetches http://web.service.consul/";
+        let fetch = self.fetch("c1", "10.1.0.0/16", "web.service.consul");
+        steps.run("fetch", text, fetch).await?;
+
+        let text = "a container in 10.2.0.0/16 is rejected immediately";
+        let fetch = async {
+            // Other networks do not resolve the name.
+            match self.fetch("c2", "10.2.0.0/16", &ip).await {
+                Ok(_) => Err(Error::new(ErrorKind::Internal, "it reached the service")),
+                Err(_) => Ok(()),
+            }
         };
-        // Fails if the user has interrupted the demo.
-        let _ = self.reports.send(step);
-        Ok(())
-    }
+        steps.run("isolate", text, fetch).await?;
 
-    /// Runs a command of this program in a container.
-    fn container(&self, host: &str, options: &[&str], command: &[&str]) -> Result<()> {
-        let program = self.program.display().to_string();
-        let line: Vec<&str> = [options, &[program.as_str()], command].concat();
-        self.arpanet2(host, &line).map(drop)
-    }
+        let text = "node3 is disconnected: DNS on node2 no longer returns web";
+        self.lab.cut("node3", None).await?;
+        steps.run("cut", text, self.wait_for_dns(false)).await?;
 
-    /// Starts a container on node2 in this network, and fetches the page of the service from it.
-    fn fetch(&self, name: &str, net: &str) -> Result<String> {
-        self.container(
-            "node2",
-            &["run", "--net", net, "--name", name, "--"],
-            &["hello", "--port", "81"],
-        )?;
-        let program = self.program.display().to_string();
-        let ip = self.resolve();
-        // Other networks do not resolve the name.
-        let url = match name {
-            "c1" => "http://web.service.consul/".to_owned(),
-            _ => format!("http://{ip}/"),
+        let text = "node3 is connected again: DNS returns web";
+        self.lab.heal(None).await?;
+        steps.run("heal", text, self.wait_for_dns(true)).await?;
+
+        let reset = async {
+            for host in ["node3", "node2", "node1"] {
+                self.exec(host, "reset").await?;
+            }
+            Ok(())
         };
-        self.arpanet2("node2", &["exec", name, "--", &program, "fetch", &url])
+        steps
+            .run("reset", "arpanet2 reset on all hosts", reset)
+            .await
     }
 
-    fn resolve(&self) -> String {
-        self.arpanet2("node2", &["resolve", "web"])
-            .unwrap_or_default()
+    /// Starts a container on node2 in this network, and fetches the page of a server from it.
+    async fn fetch(&self, name: &str, net: &str, server: &str) -> Result<String> {
+        let run = format!("run --net {net} --name {name} arpanet2 hello --port 81");
+        self.exec("node2", &run).await?;
+        let fetch = format!("exec {name} arpanet2 fetch http://{server}/");
+        self.exec("node2", &fetch).await
     }
 
-    fn wait_until(&self, condition: impl Fn() -> bool, failure: &'static str) -> Result<()> {
+    /// Waits until node2 resolves the service and returns the address, or until it does not.
+    async fn wait_for_dns(&self, expect_address: bool) -> Result<String> {
         let started_at = Instant::now();
-        while !condition() {
-            if started_at.elapsed() > DNS_UPDATE_TIMEOUT {
-                return Err(Error::new(ErrorKind::Timeout, failure));
+        while started_at.elapsed() < DNS_UPDATE_TIMEOUT {
+            let address = self.exec("node2", "resolve web").await;
+            if address.is_ok() == expect_address {
+                return Ok(address.unwrap_or_default());
             }
         }
-        Ok(())
+        Err(Error::new(ErrorKind::Timeout, "DNS was not updated"))
     }
 
-    /// Runs this program on a host, and returns its output.
-    fn arpanet2(&self, host: &str, arguments: &[&str]) -> Result<String> {
-        let command: Vec<OsString> = std::iter::once(self.program.clone().into_os_string())
-            .chain(arguments.iter().map(OsString::from))
-            .collect();
-        let output = self.lab.output(host, &command)?;
+    /// Runs this program on a host, and returns its output. The argument `arpanet2` stands for the path of this program.
+    async fn exec(&self, host: &str, line: &str) -> Result<String> {
+        let mut args = vec![self.program.as_os_str()];
+        args.extend(line.split(' ').map(|word| match word {
+            PROGRAM_NAME => self.program.as_os_str(),
+            word => word.as_ref(),
+        }));
+        let mut command = self.lab.command(host, 0, &args)?;
+        let output = tokio::task::spawn_blocking(move || command.output()).await?;
+        let output = output.map_err(file_error("run", &self.program))?;
         if output.status.success() {
-            let stdout = String::from_utf8_lossy(&output.stdout);
-            return Ok(stdout.trim_end().to_owned());
+            return Ok(String::from_utf8_lossy(output.stdout.trim_ascii_end()).into_owned());
         }
         let message = strip_error_prefix(&output.stderr);
         Err(Error::new(ErrorKind::Internal, message))

@@ -9,7 +9,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_node::paths::DockerClientFiles;
 use clap::Args;
 
-use super::{CommandContext, require_root};
+use crate::context::{CommandContext, require_root};
 
 #[derive(Debug, Args)]
 pub(crate) struct DockerArgs {

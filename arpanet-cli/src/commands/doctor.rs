@@ -3,6 +3,7 @@
 mod docker;
 mod weave;
 
+use std::fs::File;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -10,12 +11,13 @@ use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
 use arpanet_node::host;
-use arpanet_node::settings::{DiscoveryKind, OverlayKind, StackKind, TunnelMode};
+use arpanet_node::settings::{DiscoveryKind, OverlayKind, TunnelMode};
 use arpanet_wireguard::default_tunnel_port;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
+use itertools::Itertools;
 use serde::Serialize;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 
 /// Links of arpanet2, which do not conflict with its addresses.
 const ARPANET_LINKS: &[&str] = &["arpanet0"];
@@ -27,17 +29,13 @@ const REQUIRED_DISK_BYTES: usize = 64 << 10;
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     check: &'static str,
-    ok: bool,
+    pub(super) ok: bool,
     message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<String>,
 }
 
 impl Finding {
-    pub(super) const fn is_ok(&self) -> bool {
-        self.ok
-    }
-
     fn pass(check: &'static str, message: impl Into<String>) -> Self {
         Self {
             check,
@@ -71,16 +69,14 @@ impl Finding {
 pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     let is_running = context.client()?.is_running().await;
     let mut findings = vec![check_root()];
-    findings.extend(check_tunnel(context, is_running).await);
+    findings.extend(check_tunnel(context, is_running).await?);
     findings.extend(check_addresses(context).await?);
     findings.extend(check_host_network(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);
-    findings.extend(
-        [TransportProtocol::Tcp, TransportProtocol::Udp].map(|transport| {
-            let hint = "stop that process, or choose another port with --port";
-            check_port(transport, port, is_running, hint)
-        }),
-    );
+    for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
+        let hint = "stop that process, or choose another port with --port";
+        findings.push(check_port(transport, port, is_running, hint));
+    }
     findings.push(check_disk(context));
     findings.extend(docker::findings(context).await?);
     findings.extend(weave::findings(context, is_running).await?);
@@ -95,7 +91,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
 
 /// Formats a line for each finding, and another one for its hint.
 pub(super) fn render(findings: &[Finding]) -> String {
-    let lines = findings.iter().map(|finding| {
+    let mut lines = findings.iter().map(|finding| {
         let mark = match (finding.ok, &finding.hint) {
             (true, None) => "ok  ",
             (true, Some(_)) => "note",
@@ -107,16 +103,14 @@ pub(super) fn render(findings: &[Finding]) -> String {
             .map_or_else(String::new, |hint| format!("\n     hint: {hint}"));
         format!("{mark} {}: {}{hint}", finding.check, finding.message)
     });
-    lines.collect::<Vec<_>>().join("\n")
+    lines.join("\n")
 }
 
 /// Returns exit code 1 if a check fails.
 pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
     let findings = findings(context).await?;
-    context
-        .printer
-        .print(&findings, |findings| render(findings))?;
-    Ok(match findings.iter().all(Finding::is_ok) {
+    context.print(&findings, |findings| render(findings))?;
+    Ok(match findings.iter().all(|finding| finding.ok) {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
     })
@@ -125,8 +119,7 @@ pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
 /// Checks the program consul if the configuration selects Consul.
 fn check_consul(context: &CommandContext) -> Option<Finding> {
     let config = &context.config;
-    let discovery = config.discovery.or(config.stack.map(StackKind::discovery));
-    if discovery != Some(DiscoveryKind::Consul) {
+    if config.discovery_kind() != DiscoveryKind::Consul {
         return None;
     }
     Some(match host::find_consul(config.consul.as_deref()) {
@@ -141,22 +134,18 @@ async fn check_privileges(context: &CommandContext, is_running: bool) -> Option<
         return None;
     }
     let containers = context.client().ok()?.containers().await.ok()?;
-    let privileged: Vec<String> = containers
+    let privileged = containers
         .iter()
         .filter(|listed| !listed.privileged_addresses.is_empty())
         .map(|listed| {
-            let ips = listed.privileged_addresses.iter().map(ToString::to_string);
-            let ips: Vec<String> = ips.collect();
-            format!("{} ({})", listed.container.name, ips.join(", "))
+            let ips = listed.privileged_addresses.iter().join(", ");
+            format!("{} ({ips})", listed.container.name)
         })
-        .collect();
+        .join(", ");
     if privileged.is_empty() {
         return None;
     }
-    let message = format!(
-        "containers that can reach all hosts and Docker APIs: {}",
-        privileged.join(", ")
-    );
+    let message = format!("containers that can reach all hosts and Docker APIs: {privileged}");
     let hint = "they can become root on all hosts; if this is not intended, start them without arpanet.plugin and without /8 addresses";
     Some(Finding::note("privileges", message, hint))
 }
@@ -170,11 +159,7 @@ fn check_root() -> Finding {
 }
 
 fn check_tun() -> Finding {
-    match std::fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open("/dev/net/tun")
-    {
+    match File::options().read(true).write(true).open("/dev/net/tun") {
         Ok(_) => Finding::pass("tun", "/dev/net/tun is accessible"),
         Err(error) => Finding::fail(
             "tun",
@@ -185,17 +170,17 @@ fn check_tun() -> Finding {
 }
 
 /// Determines the WireGuard implementation, and checks what it needs.
-async fn check_tunnel(context: &CommandContext, is_running: bool) -> Vec<Finding> {
+async fn check_tunnel(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
     let config = &context.config;
-    let overlay = config.overlay.or(config.stack.map(StackKind::overlay));
-    if overlay == Some(OverlayKind::Weave) {
-        return vec![check_tun()];
+    if config.overlay_kind() == OverlayKind::Weave {
+        return Ok(vec![check_tun()]);
     }
     let configured = config.tunnel.unwrap_or_default();
-    let current = match is_running {
-        true => current_tunnel(context).await,
+    let status = match is_running {
+        true => context.client()?.status().await.ok(),
         false => None,
     };
+    let current = status.and_then(|status| status.stack.tunnel);
     let kernel_support = kernel_has_wireguard().await;
     let uses_kernel = match (current.as_deref(), configured) {
         (Some(kind), _) => kind == "kernel",
@@ -209,10 +194,10 @@ async fn check_tunnel(context: &CommandContext, is_running: bool) -> Vec<Finding
         let hint = "stop that process, set tunnel_port in the configuration, or use the WireGuard implementation of the agent: --tunnel user";
         // The tunnel of a crashed agent remains, and the next agent uses it.
         let is_own_port = is_running || context.paths().router_namespace().exists();
-        return vec![
+        return Ok(vec![
             Finding::pass("wireguard", message),
             check_port(TransportProtocol::Udp, port, is_own_port, hint),
-        ];
+        ]);
     }
     let implementation = match (configured, kernel_support) {
         (TunnelMode::Kernel, Ok(false)) if current.is_none() => Finding::fail(
@@ -229,12 +214,7 @@ async fn check_tunnel(context: &CommandContext, is_running: bool) -> Vec<Finding
             "the WireGuard implementation of the agent is used, because the kernel does not support it",
         ),
     };
-    vec![implementation, check_tun()]
-}
-
-async fn current_tunnel(context: &CommandContext) -> Option<String> {
-    let status = context.client().ok()?.status().await;
-    status.ok()?.stack.tunnel
+    Ok(vec![implementation, check_tun()])
 }
 
 async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
@@ -270,15 +250,14 @@ async fn check_host_network(context: &CommandContext) -> Result<Option<Finding>>
     }
     let host = Namespace::current()?.netlink()?.snapshot().await?;
     changes.retain(|change| host.lacks(change));
-    let missing: Vec<String> = changes.iter().map(ToString::to_string).collect();
-    Ok(Some(match missing.is_empty() {
+    Ok(Some(match changes.is_empty() {
         true => Finding::pass(
             "network",
             "all links, addresses, routes and rules of the node exist",
         ),
         false => Finding::fail(
             "network",
-            format!("this host lacks {}", missing.join(", ")),
+            format!("this host lacks {}", changes.iter().join(", ")),
             "a running agent restores them within a second, and arpanet2 start does too; find the program that removes them",
         ),
     }))

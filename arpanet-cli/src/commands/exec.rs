@@ -11,7 +11,8 @@ use nix::sys::termios::{self, SetArg, Termios};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{CommandContext, logs};
+use super::logs;
+use crate::context::CommandContext;
 use crate::error_output::print_error;
 
 /// The exit code for errors of arpanet2 itself, as in Docker. Scripts can distinguish it from the usual codes of commands.
@@ -71,7 +72,7 @@ pub(crate) async fn run(context: &CommandContext, args: ExecArgs) -> Result<Exit
     spec.terminal = args.tty.then(terminal_size);
     let stream = match context.client()?.exec(&args.name, &spec).await {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
-            let _ = print_error(&error, context.printer.is_json());
+            let _ = print_error(&error, context.global.json);
             return Ok(start_failure_code(&error));
         }
         stream => stream?,

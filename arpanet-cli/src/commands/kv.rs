@@ -11,7 +11,7 @@ use arpanet_core::kv::Key;
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Args, Subcommand};
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::output::{print_message, write_bytes};
 
 #[derive(Debug, Args)]
@@ -72,7 +72,7 @@ pub(crate) async fn run(context: &CommandContext, args: KvArgs) -> Result<ExitCo
         KvCommand::Del { key } => client.kv_delete(&key).await,
         KvCommand::Ls { prefix } => {
             let keys = client.kv_list(&prefix).await?;
-            context.printer.print(&keys, |keys| keys.join("\n"))
+            context.print(&keys, |keys| keys.join("\n"))
         }
         KvCommand::Watch { prefix } => watch(context, &client, &prefix).await,
         KvCommand::Lock { key, command } => return lock::run(&client, &key, command).await,
@@ -82,9 +82,9 @@ pub(crate) async fn run(context: &CommandContext, args: KvArgs) -> Result<ExitCo
 
 async fn get(context: &CommandContext, client: &NodeClient, key: &Key) -> Result<()> {
     let (value, revision) = client.kv_get(key).await?;
-    if context.printer.is_json() {
+    if context.global.json {
         let entry = KvEntry::new(key, &value, revision);
-        return context.printer.print(&entry, |_| String::new());
+        return context.print(&entry, |_| String::new());
     }
     // Values can be binary, so nothing is added.
     write_bytes(std::io::stdout(), &value).map(drop)
@@ -107,14 +107,14 @@ async fn put(
     }
     let revision = client.kv_put(key, bytes, expect).await?;
     let result = serde_json::json!({ "key": key.as_str(), "revision": revision });
-    context.printer.print(&result, |_| String::new())
+    context.print(&result, |_| String::new())
 }
 
 async fn watch(context: &CommandContext, client: &NodeClient, prefix: &str) -> Result<()> {
     let mut changes = client.kv_watch(prefix).await?;
     while let Some(change) = changes.next().await? {
         let lines = match &change {
-            _ if context.printer.is_json() => format!("{}\n", serde_json::json!(change)),
+            _ if context.global.json => format!("{}\n", serde_json::json!(change)),
             KvChange::Snapshot(entries) => entries.iter().map(format_entry).collect(),
             KvChange::Put(entry) => format_entry(entry),
             KvChange::Deleted(key) => format!("deleted {key}\n"),
@@ -148,56 +148,34 @@ mod tests {
 
     use arpanet_core::kv::{HeldLock, KeyValue};
     use arpanet_core::{Cluster, ErrorKind};
-    use arpanet_node::HostConfig;
     use arpanet_testkit::simulation::{MemoryKeyValue, World};
     use tempfile::TempDir;
-    use tokio::net::UnixListener;
 
     use super::*;
-    use crate::args::GlobalOptions;
 
     /// Serves the key-value store of a simulated cluster.
     struct KvTestServer {
         directory: TempDir,
         store: Arc<MemoryKeyValue>,
         context: CommandContext,
-        task: tokio::task::JoinHandle<()>,
         _world: World,
-    }
-
-    impl Drop for KvTestServer {
-        fn drop(&mut self) {
-            self.task.abort();
-        }
     }
 
     impl KvTestServer {
         async fn new() -> Self {
             let world = World::with_nodes(3).await;
             let store = Arc::new(world.key_value("0.1"));
-            let cluster = cluster(&world).key_value(Arc::clone(&store) as _);
-            Self::with_cluster(world, store, cluster.build().unwrap())
-        }
-
-        fn with_cluster(world: World, store: Arc<MemoryKeyValue>, cluster: Cluster) -> Self {
-            let directory = tempfile::tempdir().unwrap();
-            let global = GlobalOptions {
-                json: false,
-                config: None,
-                state_dir: Some(directory.path().join("state")),
-                run_dir: Some(directory.path().to_owned()),
-            };
-            let context = CommandContext::with_config(global, HostConfig::default());
-            let listener = UnixListener::bind(context.paths().socket()).unwrap();
-            let router: axum::Router = arpanet_node::cluster_router(cluster);
-            let task = tokio::spawn(async move {
-                axum::serve(listener, router).await.unwrap();
-            });
+            let cluster = Cluster::builder()
+                .node("0.1".parse().unwrap())
+                .overlay(Arc::new(world.overlay("0.1")))
+                .discovery(Arc::new(world.discovery("0.1")))
+                .admission(Arc::new(world.admission("0.1")))
+                .key_value(Arc::clone(&store) as _);
+            let (context, directory) = CommandContext::serve(cluster.build().unwrap());
             Self {
                 directory,
                 store,
                 context,
-                task,
                 _world: world,
             }
         }
@@ -230,14 +208,6 @@ mod tests {
             let command = ["sh", "-c", script].map(str::to_owned).to_vec();
             async move { lock::run(&client, &key(), command).await }
         }
-    }
-
-    fn cluster(world: &World) -> arpanet_core::cluster::ClusterBuilder {
-        Cluster::builder()
-            .node("0.1".parse().unwrap())
-            .overlay(Arc::new(world.overlay("0.1")))
-            .discovery(Arc::new(world.discovery("0.1")))
-            .admission(Arc::new(world.admission("0.1")))
     }
 
     fn key() -> Key {
@@ -335,10 +305,9 @@ mod tests {
     #[tokio::test]
     async fn suggests_consul_without_a_key_value_store() {
         let world = World::with_nodes(1).await;
-        let store = Arc::new(world.key_value("0.1"));
-        let without_store = cluster(&world).build().unwrap();
-        let server = KvTestServer::with_cluster(world, store, without_store);
-        let error = server.put("one", None).await.unwrap_err();
+        let (context, _directory) = CommandContext::serve(world.cluster("0.1"));
+        let client = context.client().unwrap();
+        let error = client.kv_put(&key(), "one".into(), None).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unsupported);
         assert!(error.hint().is_some_and(|hint| hint.contains("consul")));
     }

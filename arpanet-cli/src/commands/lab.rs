@@ -9,9 +9,9 @@ use arpanet_lab::{HostStatus, HostSupervisorCommand, Lab, LabConfig, Protocol, S
 use arpanet_node::{Paths, host};
 use clap::{Args, Subcommand};
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::error_output::strip_error_prefix;
-use crate::output::{Spinner, table};
+use crate::output::{spinner, table};
 
 #[derive(Debug, Args)]
 pub(crate) struct LabArgs {
@@ -126,100 +126,68 @@ fn parse_protocol(text: &str) -> Result<Protocol> {
 }
 
 pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitCode> {
-    let program = host::current_program()?;
-    let config = LabConfig::new(
-        args.dir,
-        HostSupervisorCommand::new(program, ["host-supervisor"]),
-    );
-    if let LabCommand::Up { hosts, docker } = args.command {
-        let spinner = Spinner::start("creating the hosts");
-        let lab = Lab::up(config.docker(docker), hosts).await;
-        spinner.finish();
-        let hosts = lab?.status()?;
-        return context
-            .printer
-            .print(&hosts, |hosts| render(hosts))
-            .map(|()| ExitCode::SUCCESS);
-    }
-    let lab = match Lab::open(config) {
-        // Removing a lab that does not exist succeeds.
-        Err(error)
-            if error.kind() == ErrorKind::NotFound && matches!(args.command, LabCommand::Down) =>
-        {
-            return Ok(ExitCode::SUCCESS);
-        }
-        lab => lab?,
-    };
+    let supervisor = HostSupervisorCommand::new(host::current_program()?, ["host-supervisor"]);
+    let config = LabConfig::new(args.dir, supervisor);
+    let lab = || Lab::open(config.clone());
     match args.command {
+        LabCommand::Up { hosts, docker } => {
+            let spinner = spinner("creating the hosts");
+            let lab = Lab::up(config.docker(docker), hosts).await?;
+            spinner.finish_and_clear();
+            context.print(&*lab.status()?, render)?;
+        }
         LabCommand::Exec {
             host,
             user,
             command,
         } => {
-            let status = lab
-                .command(&host, user, &command)?
-                .status()
-                .map_err(|source| {
-                    Error::new(ErrorKind::Internal, "could not start the command")
-                        .with_source(source)
-                })?;
-            let code = status
-                .code()
-                .and_then(|code| u8::try_from(code).ok())
-                .unwrap_or(1);
-            return Ok(ExitCode::from(code));
+            let status = lab()?.command(&host, user, &command)?.status();
+            let status = status.map_err(|source| {
+                Error::new(ErrorKind::Internal, "could not start the command").with_source(source)
+            })?;
+            let code = status.code().and_then(|code| u8::try_from(code).ok());
+            return Ok(code.unwrap_or(1).into());
         }
-        LabCommand::Cut { host, from } => lab.cut(&host, from.as_deref()).await,
-        LabCommand::Heal { host } => lab.heal(host.as_deref()).await,
-        LabCommand::Block { host, protocol } => lab.block(&host, protocol).await,
+        LabCommand::Cut { host, from } => lab()?.cut(&host, from.as_deref()).await?,
+        LabCommand::Heal { host } => lab()?.heal(host.as_deref()).await?,
+        LabCommand::Block { host, protocol } => lab()?.block(&host, protocol).await?,
         LabCommand::Engine { action, host } => match action {
-            EngineAction::Start => lab.start_docker(&host).await,
-            EngineAction::Stop => lab.stop_docker(&host, StopMode::Graceful).await,
-            EngineAction::Restart => match lab.stop_docker(&host, StopMode::Graceful).await {
-                Ok(()) => lab.start_docker(&host).await,
-                error => error,
-            },
-            EngineAction::Kill => lab.stop_docker(&host, StopMode::Kill).await,
+            EngineAction::Start => lab()?.start_docker(&host).await?,
+            EngineAction::Stop => lab()?.stop_docker(&host, StopMode::Graceful).await?,
+            EngineAction::Restart => {
+                lab()?.stop_docker(&host, StopMode::Graceful).await?;
+                lab()?.start_docker(&host).await?;
+            }
+            EngineAction::Kill => lab()?.stop_docker(&host, StopMode::Kill).await?,
         },
-        LabCommand::Kill { host } => lab.kill(&host).await,
-        LabCommand::Start { host } => match lab.start(&host).await {
-            Ok(()) => resume_node(&lab, &host),
-            error => error,
+        LabCommand::Kill { host } => lab()?.kill(&host).await?,
+        LabCommand::Start { host } => start_host(&lab()?, &host).await?,
+        LabCommand::Readdress { host, ip } => lab()?.readdress(&host, ip).await?,
+        LabCommand::Status => context.print(&*lab()?.status()?, render)?,
+        LabCommand::Down => match lab() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            lab => lab?.down().await?,
         },
-        LabCommand::Readdress { host, ip } => lab.readdress(&host, ip).await,
-        LabCommand::Status | LabCommand::Up { .. } => {
-            context.printer.print(&lab.status()?, |hosts| render(hosts))
-        }
-        LabCommand::Down => lab.down().await,
     }
-    .map(|()| ExitCode::SUCCESS)
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Resumes the node of a host if it is a member of a cluster. On a real host, systemd does this.
-fn resume_node(lab: &Lab, host: &str) -> Result<()> {
+/// Powers on a host, and resumes its node if it is a member of a cluster, as systemd does on a real host.
+async fn start_host(lab: &Lab, host: &str) -> Result<()> {
+    lab.start(host).await?;
     let program = host::current_program()?;
     let node_file = Paths::default().node_file();
-    if !lab
-        .output(
-            host,
-            &["test".as_ref(), "-e".as_ref(), node_file.as_os_str()],
-        )?
-        .status
-        .success()
-    {
+    let is_member = ["test".as_ref(), "-e".as_ref(), node_file.as_os_str()];
+    if !lab.output(host, &is_member)?.status.success() {
         return Ok(());
     }
     let started = lab.output(host, &[program.as_os_str(), "start".as_ref()])?;
     if started.status.success() {
         return Ok(());
     }
-    Err(Error::new(
-        ErrorKind::Unavailable,
-        format!(
-            "{host} is running, but its node could not resume: {}",
-            strip_error_prefix(&started.stderr)
-        ),
-    ))
+    let reason = strip_error_prefix(&started.stderr);
+    let message = format!("{host} is running, but its node could not resume: {reason}");
+    Err(Error::new(ErrorKind::Unavailable, message))
 }
 
 fn render(hosts: &[HostStatus]) -> String {
@@ -228,16 +196,12 @@ fn render(hosts: &[HostStatus]) -> String {
         hosts.iter().map(|host| {
             let mut state = vec![if host.running { "running" } else { "off" }.to_owned()];
             state.extend(host.unplugged.then(|| "disconnected".to_owned()));
-            state.extend(
-                host.cut_from
-                    .iter()
-                    .map(|other| format!("disconnected from {other}")),
-            );
-            state.extend(
-                host.blocked
-                    .iter()
-                    .map(|protocol| format!("{protocol:?} blocked").to_lowercase()),
-            );
+            for other in &host.cut_from {
+                state.push(format!("disconnected from {other}"));
+            }
+            for protocol in &host.blocked {
+                state.push(format!("{protocol:?} blocked").to_lowercase());
+            }
             vec![host.name.clone(), host.ip.to_string(), state.join(", ")]
         }),
     )

@@ -5,7 +5,7 @@ use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_core::{ContainerName, Result};
 use clap::Args;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::output::write_bytes;
 
 #[derive(Debug, Args)]

@@ -4,8 +4,8 @@ use arpanet_client::{ListedNetwork, NetworkRequest};
 use arpanet_core::{AppNet, Result, ServiceName};
 use clap::{Args, Subcommand};
 
-use super::CommandContext;
-use crate::output::table;
+use crate::context::CommandContext;
+use crate::output::{or_dash, table};
 
 #[derive(Debug, Args)]
 pub(crate) struct NetworksArgs {
@@ -34,14 +34,10 @@ pub(crate) async fn run(context: &CommandContext, args: NetworksArgs) -> Result<
     match args.command {
         None => {
             let networks = client.networks().await?;
-            context.printer.print(&networks, |networks| {
+            context.print(&networks, |networks| {
                 let row = |network: &ListedNetwork| {
-                    let driver = network.driver.as_deref().unwrap_or("-");
-                    vec![
-                        network.name.clone(),
-                        network.net.to_string(),
-                        driver.to_owned(),
-                    ]
+                    let driver = or_dash(network.driver.as_ref());
+                    vec![network.name.clone(), network.net.to_string(), driver]
                 };
                 table(&["NAME", "NETWORK", "DRIVER"], networks.iter().map(row))
             })
@@ -49,9 +45,7 @@ pub(crate) async fn run(context: &CommandContext, args: NetworksArgs) -> Result<
         Some(NetworksCommand::Create { name, net }) => {
             let request = NetworkRequest { name, net };
             let network = client.create_network(&request).await?;
-            context
-                .printer
-                .print(&network, |network| network.net.to_string())
+            context.print(&network, |network| network.net.to_string())
         }
         Some(NetworksCommand::Rm { name }) => client.remove_network(&name).await,
     }

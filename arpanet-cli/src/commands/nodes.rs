@@ -1,18 +1,17 @@
-//! `arpanet2 nodes`
+//! `arpanet2 nodes`, `addr` and `forget`
 
 use arpanet_client::ListedNode;
-use arpanet_core::Result;
+use arpanet_core::{NodeAddr, Result};
 
-use super::CommandContext;
-use crate::output::table;
+use crate::context::CommandContext;
+use crate::output::{or_dash, table};
 
-pub(crate) async fn run(context: &CommandContext) -> Result<()> {
+pub(crate) async fn list(context: &CommandContext) -> Result<()> {
     let nodes = context.client()?.nodes().await?;
-    context.printer.print(&nodes, |nodes| render(nodes))
+    context.print(&nodes, |nodes| render(nodes))
 }
 
 pub(crate) fn render(nodes: &[ListedNode]) -> String {
-    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     table(
         &[
             "ADDRESS", "NAME", "ROLE", "STATE", "ENDPOINT", "RTT", "VERSION",
@@ -26,10 +25,36 @@ pub(crate) fn render(nodes: &[ListedNode]) -> String {
                     true => format!("{}, drained", node.state),
                     false => node.state.to_string(),
                 },
-                or_dash(node.endpoint.map(|endpoint| endpoint.to_string())),
+                or_dash(node.endpoint),
                 or_dash(node.rtt_ms.map(|rtt| format!("{rtt:.2} ms"))),
                 or_dash(node.version.clone()),
             ]
         }),
     )
+}
+
+pub(crate) fn addr(context: &CommandContext, node: NodeAddr) -> Result<()> {
+    let addresses = [
+        ("overlay", node.overlay().to_string()),
+        ("docker", node.docker().to_string()),
+        ("discovery", node.discovery().to_string()),
+    ];
+    let object = serde_json::Value::from_iter(addresses.clone());
+    let rows = addresses.map(|(subnet, ip)| vec![subnet.to_owned(), ip]);
+    context.print(&object, |_| table(&["SUBNET", "ADDRESS"], rows))
+}
+
+pub(crate) async fn forget(context: &CommandContext, node: NodeAddr) -> Result<()> {
+    let removal = context.client()?.remove_node(node).await?;
+    context.print(&removal, |removal| {
+        let key = match removal.key_rotated {
+            true => "the cluster key was rotated",
+            false => {
+                "the cluster key did not change, and the removed node has it: see rekey --help"
+            }
+        };
+        format!(
+            "{node} was removed, and {key}; with the password it can join again: see passwd --help"
+        )
+    })
 }

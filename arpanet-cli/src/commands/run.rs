@@ -8,8 +8,9 @@ use arpanet_core::runtime::{
 use arpanet_core::{ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 use clap::Args;
 
-use super::{CommandContext, pull};
-use crate::output::Spinner;
+use super::pull;
+use crate::context::CommandContext;
+use crate::output::spinner;
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
@@ -133,10 +134,8 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> Result<()> {
             result => drop(result?),
         }
     }
-    let spinner = Spinner::start("starting the container");
+    let spinner = spinner("starting the container");
     let container = client.run(&spec).await;
-    spinner.finish();
-    context
-        .printer
-        .print(&container?, |container| container.name.to_string())
+    spinner.finish_and_clear();
+    context.print(&container?, |container| container.name.to_string())
 }

@@ -1,16 +1,18 @@
-//! `arpanet2 services`
+//! `arpanet2 services`, `resolve` and `register`
 
-use arpanet_client::ListedService;
-use arpanet_core::Result;
+use std::net::Ipv4Addr;
 
-use super::CommandContext;
+use arpanet_client::{ListedService, Registration};
+use arpanet_core::{Error, ErrorKind, InstanceId, Result, ServiceName, Tag};
+use clap::Args;
+use itertools::Itertools;
+
+use crate::context::CommandContext;
 use crate::output::table;
 
-pub(crate) async fn run(context: &CommandContext) -> Result<()> {
+pub(crate) async fn list(context: &CommandContext) -> Result<()> {
     let services = context.client()?.services().await?;
-    context
-        .printer
-        .print(&services, |services| render(services))
+    context.print(&services, |services| render(services))
 }
 
 /// Formats a table with a row for each instance.
@@ -33,4 +35,43 @@ pub(crate) fn render(services: &[ListedService]) -> String {
             })
         }),
     )
+}
+
+pub(crate) async fn resolve(context: &CommandContext, name: &str) -> Result<()> {
+    let addresses = context.client()?.resolve(name).await?;
+    if addresses.is_empty() {
+        let message = format!("{name} has no address");
+        return Err(Error::new(ErrorKind::NotFound, message));
+    }
+    context.print(&addresses, |addresses| addresses.iter().join("\n"))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RegisterArgs {
+    /// The service
+    service: ServiceName,
+    /// The port
+    #[arg(long, default_value_t = 0)]
+    port: u16,
+    /// The address [default: the address of this node]
+    #[arg(long)]
+    ip: Option<Ipv4Addr>,
+    /// Names within the service
+    #[arg(long, value_delimiter = ',')]
+    tags: Vec<Tag>,
+    /// The id of the instance [default: node, service, address and port]
+    #[arg(long)]
+    id: Option<InstanceId>,
+}
+
+pub(crate) async fn register(context: &CommandContext, args: RegisterArgs) -> Result<()> {
+    let registration = Registration {
+        service: args.service,
+        ip: args.ip,
+        port: args.port,
+        id: args.id,
+        tags: args.tags,
+    };
+    let id = context.client()?.register(&registration).await?;
+    context.print(&id, ToString::to_string)
 }

@@ -9,8 +9,8 @@ use std::process::ExitCode;
 
 use arpanet_core::Result;
 use arpanet_docker::DockerHostContainers;
-use arpanet_node::atomic_file::{FileModes, write_atomically};
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
+use arpanet_node::files::write_public;
 use arpanet_node::host;
 use arpanet_node::settings::{OverlayKind, StackKind};
 use clap::{Args, ValueEnum};
@@ -18,14 +18,9 @@ use serde::Serialize;
 
 use self::contexts::DockerContext;
 use self::engine::DaemonChange;
-use super::CommandContext;
 use super::doctor::{self, Finding};
+use crate::context::CommandContext;
 use crate::systemd_unit;
-
-const PUBLIC_MODES: FileModes = FileModes {
-    file: 0o644,
-    directory: 0o777,
-};
 
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
@@ -62,7 +57,7 @@ struct FileChange {
 }
 
 /// All changes to the host.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct SetupReport {
     checks: Vec<Finding>,
     changes: Vec<FileChange>,
@@ -78,30 +73,26 @@ struct SetupReport {
 /// Changes nothing if a check fails.
 pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<ExitCode> {
     let root = Path::new("/");
+    let context = &mut context.clone();
+    context.config.stack = args.stack.or(context.config.stack);
+    let mut report = SetupReport::default();
     if args.undo {
-        return undo_docker_changes(context, root, args.dry_run);
+        report.docker = engine::plan_undo(root)?;
+    } else {
+        report.checks = doctor::findings(context).await?;
+        report.missing_images = missing_images(context).await;
+        report.changes = plan_files(context, root)?;
+        if args.docker_api == DockerApiMode::Daemon {
+            report.docker =
+                Some(engine::plan(context, root).await?).filter(DaemonChange::is_needed);
+        }
+        report.contexts = contexts::plan(context).await?;
     }
-    let context = &context.with_stack(args.stack);
-    let checks = doctor::findings(context).await?;
-    let missing_images = missing_images(context).await;
-    let is_ok = checks.iter().all(Finding::is_ok);
-    let changes = plan_files(context, root)?;
-    let docker = match args.docker_api {
-        DockerApiMode::Agent => None,
-        DockerApiMode::Daemon => Some(engine::plan(context, root).await?),
-    };
-    let docker = docker.filter(DaemonChange::is_needed);
-    let report = SetupReport {
-        checks,
-        changes,
-        restart: docker.is_some() && !systemd_unit::is_systemd_running(root),
-        docker,
-        contexts: contexts::plan(context).await?,
-        missing_images,
-        done: is_ok && !args.dry_run,
-    };
+    let is_ok = report.checks.iter().all(|finding| finding.ok);
+    report.done = is_ok && !args.dry_run;
+    report.restart = report.docker.is_some() && !systemd_unit::is_systemd_running(root);
     // Printed before the changes, so that the user knows them if one fails.
-    context.printer.print(&report, render)?;
+    context.print(&report, render)?;
     if !is_ok {
         return Ok(ExitCode::FAILURE);
     }
@@ -113,7 +104,7 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
 
 async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> Result<()> {
     for change in &report.changes {
-        write_file(change)?;
+        write_public(&change.path, &change.text)?;
     }
     let unit = systemd_unit::unit_path(root);
     if report.changes.iter().any(|change| change.path == unit) {
@@ -136,8 +127,7 @@ async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> R
 /// Returns the images that the stack needs and the engine does not have. Ignores errors, which the checks report.
 async fn missing_images(context: &CommandContext) -> Vec<String> {
     let config = &context.config;
-    let overlay = config.overlay.or(config.stack.map(StackKind::overlay));
-    let needs_image = overlay == Some(OverlayKind::Weave)
+    let needs_image = config.overlay_kind() == OverlayKind::Weave
         && matches!(host::find_weaver(config.weaver.as_deref()), Ok(None));
     let image = config.weave_image();
     let engine = DockerHostContainers::new(&config.docker_config());
@@ -194,37 +184,12 @@ fn config_text(stack: Option<StackKind>) -> String {
     }
 }
 
-fn undo_docker_changes(context: &CommandContext, root: &Path, dry_run: bool) -> Result<ExitCode> {
-    let docker = engine::plan_undo(root)?;
-    let report = SetupReport {
-        checks: Vec::new(),
-        changes: Vec::new(),
-        restart: docker.is_some() && !systemd_unit::is_systemd_running(root),
-        docker,
-        contexts: Vec::new(),
-        missing_images: Vec::new(),
-        done: !dry_run,
-    };
-    context.printer.print(&report, render)?;
-    if let Some(change) = report.docker.as_ref().filter(|_| report.done) {
-        engine::apply(change, root)?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn write_file(change: &FileChange) -> Result<()> {
-    write_atomically(&change.path, change.text.as_bytes(), PUBLIC_MODES)
-}
-
 fn render(report: &SetupReport) -> String {
     let verb = |verb: &str| match report.done {
         true => verb.to_owned(),
         false => format!("would {verb}"),
     };
     let mut lines = Vec::new();
-    if !report.checks.is_empty() {
-        lines.push(doctor::render(&report.checks));
-    }
     for change in &report.changes {
         let path = change.path.display();
         lines.push(format!("{} {path}: {}", verb("write"), change.description));
@@ -250,12 +215,11 @@ fn render(report: &SetupReport) -> String {
     for image in &report.missing_images {
         lines.push(format!("{} the image {image}", verb("download")));
     }
-    if report.changes.is_empty()
-        && report.docker.is_none()
-        && report.contexts.is_empty()
-        && report.missing_images.is_empty()
-    {
+    if lines.is_empty() {
         lines.push("nothing to change".to_owned());
+    }
+    if !report.checks.is_empty() {
+        lines.insert(0, doctor::render(&report.checks));
     }
     lines.join("\n")
 }
@@ -263,21 +227,20 @@ fn render(report: &SetupReport) -> String {
 #[cfg(test)]
 mod tests {
     use arpanet_node::HostConfig;
-    use clap::Parser;
 
     use super::*;
-    use crate::args::Cli;
+    use crate::context::GlobalOptions;
 
-    fn context(options: &[&str]) -> CommandContext {
-        let cli = Cli::try_parse_from([&["arpanet2"], options, &["setup"]].concat()).unwrap();
-        CommandContext::with_config(cli.global, HostConfig::default())
+    fn context() -> CommandContext {
+        CommandContext::with_config(GlobalOptions::default(), HostConfig::default())
     }
 
     #[test]
     fn plans_no_changes_after_a_setup() {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(root.path().join("run/systemd/system")).unwrap();
-        let context = context(&["--state-dir", "/srv/my state"]);
+        let mut context = context();
+        context.config.state_dir = Some("/srv/my state".into());
         let changes = plan_files(&context, root.path()).unwrap();
         let paths: Vec<_> = changes.iter().map(|change| change.path.clone()).collect();
         let unit = systemd_unit::unit_path(root.path());
@@ -285,7 +248,7 @@ mod tests {
         assert_eq!(paths, [config, unit.clone()]);
         assert!(!systemd_unit::manages_agent(&context, root.path()));
         for change in &changes {
-            write_file(change).unwrap();
+            write_public(&change.path, &change.text).unwrap();
         }
         assert_eq!(plan_files(&context, root.path()).unwrap(), []);
         assert!(systemd_unit::manages_agent(&context, root.path()));
@@ -298,14 +261,14 @@ mod tests {
     #[test]
     fn plans_no_unit_without_systemd() {
         let root = tempfile::tempdir().unwrap();
-        let changes = plan_files(&context(&[]), root.path()).unwrap();
+        let changes = plan_files(&context(), root.path()).unwrap();
         assert_eq!(changes.len(), 1);
         assert!(changes[0].path.ends_with("config.toml"));
     }
 
     #[test]
     fn stops_only_the_agent_and_resumes_the_node() {
-        let text = systemd_unit::unit_text(&context(&[]), Path::new("/usr/bin/arpanet2"));
+        let text = systemd_unit::unit_text(&context(), Path::new("/usr/bin/arpanet2"));
         let lines: Vec<&str> = text.lines().collect();
         for line in [
             "Type=notify",

@@ -1,23 +1,253 @@
-//! `arpanet2 start`
+//! `arpanet2 boot`, `server`, `client` and `start`: the commands that start a node.
 
-use arpanet_core::Result;
-use arpanet_node::start_protocol::StartRequest;
+use std::net::{AddrParseError, SocketAddr};
+
+use arpanet_core::addr::UNDERLAY_PORT;
+use arpanet_core::roster::Role;
+use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
+use arpanet_node::settings::{
+    DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind, StackKind, TunnelMode,
+};
+use arpanet_node::start_protocol::{NodeSpec, StartRequest, StartTask};
+use arpanet_weave::RouterPassword;
 use clap::Args;
 
-use super::CommandContext;
-use super::boot::start_agent;
+use crate::context::{CommandContext, require_root};
+use crate::error_output::usage_error;
+use crate::launch;
 use crate::output::print_message;
+use crate::password::{PasswordOptions, read_new_password, read_password};
 
 #[derive(Debug, Args)]
-pub(crate) struct StartArgs {
+pub(crate) struct BootArgs {
+    /// The address of this node, A.B
+    address: NodeAddr,
+    /// The password of the new cluster, or - to read it from standard input. Without it, you are asked for a password
+    pub(crate) password: Option<String>,
+    #[command(flatten)]
+    password_options: PasswordOptions,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Arguments of `server` and `client`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct JoinArgs {
+    /// The address of this node, A.B
+    pub(crate) address: NodeAddr,
+    /// SEED-ADDR SEED-IP: address and IP of a boot or server node. The password can precede them; - reads it from standard input.
+    /// Without --password-file and ARPANET2_PASSWORD, you are asked for it
+    #[arg(required = true, num_args = 2..=3, value_names = ["SEED-ADDR", "SEED-IP"])]
+    pub(crate) positional: Vec<String>,
+    /// Take over the address of a node that is down
+    #[arg(long)]
+    pub(crate) replace: bool,
+    #[command(flatten)]
+    pub(crate) password: PasswordOptions,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Options of a new node.
+#[derive(Debug, Clone, Args)]
+struct NodeOptions {
+    /// The name of the node [default: the host name]
+    #[arg(long, env = "ARPANET2_NAME")]
+    name: Option<NodeName>,
+    /// The address at which other nodes reach this one, if it is behind NAT
+    #[arg(long, value_name = "IP[:PORT]", env = "ARPANET2_ADVERTISE")]
+    advertise: Option<String>,
+    /// The port for joins (TCP), gossip and the WireGuard implementation of the agent (UDP) [default: 51820]
+    #[arg(long, env = "ARPANET2_PORT")]
+    port: Option<u16>,
+    /// The container runtime [default: docker if its engine is installed, otherwise process]
+    #[arg(long, value_enum, env = "ARPANET2_RUNTIME")]
+    runtime: Option<RuntimeKind>,
+    /// A set of backends; --overlay, --discovery and --runtime take precedence [default: embedded]
+    #[arg(long, value_enum, env = "ARPANET2_STACK")]
+    stack: Option<StackKind>,
+    /// The overlay network; all nodes need the same [default: wireguard]
+    #[arg(long, value_enum, env = "ARPANET2_OVERLAY")]
+    overlay: Option<OverlayKind>,
+    /// The WireGuard implementation [default: auto]
+    #[arg(long, value_enum, env = "ARPANET2_TUNNEL")]
+    tunnel: Option<TunnelMode>,
+    /// The password of an existing weave network to join; uses the weave router of this host if one is running
+    #[arg(
+        long,
+        value_name = "PASSWORD",
+        env = "ARPANET2_WEAVE_PASSWORD",
+        hide_env_values = true
+    )]
+    weave_password: Option<String>,
+    /// The service discovery; all nodes need the same [default: gossip]
+    #[arg(long, value_enum, env = "ARPANET2_DISCOVERY")]
+    discovery: Option<DiscoveryKind>,
+    /// The DNS server for service names [default: watch]
+    #[arg(long, value_enum, env = "ARPANET2_DNS")]
+    dns: Option<DnsKind>,
     /// Stay in the foreground
     #[arg(long)]
     foreground: bool,
 }
 
-pub(crate) fn run(context: &CommandContext, args: &StartArgs) -> Result<()> {
+pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
+    let node = node_spec(context, args.address, &args.node)?;
+    let password = read_new_password(args.password.as_deref(), &args.password_options)?;
+    let request = StartRequest {
+        task: StartTask::Boot { node },
+        password: Some(password),
+    };
+    let operation = format!("booting {}", args.address);
+    start_agent(context, &request, args.node.foreground, &operation)?;
+    print_message(format!("node {} is up", args.address));
+    Ok(())
+}
+
+pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Result<()> {
+    let (password, seed, seed_ip) = match args.positional.as_slice() {
+        [password, seed, ip] => (Some(password.as_str()), seed, ip),
+        [_, seed] if seed.parse::<NodeAddr>().is_ok() => {
+            return Err(usage_error(
+                format!("the IP of the seed {seed} is missing"),
+                "it follows the address of the seed, as in arpanet2 server 0.2 0.1 192.168.8.120",
+            ));
+        }
+        [seed, ip] => (None, seed, ip),
+        _ => {
+            return Err(usage_error(
+                "the address and IP of the seed are missing",
+                "use arpanet2 server A.B SEED-ADDR SEED-IP, such as arpanet2 server 0.2 0.1 192.168.8.120",
+            ));
+        }
+    };
+    let node = node_spec(context, args.address, &args.node)?;
+    let seed = seed.parse()?;
+    let endpoint = parse_endpoint(seed_ip, node.settings.port)?;
+    if seed == args.address {
+        return Err(usage_error(
+            format!("{seed} is both this node and its seed"),
+            "the first address is for this node, and the second one is the address of the seed",
+        ));
+    }
+    let password = read_password(password, &args.password)?;
+    let request = StartRequest {
+        task: StartTask::Join {
+            node,
+            role,
+            seed,
+            endpoint,
+            replace: args.replace,
+        },
+        password: Some(password),
+    };
+    let operation = format!("joining as {}", args.address);
+    start_agent(context, &request, args.node.foreground, &operation)?;
+    print_message(format!("node {} is up", args.address));
+    Ok(())
+}
+
+pub(crate) fn resume(context: &CommandContext, foreground: bool) -> Result<()> {
     let request = StartRequest::RESUME;
-    start_agent(context, &request, args.foreground, "resuming the node")?;
+    start_agent(context, &request, foreground, "resuming the node")?;
     print_message("the node is up");
     Ok(())
+}
+
+/// Starts the agent and waits until its node can be used. In the foreground, returns only after an error.
+fn start_agent(
+    context: &CommandContext,
+    request: &StartRequest,
+    foreground: bool,
+    operation: &str,
+) -> Result<()> {
+    require_root("start a node")?;
+    if foreground {
+        return Err(launch::exec_agent(context, request));
+    }
+    launch::start_in_background(context, request, operation)
+}
+
+/// Combines flags, configuration and defaults.
+fn node_spec(
+    context: &CommandContext,
+    address: NodeAddr,
+    options: &NodeOptions,
+) -> Result<NodeSpec> {
+    let config = &context.config;
+    // All flags take precedence over the configuration. In both, a single backend takes precedence over the stack.
+    let stack = options.stack;
+    let overlay = options.overlay.or(stack.map(StackKind::overlay));
+    let discovery = options.discovery.or(stack.map(StackKind::discovery));
+    let runtime = options.runtime.or(stack.and_then(StackKind::runtime));
+    let settings = NodeSettings {
+        port: options.port.or(config.port).unwrap_or(UNDERLAY_PORT),
+        overlay: overlay.unwrap_or(config.overlay_kind()),
+        discovery: discovery.unwrap_or(config.discovery_kind()),
+        runtime: runtime.unwrap_or(config.runtime_kind()),
+        dns: options.dns.or(config.dns).unwrap_or_default(),
+        tunnel: options.tunnel.or(config.tunnel).unwrap_or_default(),
+        weave_password: options.weave_password.as_deref().map(RouterPassword::new),
+    };
+    check_conflicts(options, &settings)?;
+    let advertise = options.advertise.as_ref().or(config.advertise.as_ref());
+    let advertise = advertise.map(|text| parse_endpoint(text, settings.port));
+    let name = match (&options.name, &config.name) {
+        (Some(name), _) => name.clone(),
+        (None, Some(name)) => name.parse()?,
+        (None, None) => host_name()?.parse()?,
+    };
+    Ok(NodeSpec {
+        address,
+        name,
+        advertise: advertise.transpose()?,
+        settings,
+    })
+}
+
+/// Rejects options that the selected backends cannot use.
+fn check_conflicts(options: &NodeOptions, settings: &NodeSettings) -> Result<()> {
+    if settings.dns == DnsKind::Consul && settings.discovery != DiscoveryKind::Consul {
+        return Err(usage_error(
+            "--dns consul requires the service discovery consul",
+            "add --discovery consul, or use --dns watch",
+        ));
+    }
+    match (settings.overlay, options.weave_password.as_deref()) {
+        (OverlayKind::Weave, _) if options.tunnel.is_some() => Err(usage_error(
+            "--tunnel requires the overlay wireguard",
+            "remove --tunnel, or add --overlay wireguard",
+        )),
+        (OverlayKind::Wireguard, Some(_)) => Err(usage_error(
+            "--weave-password requires the overlay weave",
+            "add --overlay weave",
+        )),
+        (_, Some("")) => Err(usage_error(
+            "the password of the weave network is empty",
+            "arpanet2 cannot join a weave network without a password, because it is not encrypted",
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn host_name() -> Result<String> {
+    nix::unistd::gethostname()
+        .map(|name| name.to_string_lossy().into_owned())
+        .map_err(|source| {
+            Error::new(ErrorKind::Internal, "could not read the host name")
+                .with_hint("choose a name for the node with --name")
+                .with_source(source)
+        })
+}
+
+/// Parses `IP` or `IP:PORT`.
+fn parse_endpoint(text: &str, default_port: u16) -> Result<SocketAddr> {
+    text.parse::<SocketAddr>()
+        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, default_port)))
+        .map_err(|source: AddrParseError| {
+            let message = format!("{text:?} is not an IP address");
+            Error::new(ErrorKind::InvalidInput, message)
+                .with_hint("use IP or IP:PORT, such as 192.168.8.120 or 192.168.8.120:51820")
+                .with_source(source)
+        })
 }

@@ -4,11 +4,12 @@ use std::fmt::Write;
 
 use arpanet_core::Result;
 
-use super::{CommandContext, nodes, services};
+use super::{nodes, services};
+use crate::context::CommandContext;
 
 pub(crate) async fn run(context: &CommandContext) -> Result<()> {
     let status = context.client()?.status().await?;
-    context.printer.print(&status, |status| {
+    context.print(&status, |status| {
         let tunnel = status.stack.tunnel.as_ref();
         let tunnel = tunnel.map_or_else(String::new, |kind| format!(" ({kind})"));
         let mut text = format!(

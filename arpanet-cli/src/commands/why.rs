@@ -5,7 +5,7 @@ use arpanet_core::why::StepOutcome;
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
 
-use super::CommandContext;
+use crate::context::CommandContext;
 use crate::output::table;
 
 #[derive(Debug, Args)]
@@ -22,7 +22,7 @@ pub(crate) async fn run(context: &CommandContext, args: WhyArgs) -> Result<()> {
         to: args.to,
     };
     let diagnosis = context.client()?.diagnose(&query).await?;
-    context.printer.print(&diagnosis, render)?;
+    context.print(&diagnosis, render)?;
     if diagnosis.is_reachable {
         return Ok(());
     }

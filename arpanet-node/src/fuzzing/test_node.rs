@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use arpanet_client::Shutdown;
 use arpanet_core::admission::{Password, Seed};
 use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, Discovery, Error, ErrorKind, KeyValue, NodeAddr, Overlay, Runtime};
@@ -14,8 +13,9 @@ use axum::Router;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-use crate::api::{self, ApiState};
+use crate::api;
 use crate::dns::ClusterDns;
+use crate::node_builder::NodeParts;
 use crate::operator_state::OperatorState;
 use crate::overlay::RouterHost;
 use crate::paths::Paths;
@@ -23,9 +23,8 @@ use crate::paths::Paths;
 /// Node 0.1 of a cluster of two nodes.
 pub(super) struct SimulatedNode {
     world: World,
-    state: ApiState,
+    state: NodeParts,
     store: Arc<dyn KeyValue>,
-    _shutdown_requests: mpsc::Receiver<Shutdown>,
     _second_node: Cluster,
     _directory: TempDir,
 }
@@ -80,28 +79,26 @@ impl SimulatedNode {
             DnsConfig::default(),
             Arc::new(NoRouter),
             Arc::new(host.runtime()),
+            false,
         );
-        let (shutdown_requests, receiver) = mpsc::channel(1);
-        let state = ApiState {
+        let state = NodeParts {
             cluster,
             dns: Arc::new(dns),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),
-            tunnel: None,
+            wireguard: None,
             docker_networks: None,
-            shutdown_requests,
         };
         Self {
             world,
             state,
             store,
-            _shutdown_requests: receiver,
             _second_node: second_node,
             _directory: directory,
         }
     }
 
     pub(super) fn router(&self) -> Router {
-        api::router(self.state.clone())
+        api::router(self.state.clone(), mpsc::channel(1).0)
     }
 
     pub(super) async fn wait_until_idle(&self) {

@@ -8,7 +8,8 @@ use arpanet_core::{AppAddr, Cluster, ContainerName, Error, ErrorKind};
 use axum::Json;
 use axum::extract::{Path, State};
 
-use crate::api::{ApiResult, ApiState};
+use crate::api_error::ApiResult;
+use crate::node_builder::NodeParts;
 
 pub(crate) async fn attach(
     State(cluster): State<Cluster>,
@@ -35,7 +36,7 @@ pub(crate) async fn detach(
 }
 
 pub(crate) async fn expose(
-    State(state): State<ApiState>,
+    State(state): State<NodeParts>,
     Path(subnet): Path<HideableSubnet>,
 ) -> ApiResult<()> {
     state.operator_state.expose(&state.cluster, subnet).await?;
@@ -43,7 +44,7 @@ pub(crate) async fn expose(
 }
 
 pub(crate) async fn hide(
-    State(state): State<ApiState>,
+    State(state): State<NodeParts>,
     Path(subnet): Path<HideableSubnet>,
 ) -> ApiResult<()> {
     state.operator_state.hide(&state.cluster, subnet).await?;

@@ -3,12 +3,13 @@
 use arpanet_client::{ListedNode, NodeRemoval, Shutdown};
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr};
-use axum::Json;
 use axum::extract::{Path, State};
+use axum::{Extension, Json};
+use tokio::sync::mpsc;
 
-use crate::api::{ApiResult, ApiState};
+use crate::api_error::ApiResult;
 
-pub(crate) fn to_listed_node(node: NodeStatus) -> ListedNode {
+fn to_listed_node(node: NodeStatus) -> ListedNode {
     ListedNode {
         address: node.address,
         name: node.name,
@@ -64,10 +65,10 @@ pub(crate) async fn undrain(
 }
 
 pub(crate) async fn shut_down(
-    State(state): State<ApiState>,
+    Extension(requests): Extension<mpsc::Sender<Shutdown>>,
     Json(shutdown): Json<Shutdown>,
 ) -> ApiResult<()> {
     // Fails if an earlier request is being processed, which has the same effect.
-    let _ = state.shutdown_requests.try_send(shutdown);
+    let _ = requests.try_send(shutdown);
     Ok(Json(()))
 }

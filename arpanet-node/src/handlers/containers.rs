@@ -1,6 +1,5 @@
 //! Containers of the node, their logs, and commands in them.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
@@ -21,7 +20,7 @@ use futures_util::stream;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use crate::api::{ApiError, ApiResult};
+use crate::api_error::{ApiError, ApiResult};
 
 pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedContainer>> {
     let mut containers = cluster.runtime()?.list().await?;
@@ -33,10 +32,7 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
             .map(NetRequest::Addr)
             .collect();
         // Values of environment variables can be secrets.
-        container.spec.env.0 = std::mem::take(&mut container.spec.env.0)
-            .into_keys()
-            .map(|name| (name, String::new()))
-            .collect::<BTreeMap<_, _>>();
+        container.spec.env.0.values_mut().for_each(String::clear);
     }
     let containers = containers.into_iter().map(|container| ListedContainer {
         combined_health: health.remove(&container.name),
@@ -129,14 +125,11 @@ pub(crate) async fn exec(
             Err(error) => tracing::debug!(%error, "a client disconnected before its command ran"),
         }
     });
-    Ok((
-        StatusCode::SWITCHING_PROTOCOLS,
-        [
-            (header::CONNECTION, "upgrade"),
-            (header::UPGRADE, UPGRADE_PROTOCOL),
-        ],
-    )
-        .into_response())
+    let headers = [
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, UPGRADE_PROTOCOL),
+    ];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
 /// Relays both directions until the command ends or the client disconnects.

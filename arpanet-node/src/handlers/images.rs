@@ -3,21 +3,16 @@
 use arpanet_client::{ErrorReport, PullEvent};
 use arpanet_core::Cluster;
 use arpanet_core::runtime::{Pull, PullRequest};
+use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
-use axum::{Json, Router};
 use futures_util::stream;
 
 use super::json_lines;
-use crate::api::ApiError;
+use crate::api_error::ApiError;
 
-pub(crate) fn router() -> Router<Cluster> {
-    Router::new().route("/pull", post(pull))
-}
-
-async fn pull(
+pub(crate) async fn pull(
     State(cluster): State<Cluster>,
     Json(request): Json<PullRequest>,
 ) -> Result<Response, ApiError> {

@@ -7,7 +7,7 @@ use arpanet_join::PasswordHash;
 use axum::Json;
 use axum::extract::State;
 
-use crate::api::ApiResult;
+use crate::api_error::ApiResult;
 
 pub(crate) async fn rotate(State(cluster): State<Cluster>) -> ApiResult<KeyRotation> {
     let written = cluster.rekey().await.map_err(explain_unsupported)?;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::json_lines;
-use crate::api::{ApiError, ApiResult};
+use crate::api_error::{ApiError, ApiResult};
 
 /// Time until the lock of a failed agent expires.
 const SESSION_TTL: Duration = Duration::from_secs(10);
@@ -112,12 +112,9 @@ async fn lock(
     let key: Key = query.key.parse()?;
     let store = Arc::clone(store(&cluster)?);
     let session = store.open_session(SESSION_TTL).await?;
-    let (events, receiver) = mpsc::channel(1);
+    let (events, mut receiver) = mpsc::channel(1);
     tokio::spawn(hold_lock(store, key, session, events));
-    let events = stream::unfold(receiver, async |mut receiver| {
-        let event: LockEvent = receiver.recv().await?;
-        Some((event, receiver))
-    });
+    let events = stream::poll_fn(move |context| receiver.poll_recv(context));
     Ok(json_lines(events).into_response())
 }
 

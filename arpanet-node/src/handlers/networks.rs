@@ -6,9 +6,10 @@ use arpanet_core::{Cluster, ServiceName};
 use axum::Json;
 use axum::extract::{Path, State};
 
-use crate::api::{ApiResult, ApiState};
+use crate::api_error::ApiResult;
+use crate::node_builder::NodeParts;
 
-pub(crate) async fn list(State(state): State<ApiState>) -> ApiResult<Vec<ListedNetwork>> {
+pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<ListedNetwork>> {
     let named = state.cluster.networks().into_iter();
     let named = named.map(|network| ListedNetwork {
         name: network.name.to_string(),

@@ -9,7 +9,8 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use serde::Deserialize;
 
-use crate::api::{ApiResult, ApiState};
+use crate::api_error::ApiResult;
+use crate::node_builder::NodeParts;
 
 pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedService>> {
     let instances = cluster.instances().await?;
@@ -19,44 +20,29 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
 /// Groups instances by service. Adds the reasons for failed health checks of this node.
 pub(crate) fn to_listed_services(
     cluster: &Cluster,
-    instances: Vec<Instance>,
+    mut instances: Vec<Instance>,
 ) -> Vec<ListedService> {
-    let mut services = group_by_service(instances);
     let failures = cluster.unhealthy();
-    let instances = services
-        .iter_mut()
-        .flat_map(|service| &mut service.instances);
-    let local = instances.filter(|instance| instance.node == cluster.local_node());
-    for instance in local.filter(|instance| instance.health == Health::Critical) {
-        instance.reason = failures.get(&instance.ip).map(ToString::to_string);
-    }
-    services
-}
-
-fn group_by_service(mut instances: Vec<Instance>) -> Vec<ListedService> {
+    let to_listed = |instance: &Instance| ListedInstance {
+        id: instance.id.clone(),
+        ip: instance.ip,
+        port: instance.port,
+        node: instance.node,
+        health: instance.health,
+        reason: failures
+            .get(&instance.ip)
+            .filter(|_| {
+                instance.node == cluster.local_node() && instance.health == Health::Critical
+            })
+            .map(ToString::to_string),
+    };
     instances.sort_by(|a, b| (&a.service, &a.id).cmp(&(&b.service, &b.id)));
-    let mut services: Vec<ListedService> = Vec::new();
-    for instance in instances {
-        let listed = ListedInstance {
-            id: instance.id,
-            ip: instance.ip,
-            port: instance.port,
-            node: instance.node,
-            health: instance.health,
-            reason: None,
-        };
-        match services
-            .last_mut()
-            .filter(|service| service.name == instance.service)
-        {
-            Some(service) => service.instances.push(listed),
-            None => services.push(ListedService {
-                name: instance.service,
-                instances: vec![listed],
-            }),
-        }
-    }
-    services
+    let groups = instances.chunk_by(|a, b| a.service == b.service);
+    let services = groups.map(|instances| ListedService {
+        name: instances[0].service.clone(),
+        instances: instances.iter().map(to_listed).collect(),
+    });
+    services.collect()
 }
 
 pub(crate) async fn summarize(State(cluster): State<Cluster>) -> ApiResult<Vec<ServiceSummary>> {
@@ -69,14 +55,14 @@ pub(crate) struct ResolveQuery {
 }
 
 pub(crate) async fn resolve(
-    State(state): State<ApiState>,
+    State(state): State<NodeParts>,
     Query(query): Query<ResolveQuery>,
 ) -> ApiResult<Vec<Ipv4Addr>> {
     Ok(Json(state.dns.resolve(&query.name).await?))
 }
 
 pub(crate) async fn register(
-    State(state): State<ApiState>,
+    State(state): State<NodeParts>,
     Json(registration): Json<Registration>,
 ) -> ApiResult<InstanceId> {
     let operator_state = &state.operator_state;
@@ -87,7 +73,7 @@ pub(crate) async fn register(
 }
 
 pub(crate) async fn deregister(
-    State(state): State<ApiState>,
+    State(state): State<NodeParts>,
     Path(id): Path<InstanceId>,
 ) -> ApiResult<()> {
     state.operator_state.deregister(&state.cluster, &id).await?;

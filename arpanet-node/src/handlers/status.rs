@@ -1,34 +1,32 @@
 //! The status of the node and its cluster.
 
-use arpanet_client::{ListedNode, NodeSummary, StackInfo, Status};
+use arpanet_client::{NodeSummary, StackInfo, Status};
 use arpanet_core::{Error, ErrorKind};
+use arpanet_wireguard::TunnelKind;
 use axum::Json;
 use axum::extract::State;
 
-use crate::api::{ApiResult, ApiState};
-use crate::handlers::cluster::to_listed_node;
+use crate::api_error::ApiResult;
+use crate::handlers::cluster::list_nodes;
 use crate::handlers::services::to_listed_services;
+use crate::node_builder::NodeParts;
 
-pub(crate) async fn read(State(state): State<ApiState>) -> ApiResult<Status> {
+pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let cluster = &state.cluster;
     let membership = cluster
         .membership()
         .await
         .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
     let catalog = cluster.catalog().await?;
-    let nodes: Vec<ListedNode> = cluster
-        .nodes()
-        .await?
-        .into_iter()
-        .map(to_listed_node)
-        .collect();
+    let Json(nodes) = list_nodes(State(cluster.clone())).await?;
     let mut advice = Vec::new();
     if cluster.discovery().name() == "consul" {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
         advice.extend(consul_advice(servers));
     }
     advice.extend(state.dns.advice());
-    let tunnel = state.tunnel.as_ref();
+    let wireguard = state.wireguard.as_ref();
+    let tunnel = wireguard.and_then(|overlay| overlay.transport().tunnel_kind());
     Ok(Json(Status {
         node: NodeSummary {
             address: membership.local_node.node,
@@ -38,9 +36,10 @@ pub(crate) async fn read(State(state): State<ApiState>) -> ApiResult<Status> {
         ready: true,
         stack: StackInfo {
             overlay: cluster.overlay().name().to_owned(),
-            tunnel: tunnel
-                .and_then(|tunnel| tunnel.tunnel_kind())
-                .map(str::to_owned),
+            tunnel: tunnel.map(|kind| match kind {
+                TunnelKind::Kernel => "kernel".to_owned(),
+                _ => "user".to_owned(),
+            }),
             discovery: cluster.discovery().name().to_owned(),
             runtime: cluster
                 .runtime()

@@ -7,13 +7,13 @@ use arpanet_client::{Diagnosis, WhyQuery};
 use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::Container;
 use arpanet_core::why::{self, NetworkSnapshot, StepOutcome, TraceStage, TraceStep};
-use arpanet_core::{AppNet, Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::Namespace;
 use arpanet_router::Pinger;
 use axum::Json;
 use axum::extract::{Query, State};
 
-use crate::api::ApiResult;
+use crate::api_error::ApiResult;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first packet can get lost while it establishes a connection.
@@ -115,12 +115,8 @@ async fn resolve_receiver(
     if !is_service && let Some(ip) = resolve_address(cluster, snapshot, text).await? {
         return Ok((Vec::new(), Some(ip)));
     }
-    let net = network_of(snapshot, from);
+    let net = snapshot.claims.get(&from).and_then(|claim| claim.net());
     Ok(why::trace_name(text, net, &instances))
-}
-
-fn network_of(snapshot: &NetworkSnapshot, ip: Ipv4Addr) -> Option<AppNet> {
-    snapshot.claims.get(&ip)?.net()
 }
 
 /// Pings the receiver from the namespace of the sender if that is on this node.

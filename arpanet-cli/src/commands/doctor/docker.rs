@@ -9,11 +9,11 @@ use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork};
 use arpanet_netlink::{
     Link, Namespace, TransportProtocol, process_using_address, process_using_port,
 };
-use arpanet_node::settings::{RuntimeKind, StackKind};
+use arpanet_node::settings::RuntimeKind;
 use ipnet::Ipv4Net;
 
 use super::Finding;
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 
 /// The oldest supported version.
 const MIN_MAJOR_VERSION: u32 = 20;
@@ -24,11 +24,7 @@ const PLAINTEXT_API_PORT: u16 = 2375;
 /// Returns no findings if the configuration selects another runtime, or if no engine is installed.
 pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     let config = context.config.docker_config();
-    let runtime = context.config.stack.and_then(StackKind::runtime);
-    let is_configured = context.config.runtime.or(runtime) == Some(RuntimeKind::Docker);
-    if context.config.runtime == Some(RuntimeKind::Process)
-        || !(is_configured || config.socket.exists())
-    {
+    if context.config.runtime_kind() != RuntimeKind::Docker {
         return Ok(Vec::new());
     }
     let info = match EngineInfo::fetch(&config).await {
@@ -130,24 +126,18 @@ fn check_networks(networks: &[EngineNetwork], app_networks: &[AppNet]) -> Vec<Fi
                 .map(SystemSubnet::cidr)
                 .find(|net| overlap(*net, *subnet));
             let net = app_networks.iter().find(|net| overlap(net.cidr(), *subnet));
-            findings.push(match (system_subnet, net) {
-                (Some(system_subnet), _) => Finding::fail(
-                    "networks",
-                    format!("the Docker network {name}, {subnet}, overlaps the system subnet {system_subnet}"),
-                    hint,
-                ),
-                (_, Some(net)) => Finding::fail(
-                    "networks",
-                    format!("the Docker network {name}, {subnet}, overlaps the application network {net}"),
-                    hint,
-                ),
-                _ => Finding::note(
-                    "networks",
-                    format!(
-                        "the Docker network {name}, {subnet}, hides that part of the overlay from this host"
-                    ),
-                    hint,
-                ),
+            let subject = format!("the Docker network {name}, {subnet},");
+            let conflict = system_subnet.map(|net| format!("the system subnet {net}"));
+            let conflict = conflict.or(net.map(|net| format!("the application network {net}")));
+            findings.push(match conflict {
+                Some(other) => {
+                    Finding::fail("networks", format!("{subject} overlaps {other}"), hint)
+                }
+                None => {
+                    let message =
+                        format!("{subject} hides that part of the overlay from this host");
+                    Finding::note("networks", message, hint)
+                }
             });
         }
     }
@@ -234,10 +224,7 @@ async fn check_mtu() -> Result<Vec<Finding>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn render_findings(findings: &[Finding]) -> String {
-        super::super::render(findings)
-    }
+    use crate::commands::doctor::render;
 
     fn network(driver: &str, subnet: &str) -> EngineNetwork {
         let json = serde_json::json!({ "name": "shop", "driver": driver, "subnets": [subnet] });
@@ -247,9 +234,8 @@ mod tests {
     #[test]
     fn distinguishes_conflicting_and_shadowing_networks() {
         let app_networks = ["10.1.0.0/16".parse().unwrap()];
-        let check = |driver, subnet| {
-            render_findings(&check_networks(&[network(driver, subnet)], &app_networks))
-        };
+        let check =
+            |driver, subnet| render(&check_networks(&[network(driver, subnet)], &app_networks));
         assert!(check("bridge", "172.18.0.0/16").starts_with("ok"));
         assert!(check("arpanet", "10.1.0.0/16").starts_with("ok"));
         assert!(check("bridge", "10.7.0.0/24").starts_with("note"));
@@ -270,6 +256,6 @@ mod tests {
         ] {
             assert!(finding.hint.is_some(), "{finding:?}");
         }
-        assert!(check_version("20.10.24").is_ok() && check_version("27.1.0-rc1").is_ok());
+        assert!(check_version("20.10.24").ok && check_version("27.1.0-rc1").ok);
     }
 }

@@ -3,12 +3,12 @@
 use arpanet_core::Result;
 use arpanet_docker::DockerHostContainers;
 use arpanet_netlink::{Link, Namespace, TransportProtocol, process_using_port};
-use arpanet_node::settings::{OverlayKind, StackKind};
+use arpanet_node::settings::OverlayKind;
 use arpanet_node::state_files::{NodeState, read_json};
 use arpanet_node::{WEAVE_BRIDGE, host};
 
 use super::Finding;
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 
 /// The ports of weave routers.
 const WEAVE_PORTS: [(TransportProtocol, &str, u16); 3] = [
@@ -23,24 +23,14 @@ const OWN_PORTS: [&str; 3] = ["arpanet-weave", "vethwe-bridge", "vethwe-datapath
 /// Returns no findings if weave is not the overlay network.
 pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
     let member: Option<NodeState> = read_json(&context.paths().node_file()).unwrap_or_default();
-    let overlay = match member {
-        Some(member) => Some(member.settings.overlay),
-        None => {
-            let config = &context.config;
-            config.overlay.or(config.stack.map(StackKind::overlay))
-        }
-    };
-    if overlay != Some(OverlayKind::Weave) {
+    let overlay = member.map(|member| member.settings.overlay);
+    if overlay.unwrap_or(context.config.overlay_kind()) != OverlayKind::Weave {
         return Ok(Vec::new());
     }
     let mut findings = vec![check_router(context).await];
     for (transport, name, port) in WEAVE_PORTS {
-        findings.push(check_port(
-            name,
-            port,
-            process_using_port(transport, port),
-            is_running,
-        ));
+        let process = process_using_port(transport, port);
+        findings.push(check_port(name, port, process, is_running));
     }
     let links = Namespace::current()?.netlink()?.links().await?;
     findings.push(check_bridge_ports(&links));
@@ -147,15 +137,15 @@ mod tests {
             net.set_master(name, Some(WEAVE_BRIDGE)).await.unwrap();
         }
         let finding = check_bridge_ports(&net.links().await.unwrap());
-        assert!(finding.is_ok(), "{finding:?}");
+        assert!(finding.ok, "{finding:?}");
         let text = super::super::render(&[finding]);
         assert!(text.starts_with("note weave: vethwepl7 on"), "{text}");
-        assert!(check_bridge_ports(&[]).is_ok());
+        assert!(check_bridge_ports(&[]).ok);
     }
 
     #[test]
     fn names_the_process_that_uses_a_port() {
-        assert!(check_port("tcp", 6783, None::<&str>, false).is_ok());
+        assert!(check_port("tcp", 6783, None::<&str>, false).ok);
         let text = super::super::render(&[check_port("tcp", 6783, Some("weaver (7)"), false)]);
         assert!(
             text.contains("weaver (7)") && text.contains("hint: "),

@@ -2,29 +2,23 @@
 //!
 //! Their certificates are symbolic links to files that the agent renews, and that only root can read.
 
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::addr::DOCKER_TLS_PORT;
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{NodeAddr, Result};
 use arpanet_node::Paths;
-use arpanet_node::atomic_file::{FileModes, write_atomically};
-use arpanet_node::state_files::{read_json, remove_file, write_json};
+use arpanet_node::files::{create_dir, file_error, remove_dir, remove_file, write_public};
+use arpanet_node::state_files::{read_json, write_json};
 use serde::Serialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 use crate::docker_login::docker_config_dir;
 
 /// The service of all Docker APIs.
 const DOCKER_SERVICE: &str = "docker";
-
-const PUBLIC_MODES: FileModes = FileModes {
-    file: 0o644,
-    directory: 0o755,
-};
 
 /// A context that is missing or outdated.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -65,15 +59,12 @@ pub(super) fn write(contexts: &[DockerContext], paths: &Paths) -> Result<()> {
     written.dedup();
     write_json(&paths.docker_contexts_file(), &written)?;
     for context in contexts {
-        context.create_links(paths).map_err(|source| {
-            let message = format!("could not write the Docker context {}", context.name);
-            Error::new(ErrorKind::Internal, message).with_source(source)
-        })?;
-        write_atomically(
-            &context.metadata_file(),
-            context.metadata().as_bytes(),
-            PUBLIC_MODES,
-        )?;
+        for (link, target) in context.certificate_links(paths) {
+            create_dir(link.parent().unwrap_or(&link), 0o700)?;
+            remove_file(&link)?;
+            symlink(target, &link).map_err(file_error("create", &link))?;
+        }
+        write_public(&context.metadata_file(), &context.metadata())?;
     }
     Ok(())
 }
@@ -82,13 +73,7 @@ pub(super) fn write(contexts: &[DockerContext], paths: &Paths) -> Result<()> {
 pub(crate) fn remove(paths: &Paths) -> Result<()> {
     let written: Vec<PathBuf> = read_json(&paths.docker_contexts_file())?.unwrap_or_default();
     for directory in written {
-        match std::fs::remove_dir_all(&directory) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                let message = format!("could not remove {}", directory.display());
-                return Err(Error::new(ErrorKind::Internal, message).with_source(source));
-            }
-            _ => {}
-        }
+        remove_dir(&directory)?;
         // The parents are `meta` or `tls`, `contexts`, and the directory of the Docker client.
         for parent in directory.ancestors().skip(1).take(3) {
             if std::fs::remove_dir(parent).is_err() {
@@ -110,8 +95,7 @@ impl DockerContext {
 
     /// The directories with its metadata and its certificates.
     fn directories(&self) -> [PathBuf; 2] {
-        let hash = Sha256::digest(&self.name);
-        let id: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = format!("{:x}", Sha256::digest(&self.name));
         ["meta", "tls"].map(|kind| self.contexts_dir.join(kind).join(&id))
     }
 
@@ -145,22 +129,6 @@ impl DockerContext {
             && links.iter().all(|(link, target)| {
                 std::fs::read_link(link).is_ok_and(|current| current == *target)
             })
-    }
-
-    fn create_links(&self, paths: &Paths) -> io::Result<()> {
-        for (link, target) in self.certificate_links(paths) {
-            if let Some(directory) = link.parent() {
-                std::fs::DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(directory)?;
-            }
-            match std::fs::remove_file(&link) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => symlink(target, link)?,
-            }
-        }
-        Ok(())
     }
 }
 

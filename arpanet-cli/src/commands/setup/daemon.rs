@@ -7,7 +7,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use itertools::Itertools;
 use serde_json::{Map, Value};
+use similar::TextDiff;
 
 const DNS: &str = "dns";
 const SEARCH: &str = "dns-search";
@@ -38,7 +40,12 @@ pub(super) fn merge(
     let mut search = match before.get(SEARCH) {
         None => Vec::new(),
         Some(Value::Array(search)) => search.clone(),
-        Some(other) => return Err(not_a_list(path, SEARCH, other)),
+        Some(other) => {
+            return Err(invalid_file(
+                path,
+                &format!("has {other} instead of a list for {SEARCH}"),
+            ));
+        }
     };
     if !search.contains(&wanted.search.as_str().into()) {
         search.push(wanted.search.as_str().into());
@@ -73,48 +80,27 @@ pub(super) fn restore(path: &Path, text: &str, backup: Option<&str>) -> Result<O
 
 /// Returns the settings that are also on the command line of the daemon, which does not start with both (moby/moby 25471).
 pub(super) fn keys_on_command_line(command_line: &[String]) -> Vec<&'static str> {
-    let is_on_command_line = |key: &&str| {
-        command_line.iter().any(|word| {
-            let word = word.trim_start_matches('-');
-            word == *key
-                || word
-                    .strip_prefix(*key)
-                    .is_some_and(|rest| rest.starts_with('='))
-        })
-    };
-    KEYS.into_iter().filter(is_on_command_line).collect()
+    let is_present = |key: &&str| option_value(command_line, key).is_some();
+    KEYS.into_iter().filter(is_present).collect()
+}
+
+/// Returns the text after `--NAME=`, or the word after `--NAME`, which is empty at the end.
+pub(super) fn option_value<'a>(command_line: &'a [String], name: &str) -> Option<&'a str> {
+    command_line.iter().enumerate().find_map(|(index, word)| {
+        match word.trim_start_matches('-').strip_prefix(name)? {
+            "" => Some(command_line.get(index + 1).map_or("", String::as_str)),
+            rest => rest.strip_prefix('='),
+        }
+    })
 }
 
 /// Formats removed lines with `-`, added ones with `+`, and unchanged ones with a space.
 pub(super) fn difference(before: &str, after: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
-    // `common[row][column]` is the length of the longest common subsequence of the remaining lines.
-    let mut common = vec![vec![0_usize; new.len() + 1]; old.len() + 1];
-    for (row, line) in old.iter().enumerate().rev() {
-        for (column, other) in new.iter().enumerate().rev() {
-            common[row][column] = match line == other {
-                true => common[row + 1][column + 1] + 1,
-                false => common[row + 1][column].max(common[row][column + 1]),
-            };
-        }
-    }
-    let (mut row, mut column) = (0, 0);
-    let mut lines = Vec::new();
-    while row < old.len() || column < new.len() {
-        if row < old.len() && column < new.len() && old[row] == new[column] {
-            lines.push(format!("  {}", old[row]));
-            (row, column) = (row + 1, column + 1);
-        } else if row < old.len()
-            && (column == new.len() || common[row + 1][column] >= common[row][column + 1])
-        {
-            lines.push(format!("- {}", old[row]));
-            row += 1;
-        } else {
-            lines.push(format!("+ {}", new[column]));
-            column += 1;
-        }
-    }
-    lines.join("\n")
+    TextDiff::from_slices(&old, &new)
+        .iter_all_changes()
+        .map(|change| format!("{} {}", change.tag(), change.value()))
+        .join("\n")
 }
 
 fn read(path: &Path, text: &str) -> Result<Map<String, Value>> {
@@ -122,29 +108,20 @@ fn read(path: &Path, text: &str) -> Result<Map<String, Value>> {
         // Docker treats an empty file like an empty object.
         return Ok(Map::new());
     }
-    let invalid = |message: String| {
-        Error::new(ErrorKind::Corrupt, message)
-            .with_hint("correct the file first; dockerd --validate --config-file FILE checks it")
-    };
     match serde_json::from_str(text) {
         Ok(Value::Object(map)) => Ok(map),
-        Ok(_) => Err(invalid(format!(
-            "{} does not contain a JSON object",
-            path.display()
-        ))),
-        Err(error) => Err(invalid(format!(
-            "{} is not valid JSON, at line {}, column {}",
-            path.display(),
-            error.line(),
-            error.column()
-        ))
-        .with_source(error)),
+        Ok(_) => Err(invalid_file(path, "does not contain a JSON object")),
+        Err(error) => {
+            let (line, column) = (error.line(), error.column());
+            let problem = format!("is not valid JSON, at line {line}, column {column}");
+            Err(invalid_file(path, &problem).with_source(error))
+        }
     }
 }
 
-fn not_a_list(path: &Path, key: &str, value: &Value) -> Error {
-    let message = format!("{}: {key:?} is {value} instead of a list", path.display());
-    Error::new(ErrorKind::Corrupt, message).with_hint("correct the file first")
+fn invalid_file(path: &Path, problem: &str) -> Error {
+    Error::new(ErrorKind::Corrupt, format!("{} {problem}", path.display()))
+        .with_hint("correct the file first; dockerd --validate --config-file FILE checks it")
 }
 
 /// Formats JSON with the indentation of `original`.
@@ -171,14 +148,14 @@ fn write(map: &Map<String, Value>, original: &str) -> Result<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     fn path() -> &'static Path {
         Path::new("/etc/docker/daemon.json")
     }
 
-    fn settings() -> DaemonSettings {
+    pub(crate) fn settings() -> DaemonSettings {
         DaemonSettings {
             dns: "172.17.0.1".parse().unwrap(),
             search: "service.consul".to_owned(),

@@ -4,24 +4,19 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::{Error, ErrorKind, Result, Runtime};
 use arpanet_docker::{DockerRuntime, EngineInfo};
-use arpanet_node::atomic_file::{FileModes, write_atomically};
+use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use serde::Serialize;
 
 use super::daemon::{self, DaemonSettings};
-use crate::commands::CommandContext;
+use crate::context::CommandContext;
 use crate::systemd_unit;
 
 /// The default path, relative to the root directory.
 const CONFIG_FILE: &str = "etc/docker/daemon.json";
-/// The suffix of the backup. An empty backup means that the file did not exist.
-const BACKUP_SUFFIX: &str = ".before-arpanet2";
+/// The additional extension of the backup. An empty backup means that the file did not exist.
+const BACKUP_EXTENSION: &str = "before-arpanet2";
 const PID_FILE: &str = "run/docker.pid";
 const DOCKER_UNIT: &str = "docker";
-
-const PUBLIC_MODES: FileModes = FileModes {
-    file: 0o644,
-    directory: 0o755,
-};
 
 /// A change of `daemon.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -137,16 +132,16 @@ pub(super) fn apply(change: &DaemonChange, root: &Path) -> Result<bool> {
     let backup = backup_path(&change.path);
     if change.backup == BackupAction::Create {
         let text = read(&change.path)?.unwrap_or_default();
-        write_atomically(&backup, text.as_bytes(), PUBLIC_MODES)?;
+        write_public(&backup, &text)?;
     }
     if !change.difference.is_empty() {
         match &change.after {
-            Some(text) => write_atomically(&change.path, text.as_bytes(), PUBLIC_MODES)?,
-            None => remove(&change.path)?,
+            Some(text) => write_public(&change.path, text)?,
+            None => remove_file(&change.path)?,
         }
     }
     if change.backup == BackupAction::Remove {
-        remove(&backup)?;
+        remove_file(&backup)?;
     }
     if !systemd_unit::is_systemd_running(root) {
         return Ok(false);
@@ -158,73 +153,32 @@ pub(super) fn apply(change: &DaemonChange, root: &Path) -> Result<bool> {
 }
 
 fn backup_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(BACKUP_SUFFIX);
-    name.into()
+    path.with_added_extension(BACKUP_EXTENSION)
 }
 
 fn daemon_command_line(root: &Path) -> Vec<String> {
     let read = || -> Option<Vec<String>> {
         let pid = std::fs::read_to_string(root.join(PID_FILE)).ok()?;
         let line = std::fs::read(root.join("proc").join(pid.trim()).join("cmdline")).ok()?;
-        let words = line.split(|byte| *byte == 0);
-        Some(
-            words
-                .map(|word| String::from_utf8_lossy(word).into_owned())
-                .collect(),
-        )
+        let line = String::from_utf8_lossy(&line);
+        Some(line.split('\0').map(str::to_owned).collect())
     };
     read().unwrap_or_default()
 }
 
 fn config_path(root: &Path, command_line: &[String]) -> PathBuf {
-    let mut words = command_line.iter();
-    let configured = words.by_ref().find_map(|word| {
-        let word = word.trim_start_matches('-');
-        match word.strip_prefix("config-file") {
-            Some("") => Some(None),
-            Some(value) => value.strip_prefix('=').map(|value| Some(value.to_owned())),
-            None => None,
-        }
-    });
-    let configured = configured.and_then(|value| value.or_else(|| words.next().cloned()));
-    match configured {
-        Some(path) => root.join(path.trim_start_matches('/')),
-        None => root.join(CONFIG_FILE),
-    }
+    let path = daemon::option_value(command_line, "config-file").unwrap_or(CONFIG_FILE);
+    root.join(path.trim_start_matches('/'))
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(source) => {
-            let message = format!("could not read {}", path.display());
-            Err(Error::new(ErrorKind::Corrupt, message).with_source(source))
-        }
-    }
-}
-
-fn remove(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            let message = format!("could not remove {}", path.display());
-            Err(Error::new(ErrorKind::Internal, message).with_source(source))
-        }
-        _ => Ok(()),
-    }
+    if_exists(std::fs::read_to_string(path)).map_err(file_error("read", path))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::daemon::tests::settings;
     use super::*;
-
-    fn settings() -> DaemonSettings {
-        DaemonSettings {
-            dns: "172.17.0.1".parse().unwrap(),
-            search: "service.consul".to_owned(),
-        }
-    }
 
     fn file(root: &Path) -> PathBuf {
         root.join(CONFIG_FILE)

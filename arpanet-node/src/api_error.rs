@@ -1,5 +1,4 @@
-//! Converts errors of the HTTP framework, such as unknown paths and invalid bodies, into an [`ErrorReport`]. So clients can parse
-//! all errors of the API.
+//! Converts all errors of the API into an [`ErrorReport`], also those of the HTTP framework, such as unknown paths and invalid bodies.
 
 use arpanet_client::ErrorReport;
 use arpanet_core::{Error, ErrorKind};
@@ -11,7 +10,38 @@ use axum::response::{IntoResponse, Response};
 /// Longer explanations of the framework are omitted.
 const MAX_REASON_BYTES: usize = 1_000;
 
-/// Returns successful responses and JSON unchanged.
+/// An error as an HTTP response with an [`ErrorReport`].
+#[derive(Debug)]
+pub(crate) struct ApiError(Error);
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let status = match self.0.kind() {
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::AlreadyExists | ErrorKind::Conflict => StatusCode::CONFLICT,
+            ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
+            ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
+            ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            ErrorKind::Exhausted => StatusCode::INSUFFICIENT_STORAGE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (status, Json(ErrorReport::from(&self.0))).into_response()
+    }
+}
+
+/// The result of a handler that returns JSON.
+pub(crate) type ApiResult<T> = Result<Json<T>, ApiError>;
+
+/// Converts the errors of the HTTP framework. Returns successful responses and JSON unchanged.
 pub(crate) async fn report_errors_as_json(response: Response) -> Response {
     let status = response.status();
     let is_error = status.is_client_error() || status.is_server_error();

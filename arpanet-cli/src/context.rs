@@ -1,0 +1,101 @@
+//! The global options, the settings of the host, and the client of its agent.
+
+use std::path::PathBuf;
+
+use arpanet_client::NodeClient;
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::{HostConfig, Paths};
+use clap::Args;
+use serde::Serialize;
+
+use crate::output::print_result;
+
+/// Options of all commands.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct GlobalOptions {
+    /// Print results as JSON
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// Read this configuration instead of /etc/arpanet2/config.toml
+    #[arg(long, global = true, value_name = "FILE", env = "ARPANET2_CONFIG")]
+    pub(crate) config: Option<PathBuf>,
+    /// The directory for persistent state [default: /var/lib/arpanet2]
+    #[arg(long, global = true, value_name = "DIR", env = "ARPANET2_STATE_DIR")]
+    pub(crate) state_dir: Option<PathBuf>,
+    /// The directory for sockets [default: /run/arpanet2]
+    #[arg(long, global = true, value_name = "DIR", env = "ARPANET2_RUN_DIR")]
+    pub(crate) run_dir: Option<PathBuf>,
+}
+
+/// The options and settings that all commands share.
+#[derive(Debug, Clone)]
+pub(crate) struct CommandContext {
+    pub(crate) global: GlobalOptions,
+    /// The settings of the host, with the directories of `global`.
+    pub(crate) config: HostConfig,
+}
+
+impl CommandContext {
+    pub(crate) fn new(global: GlobalOptions) -> Result<Self> {
+        let config = HostConfig::load(global.config.as_deref())?;
+        Ok(Self::with_config(global, config))
+    }
+
+    pub(crate) fn with_config(global: GlobalOptions, mut config: HostConfig) -> Self {
+        config.state_dir = global.state_dir.clone().or(config.state_dir);
+        config.run_dir = global.run_dir.clone().or(config.run_dir);
+        Self { global, config }
+    }
+
+    /// Prints a result as JSON, or as the text that `to_text` returns. An empty text prints nothing.
+    pub(crate) fn print<T: Serialize + ?Sized>(
+        &self,
+        result: &T,
+        to_text: impl FnOnce(&T) -> String,
+    ) -> Result<()> {
+        let text = match self.global.json {
+            true => serde_json::to_string_pretty(result).map_err(|source| {
+                let message = "could not convert the result to JSON";
+                Error::new(ErrorKind::Internal, message).with_source(source)
+            })?,
+            false => to_text(result),
+        };
+        match text.is_empty() {
+            true => Ok(()),
+            false => print_result(text.trim_end_matches('\n')),
+        }
+    }
+
+    pub(crate) fn paths(&self) -> Paths {
+        self.config.paths()
+    }
+
+    /// Creates a client for the agent of this host.
+    pub(crate) fn client(&self) -> Result<NodeClient> {
+        NodeClient::new(self.paths().socket())
+    }
+}
+
+/// Fails for users other than root. `operation` completes the sentence "only root can".
+pub(crate) fn require_root(operation: &str) -> Result<()> {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let message = format!("only root can {operation}");
+    Err(Error::new(ErrorKind::PermissionDenied, message).with_hint("try it with sudo"))
+}
+
+#[cfg(test)]
+impl CommandContext {
+    /// Serves the images and the key-value store of a cluster until the test ends. The directory contains the socket.
+    pub(crate) fn serve(cluster: arpanet_core::Cluster) -> (Self, tempfile::TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let mut context = Self::with_config(GlobalOptions::default(), HostConfig::default());
+        context.config.run_dir = Some(directory.path().to_owned());
+        let listener = tokio::net::UnixListener::bind(context.paths().socket()).unwrap();
+        let router: axum::Router = arpanet_node::cluster_router(cluster);
+        tokio::spawn(axum::serve(listener, router).into_future());
+        (context, directory)
+    }
+}

@@ -1,0 +1,58 @@
+//! File operations whose errors name the path. All of them fail as [`file_error`] describes.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::file::replace_file_durably;
+
+/// Returns a function that converts an I/O error to "could not VERB PATH".
+///
+/// The kind is [`ErrorKind::Exhausted`] if the disk is full, [`ErrorKind::PermissionDenied`], or [`ErrorKind::Internal`].
+pub fn file_error(verb: &str, path: &Path) -> impl Fn(io::Error) -> Error {
+    move |source| {
+        let kind = match source.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::Exhausted,
+            io::ErrorKind::PermissionDenied => ErrorKind::PermissionDenied,
+            _ => ErrorKind::Internal,
+        };
+        Error::new(kind, format!("could not {verb} {}", path.display())).with_source(source)
+    }
+}
+
+/// Converts the error for a missing file to `None`.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Creates a directory and its missing parents. The umask reduces the mode.
+pub fn create_dir(path: &Path, mode: u32) -> Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
+    created.map_err(file_error("create", path))
+}
+
+/// Writes a file that all users can read. It is durable when this returns, and unchanged after an error.
+pub fn write_public(path: &Path, text: &str) -> Result<()> {
+    create_dir(path.parent().unwrap_or(path), 0o755)?;
+    replace_file_durably(path, text.as_bytes(), 0o644).map_err(file_error("write", path))
+}
+
+/// Removes a file if it exists.
+pub fn remove_file(path: &Path) -> Result<()> {
+    if_exists(fs::remove_file(path)).map_err(file_error("remove", path))?;
+    Ok(())
+}
+
+/// Removes a directory with its content if it exists. A mount point remains, without content.
+pub fn remove_dir(path: &Path) -> Result<()> {
+    let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+    match if_exists(fs::remove_dir_all(path)) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy && is_empty() => Ok(()),
+        result => result.map(drop).map_err(file_error("remove", path)),
+    }
+}

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::thread;
 
-use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab, shared_directory, wait_for};
+use crate::test_lab::{
+    BINARY, SEED, TestLab, shared_directory, wait_for, wait_for_success, wait_for_text,
+};
 
 /// Writes the content and source of each datagram on UDP port 9999 to a file.
 const LISTEN: &str = "
@@ -49,14 +51,12 @@ for _ in range(50):
 /// Runs a Python program in a container on `node1`.
 fn run_python(lab: &TestLab, container: &str, program: &str, args: &[&str]) {
     let command = [BINARY, "exec", container, "--", "python3", "-c", program];
-    let output = lab.try_run_args("node1", &[&command, args].concat());
-    assert!(output.is_success(), "{container}: {output:?}");
+    lab.run_args("node1", &[&command, args].concat());
 }
 
 /// A container that records the datagrams that it receives.
 struct Listener<'a> {
     lab: &'a TestLab,
-    host: &'a str,
     file: String,
 }
 
@@ -66,21 +66,14 @@ impl<'a> Listener<'a> {
         let run = [
             BINARY, "run", "--name", name, "--net", addr, "--", "python3", "-c", LISTEN, &file,
         ];
-        let output = lab.try_run_args(host, &run);
-        assert!(output.is_success(), "{output:?}");
-        let listener = Self { lab, host, file };
-        wait_for(
-            name,
-            || listener.received(),
-            |received| received.starts_with("ready"),
-        );
+        lab.run_args(host, &run);
+        let listener = Self { lab, file };
+        wait_for_text("ready", || listener.received());
         listener
     }
 
     fn received(&self) -> String {
-        self.lab
-            .try_run(self.host, &format!("cat {}", self.file))
-            .out
+        std::fs::read_to_string(&self.file).unwrap_or_default()
     }
 
     /// Sends datagrams from a container to this one until one arrives.
@@ -89,7 +82,7 @@ impl<'a> Listener<'a> {
             run_python(self.lab, container, SPOOF, &[source, target, content]);
             self.received()
         };
-        wait_for(content, send, |received| received.contains(content));
+        wait_for_text(content, send);
     }
 }
 
@@ -156,24 +149,17 @@ fn containers_cannot_forge_addresses() {
 
     // Containers share no link, so forged ARP messages reach no other container.
     let find_link = "ip -o link | sed -n 's/^[0-9]*: \\(ap[^@:]*\\).*/\\1/p' | head -n 1";
-    let link = lab.try_run_args(
-        "node1",
-        &[BINARY, "exec", "red", "--", "sh", "-c", find_link],
-    );
-    assert!(link.out.starts_with("ap"), "{link:?}");
-    let claimed = [
+    let link = lab.run_args("node1", &[BINARY, "exec", "red", "sh", "-c", find_link]);
+    assert!(link.starts_with("ap"), "{link}");
+    let args = [
+        &link,
         "10.1.0.21",
         "10.1.0.12",
         "10.2.0.12",
         "169.254.1.1",
         "10.255.0.1",
     ];
-    run_python(
-        &lab,
-        "red",
-        SPOOF_ARP,
-        &[&[&link.out[..]], &claimed[..]].concat(),
-    );
+    run_python(&lab, "red", SPOOF_ARP, &args);
     for (container, target) in [
         ("pink", "10.1.0.12"),
         ("blue", "10.2.0.12"),
@@ -205,7 +191,7 @@ fn containers_cannot_read_the_files_of_the_agent() {
     }
     // The containers of the README work nevertheless.
     let ping = || lab.try_arpanet2("node1", "exec c1 -- ping -c1 web.service.consul");
-    wait_for("the service", ping, ProcessOutput::is_success);
+    wait_for_success(ping);
     let fetch = "import urllib.request as r; r.urlopen('http://web.service.consul/').read()";
     run_python(&lab, "c1", fetch, &[]);
 }
@@ -245,11 +231,9 @@ fn a_flood_from_another_host_does_not_prevent_joins() {
     let started = directory.path().join("started");
     let args = ["python3", "-c", FLOOD, SEED, started.to_str().unwrap()];
     thread::scope(|threads| {
-        let flood = threads.spawn(|| lab.try_run_args("node3", &args));
+        threads.spawn(|| lab.run_args("node3", &args));
         wait_for("the flood", || started.exists(), |exists| *exists);
         lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED}"));
-        let flood = flood.join().unwrap();
-        assert!(flood.is_success(), "{flood:?}");
     });
     let nodes = lab.arpanet2("node1", "nodes");
     assert!(nodes.contains("0.2") && !nodes.contains("0.14"), "{nodes}");

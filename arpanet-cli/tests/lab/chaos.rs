@@ -20,6 +20,8 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use arpanet_node::settings::RuntimeKind;
+
 use self::clocks::HostClocks;
 use self::comparison::{
     ExpectedState, HostView, WEB_SERVICE, claimant_name, container_name, contested_address,
@@ -29,8 +31,8 @@ use self::faulty_network::FaultyNetwork;
 use self::plan::{Action, ChaosPlan, HOSTS, NODES, Round, SMALL_DISK_HOST};
 use self::secrets::{contains_secret, secrets_in};
 use crate::footprint::HostFootprint;
-use crate::observation::{catalog, query_dns, query_status, router_links};
-use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab};
+use crate::observation::{catalog, in_parallel, query_dns, query_status, router_links};
+use crate::test_lab::{BINARY, SEED, TestLab};
 
 const STATE: &str = "/var/lib/arpanet2";
 const PASSWORD: &str = "Apples-and-nothing-else";
@@ -50,47 +52,18 @@ const LONG_RUN: (u64, usize) = (1, 60);
 
 #[test]
 fn hosts_recover_from_random_faults() {
-    if let Some(lab) = TestLab::start(HOSTS.len() as u8) {
-        let clocks = HostClocks::new(&HOSTS);
-        run_chaos(
-            lab,
-            clocks,
-            false,
-            SHORT_RUN,
-            LOAD_FACTOR,
-            "hosts_recover_from",
-        );
-    }
+    run_chaos(RuntimeKind::Process, SHORT_RUN, LOAD_FACTOR);
 }
 
 #[test]
 fn engines_recover_from_random_faults() {
-    if let Some(lab) = TestLab::start_with_docker(HOSTS.len() as u8) {
-        run_chaos(
-            lab,
-            None,
-            true,
-            SHORT_RUN_WITH_DOCKER,
-            LOAD_FACTOR,
-            "engines",
-        );
-    }
+    run_chaos(RuntimeKind::Docker, SHORT_RUN_WITH_DOCKER, LOAD_FACTOR);
 }
 
 #[test]
 #[ignore = "needs an idle machine for minutes: just chaos-lab"]
 fn hosts_recover_within_three_seconds() {
-    if let Some(lab) = TestLab::start(HOSTS.len() as u8) {
-        let clocks = HostClocks::new(&HOSTS);
-        run_chaos(
-            lab,
-            clocks,
-            false,
-            LONG_RUN,
-            1,
-            "hosts_recover_within -- --ignored",
-        );
-    }
+    run_chaos(RuntimeKind::Process, LONG_RUN, 1);
 }
 
 /// Returns seed and number of steps from `ARPANET_CHAOS_LAB`.
@@ -100,29 +73,15 @@ fn configured_run() -> Option<(u64, usize)> {
     Some((seed.parse().unwrap(), steps.parse().unwrap()))
 }
 
-/// Prints the command that repeats a failed run.
-struct ChaosReplayHint(String);
-
-impl Drop for ChaosReplayHint {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!("to repeat this run: {}", self.0);
-        }
-    }
-}
-
-fn run_chaos(
-    lab: TestLab,
-    clocks: Option<HostClocks>,
-    has_engines: bool,
-    default_run: (u64, usize),
-    load_factor: u32,
-    test_filter: &str,
-) {
+fn run_chaos(runtime: RuntimeKind, default_run: (u64, usize), load_factor: u32) {
+    let has_engines = runtime == RuntimeKind::Docker;
+    let (lab, clocks) = match has_engines {
+        true => (TestLab::start_with_docker(HOSTS.len() as u8), None),
+        false => (TestLab::start(HOSTS.len() as u8), HostClocks::new(&HOSTS)),
+    };
+    let Some(lab) = lab else { return };
     let (seed, steps) = configured_run().unwrap_or(default_run);
-    let _hint = ChaosReplayHint(format!(
-        "ARPANET_CHAOS_LAB={seed}:{steps} cargo test -p arpanet-cli --test lab chaos::{test_filter}"
-    ));
+    eprintln!("ARPANET_CHAOS_LAB={seed}:{steps} repeats this run");
     let plan = ChaosPlan::new(seed, steps);
     let switch = lab.hosts.switch_namespace().unwrap();
     let mut run = LabChaosRun {
@@ -155,11 +114,7 @@ fn run_chaos(
         run.run_round(round);
     }
     run.check_secrets();
-    for host in plan
-        .rounds
-        .last()
-        .map_or(&[][..], |round| &round.start_order)
-    {
+    for host in &plan.rounds.last().unwrap().start_order {
         run.arpanet2(*host, "reset");
     }
     for (host, footprint) in HOSTS.into_iter().zip(&footprints) {
@@ -191,7 +146,8 @@ struct LabChaosRun {
 }
 
 impl LabChaosRun {
-    fn try_arpanet2(&mut self, host: usize, line: &str) -> ProcessOutput {
+    /// Returns whether the command has succeeded. Prints its output otherwise.
+    fn try_arpanet2(&mut self, host: usize, line: &str) -> bool {
         let uses_other_build = host % 2 == 1 && self.start_count % 2 == 1;
         let other_build = self.other_build.as_ref().filter(|_| uses_other_build);
         let program = other_build.map_or(BINARY.to_owned(), |path| path.display().to_string());
@@ -205,18 +161,12 @@ impl LabChaosRun {
         if !output.is_success() {
             eprintln!("{}: {line}: {output:?}", HOSTS[host]);
         }
-        output
+        output.is_success()
     }
 
     fn arpanet2(&mut self, host: usize, line: &str) {
-        let output = self.try_arpanet2(host, line);
-        let log = || self.lab.log(HOSTS[host]);
-        assert!(
-            output.is_success(),
-            "{}: {line}: {output:?}\n{}",
-            HOSTS[host],
-            log()
-        );
+        let is_success = self.try_arpanet2(host, line);
+        assert!(is_success, "{line}: {}", self.lab.log(HOSTS[host]));
     }
 
     fn create_cluster(&mut self) {
@@ -289,7 +239,7 @@ impl LabChaosRun {
                 self.lab.shell(HOSTS[host], &format!("kill -CONT {pid}"));
             }
             Action::StopAgent(host) if self.has_agent(host) => {
-                let is_stopped = self.try_arpanet2(host, "stop").is_success();
+                let is_stopped = self.try_arpanet2(host, "stop");
                 self.stopped_agents.extend(is_stopped.then_some(host));
             }
             Action::PowerOff(host) => {
@@ -358,7 +308,7 @@ impl LabChaosRun {
         self.start_engine(HOSTS[host]);
         if self.stopped_agents.contains(&host) {
             self.start_count += 1;
-            if self.try_arpanet2(host, "start").is_success() {
+            if self.try_arpanet2(host, "start") {
                 self.stopped_agents.remove(&host);
             }
         }
@@ -367,15 +317,12 @@ impl LabChaosRun {
     fn toggle_service(&mut self, host: usize, slot: usize) {
         let name = service_name(host, slot);
         if self.expected.services.contains(&(host, slot)) {
-            if self
-                .try_arpanet2(host, &format!("deregister {name}"))
-                .is_success()
-            {
+            if self.try_arpanet2(host, &format!("deregister {name}")) {
                 self.expected.services.remove(&(host, slot));
             }
         } else {
             let register = format!("register {name} --port 80 --id {name}");
-            if self.try_arpanet2(host, &register).is_success() {
+            if self.try_arpanet2(host, &register) {
                 self.expected.services.insert((host, slot));
             }
         }
@@ -384,10 +331,7 @@ impl LabChaosRun {
     fn toggle_container(&mut self, host: usize, slot: usize) {
         let name = container_name(host, slot);
         if self.expected.containers.contains(&(host, slot)) {
-            if self
-                .try_arpanet2(host, &format!("rm -f {name}"))
-                .is_success()
-            {
+            if self.try_arpanet2(host, &format!("rm -f {name}")) {
                 self.expected.containers.remove(&(host, slot));
             }
         } else if self.run_container(host, &name, "10.1.0.0/16") {
@@ -400,11 +344,8 @@ impl LabChaosRun {
         if !claims.contains(&host) {
             let net = format!("{}/16", contested_address(address));
             if self.run_container(host, &claimant_name(host, address), &net) {
-                self.expected
-                    .claims
-                    .entry(address)
-                    .or_default()
-                    .insert(host);
+                let claims = self.expected.claims.entry(address).or_default();
+                claims.insert(host);
             }
         }
     }
@@ -418,7 +359,7 @@ impl LabChaosRun {
         let run = format!(
             "run {image}--net {net} --service {WEB_SERVICE} --port 80 --restart always --name {name} -- {CONTAINER_COMMAND}"
         );
-        self.try_arpanet2(host, &run).is_success()
+        self.try_arpanet2(host, &run)
     }
 
     /// Removes all containers with contested addresses, including those that have lost their address.
@@ -472,15 +413,7 @@ impl LabChaosRun {
     /// Queries all running nodes at the same time.
     fn query_views(&self) -> Result<BTreeMap<usize, HostView>, String> {
         let hosts = (0..HOSTS.len()).filter(|host| self.has_agent(*host));
-        thread::scope(|threads| {
-            let queries: Vec<_> = hosts
-                .map(|host| (host, threads.spawn(move || query_view(&self.lab, host))))
-                .collect();
-            let views = queries.into_iter();
-            views
-                .map(|(host, query)| Ok((host, query.join().unwrap()?)))
-                .collect()
-        })
+        in_parallel(hosts, |host| Ok((host, query_view(&self.lab, host)?)))
     }
 
     /// Checks that no command, log or process list contains the password or a secret of the state files.
@@ -503,19 +436,14 @@ impl LabChaosRun {
 
 fn query_view(lab: &TestLab, host: usize) -> Result<HostView, String> {
     let status = query_status(lab, HOSTS[host])?;
-    let nodes = status["nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|node| {
-            let [address, name, role, state] = ["address", "name", "role", "state"]
-                .map(|key| node[key].as_str().unwrap_or_default().to_owned());
-            (address, (format!("{name} {role}"), state))
-        });
+    let nodes = status.nodes.iter().map(|node| {
+        let identity = format!("{} {}", node.name, node.role);
+        (node.address.to_string(), (identity, node.state.to_string()))
+    });
     Ok(HostView {
-        key: status["key"].as_u64().filter(|key| *key != 0),
+        key: (status.key != 0).then_some(status.key),
         nodes: nodes.collect(),
-        catalog: catalog(&status)?,
+        catalog: catalog(&status),
         dns: query_dns(lab, HOSTS[host], NODES[host], dns_names())?,
         links: router_links(lab, HOSTS[host])?,
     })

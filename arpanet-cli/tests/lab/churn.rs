@@ -20,7 +20,8 @@ use self::plan::{
 };
 use crate::footprint::HostFootprint;
 use crate::observation::{
-    ContainerAddress, catalog, query_dns, query_json, query_status, query_text, router_links,
+    ContainerAddress, catalog, in_parallel, query_dns, query_json, query_status, query_text,
+    router_links,
 };
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab};
 
@@ -58,27 +59,13 @@ fn all_views_agree_after_five_minutes_with_200_containers() {
     run_churn(size, IDLE_TIMEOUT);
 }
 
-/// Prints how to repeat a failed run.
-struct ChurnReplayHint(u64);
-
-impl Drop for ChurnReplayHint {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!(
-                "ARPANET_CHURN={0} or `just churn {0}` repeats this plan",
-                self.0
-            );
-        }
-    }
-}
-
 fn run_churn(size: PlanSize, timeout: Duration) {
     let Some(lab) = TestLab::start_with_docker(HOSTS.len() as u8) else {
         return;
     };
     let seed = std::env::var("ARPANET_CHURN").ok();
     let seed = seed.map_or(1, |seed| seed.parse().unwrap());
-    let _hint = ChurnReplayHint(seed);
+    eprintln!("ARPANET_CHURN={seed} repeats this plan");
     let plan = ChurnPlan::new(seed, size);
     // Containers of one engine continue to run without it.
     lab.enable_live_restore("node2");
@@ -261,7 +248,9 @@ fn wait_for_agreement(
 ) -> Vec<HostView> {
     let started = Instant::now();
     loop {
-        let (lines, views) = match query_views(lab, containers) {
+        let query = |host| query_view(lab, host, containers);
+        let views: Result<Vec<_>, _> = in_parallel(0..HOSTS.len(), query);
+        let (lines, views) = match views {
             Ok(views) => (differences(containers, &views), views),
             Err(error) => (vec![error], Vec::new()),
         };
@@ -298,24 +287,9 @@ fn check_connectivity(lab: &TestLab, plan: &ChurnPlan, views: &[HostView]) {
     );
     for (host, view) in HOSTS.iter().zip(views) {
         let (container, _) = view.links.first().unwrap();
-        let failed = lab.try_run_args(host, &[DOCKER, "exec", container, "sh", "-c", &ping]);
-        assert_eq!(
-            (failed.code, &failed.out[..]),
-            (Some(0), ""),
-            "{host}: {failed:?}"
-        );
+        let failed = lab.run_args(host, &[DOCKER, "exec", container, "sh", "-c", &ping]);
+        assert_eq!(failed, "", "{host}");
     }
-}
-
-/// Queries all hosts at the same time.
-fn query_views(lab: &TestLab, containers: &[ContainerConfig]) -> Result<Vec<HostView>, String> {
-    thread::scope(|threads| {
-        let queries: Vec<_> = (0..HOSTS.len())
-            .map(|host| threads.spawn(move || query_view(lab, host, containers)))
-            .collect();
-        let views = queries.into_iter().map(|query| query.join().unwrap());
-        views.collect()
-    })
 }
 
 fn query_view(
@@ -340,14 +314,14 @@ fn query_view(
         let aliases = words.filter(|word| word.starts_with(ALIAS_PREFIX));
         view.aliases.extend(aliases.map(str::to_owned));
     }
-    let driver = query_json(lab, host, "cat /var/lib/arpanet2/driver.json")?;
+    let driver: serde_json::Value = query_json(lab, host, "cat /var/lib/arpanet2/driver.json")?;
     let endpoints = driver["endpoints"].as_object().into_iter().flatten();
     view.driver_addresses = endpoints
         .filter_map(|(_, endpoint)| endpoint["addr"].as_str()?.split('/').next()?.parse().ok())
         .collect();
     view.links = router_links(lab, host)?;
     view.container_addresses = container_addresses(lab, host, &pids)?;
-    view.catalog = catalog(&query_status(lab, host)?)?;
+    view.catalog = catalog(&query_status(lab, host)?);
     view.catalog.retain(|entry| !entry.container.is_empty());
     let names: BTreeSet<String> = containers.iter().flat_map(dns_names).collect();
     view.dns = query_dns(lab, host, NODES[index], names)?;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::test_lab::{BINARY, TestLab, wait_for, wait_for_within};
+use itertools::Itertools;
+
+use crate::test_lab::{BINARY, TestLab, wait_for, wait_for_eq, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -36,11 +38,7 @@ fn lists_nodes_and_resolves_services_on_all_hosts(lab: TestLab) {
         "0.14 node3 client alive 192.168.8.122:51820",
     ];
     for host in HOSTS {
-        wait_for(
-            "all nodes",
-            || nodes(&lab, host),
-            |nodes| *nodes == expected,
-        );
+        wait_for_eq(expected, || nodes(&lab, host));
     }
     let status = || lab.status("node1");
     wait_for("round-trip times", status, |status| {
@@ -125,8 +123,7 @@ fn rejoins_after_a_power_failure_with_another_address(lab: TestLab) {
     // Its container runs again.
     lab.arpanet2("node1", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     let fetch = format!("exec c1 -- {BINARY} fetch http://web.service.consul/");
-    let page = || lab.try_arpanet2("node1", &fetch).out;
-    wait_for("the service", page, |page| page == "hello from w1");
+    wait_for_eq("hello from w1", || lab.try_arpanet2("node1", &fetch).out);
 }
 
 test_each_stack!(reset_restores_the_host, 2);
@@ -150,9 +147,7 @@ fn reset_restores_the_host(lab: TestLab) {
                 .is_some_and(|path| path.starts_with("/tmp/"))
         };
         let lines = listing.lines().filter(|line| !is_inherited(line));
-        let mut lines: Vec<String> = lines.map(str::to_owned).collect();
-        lines.sort();
-        lines
+        lines.sorted().join("\n")
     };
     let before = ["node1", "node2"].map(|host| LISTINGS.map(|command| list(host, command)));
     lab.create_cluster();
@@ -163,11 +158,7 @@ fn reset_restores_the_host(lab: TestLab) {
     for (host, before) in ["node1", "node2"].into_iter().zip(&before) {
         for (command, before) in LISTINGS.into_iter().zip(before) {
             // The agent's process ends shortly after the command.
-            wait_for(
-                &format!("{host}: {command} is {before:?}"),
-                || list(host, command),
-                |now| now == before,
-            );
+            wait_for_eq(before.as_str(), || list(host, command));
         }
     }
 }

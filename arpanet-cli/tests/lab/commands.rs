@@ -4,7 +4,7 @@ use std::process::Command;
 
 use arpanet_client::ErrorReport;
 
-use crate::test_lab::{BINARY, ProcessOutput, TestLab, wait_for};
+use crate::test_lab::{BINARY, ProcessOutput, TestLab, assert_contains, wait_for, wait_for_eq};
 
 #[test]
 fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
@@ -22,14 +22,13 @@ fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
     // `attach` adds a container to a second network.
     let ping = || lab.try_arpanet2("node2", &format!("exec c1 -- ping -c1 -W1 {web}"));
     let rejected = ping();
-    assert!(rejected.out.contains("Packet filtered"), "{rejected:?}");
+    assert_contains(&rejected.out, &["Packet filtered"]);
     let addr = lab.arpanet2("node2", "attach c1 10.3.0.0/16");
     assert!(addr.starts_with("10.3.") && addr.ends_with("/16"), "{addr}");
     assert_eq!(lab.arpanet2("node2", "attach c1 10.3.0.0/16"), addr);
     let wait_for_web = || {
         let fetch = "exec c1 -- busybox wget -qO- http://web.service.consul/hostname";
-        let page = || lab.try_arpanet2("node2", fetch).out;
-        wait_for("the other network", page, |page| page == "w1");
+        wait_for_eq("w1", || lab.try_arpanet2("node2", fetch).out);
         assert!(lab.arpanet2("node2", "ps").contains(&addr));
     };
     wait_for_web();
@@ -87,14 +86,14 @@ fn setup_lists_its_changes_and_applies_them_once() {
     };
     let file = "/etc/arpanet2/config.toml";
     let report = lab.arpanet2("node1", "setup --dry-run");
-    assert!(report.contains(&format!("would write {file}")), "{report}");
+    assert_contains(&report, &[&format!("would write {file}")]);
     let exists = lab.try_run("node1", &format!("test -e {file}"));
     assert_eq!(exists.code, Some(1), "a dry run has written {file}");
     let report = lab.arpanet2("node1", "setup");
-    assert!(report.contains(&format!("write {file}")), "{report}");
+    assert_contains(&report, &[&format!("write {file}")]);
     let settings = lab.run("node1", &format!("cat {file}"));
     let report = lab.arpanet2("node1", "setup");
-    assert!(report.contains("nothing to change"), "{report}");
+    assert_contains(&report, &["nothing to change"]);
     assert_eq!(lab.run("node1", &format!("cat {file}")), settings);
 }
 
@@ -107,7 +106,7 @@ fn shows_the_steps_of_boot_only_in_a_terminal() {
     let boot = format!("{BINARY} boot 0.1 Apples");
     let shown = lab.try_run_args("node1", &["script", "-qec", &boot, "/dev/null"]);
     assert_eq!(shown.code, Some(0), "{shown:?}");
-    assert!(shown.out.contains("booting 0.1: "), "{shown:?}");
+    assert_contains(&shown.out, &["booting 0.1: "]);
     assert_eq!(lab.arpanet2("node1", "stop"), "");
     let started = lab.try_arpanet2("node1", "start");
     assert_eq!(
@@ -226,9 +225,6 @@ fn completions_and_manual_pages_contain_all_commands() {
         assert!(page.exists(), "{}", page.display());
         let help = run_locally(&format!("{command} -h"));
         assert!(help.is_success(), "{help:?}");
-        assert!(
-            help.out.contains("\nGlobal options:\n      --json"),
-            "{help:?}"
-        );
+        assert_contains(&help.out, &["\nGlobal options:\n      --json"]);
     }
 }

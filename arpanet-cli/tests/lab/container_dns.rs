@@ -3,7 +3,7 @@
 use std::process::Child;
 use std::time::Duration;
 
-use crate::test_lab::{DOCKER, TestLab, wait_for};
+use crate::test_lab::{DOCKER, TestLab, wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
 /// The DNS server of containers that are attached to the overlay.
 const ROUTER: &str = "169.254.1.1";
@@ -24,7 +24,7 @@ fn wait_for_server(lab: &TestLab, host: &str, container: &str, server: &str) {
         lines.retain(|line| line.starts_with("nameserver"));
         lines
     };
-    wait_for(container, servers, |servers| *servers == expected);
+    wait_for_eq(expected, servers);
 }
 
 /// Waits until a lookup in a container returns an address that starts with this text.
@@ -56,7 +56,7 @@ pub(crate) fn occupy_bridge_port(lab: &TestLab) -> Child {
 pub(crate) fn wait_for_bridge_warning(lab: &TestLab) {
     let log = || lab.log("node3");
     let warning = "DNS is not available on Docker's bridge: python3 (process ";
-    wait_for("the warning", log, |log| log.contains(warning));
+    wait_for_text(warning, log);
 }
 
 #[test]
@@ -72,9 +72,9 @@ fn attached_containers_use_the_router_after_every_start() {
     wait_for_server(&lab, "node2", "c1", ROUTER);
     let fetch = |container: &str| {
         let line = format!("exec {container} wget -qO /dev/null http://web/busybox");
-        lab.try_docker("node2", &line).is_success()
+        wait_for_success(|| lab.try_docker("node2", &line));
     };
-    wait_for("web", || fetch("c1"), |is_fetched| *is_fetched);
+    fetch("c1");
     lab.docker("node2", "exec c1 ping -c1 web.service.consul");
 
     // Docker writes the original file at each start.
@@ -117,11 +117,10 @@ fn attached_containers_use_the_router_after_every_start() {
     // The same applies to containers that are attached later.
     let addr = lab.arpanet2("node2", "attach plain 10.1.0.0/16");
     wait_for_server(&lab, "node2", "plain", ROUTER);
-    wait_for("web", || fetch("plain"), |is_fetched| *is_fetched);
+    fetch("plain");
     let ip = addr.split('/').next().unwrap();
     lab.arpanet2("node2", &format!("detach plain {ip}"));
-    let lines = || resolv_conf(&lab, "node2", "plain");
-    wait_for("the original file", lines, |lines| *lines == original);
+    wait_for_eq(&original[..], || resolv_conf(&lab, "node2", "plain"));
 
     // Containers that start without an agent keep Docker's file, and `reset` restores it.
     lab.kill_agent("node2");
@@ -151,7 +150,7 @@ fn other_containers_use_the_bridge() {
     let wait_for_bridge = |host: &str| {
         let findings = || lab.try_arpanet2(host, "doctor").out;
         let finding = "DNS is available on Docker's bridge 172.17.0.1";
-        wait_for(finding, findings, |findings| findings.contains(finding));
+        wait_for_text(finding, findings);
     };
 
     // The Docker API of the node sets the DNS server when the container is created.
@@ -206,19 +205,11 @@ fn containers_resolve_names_of_their_docker_networks() {
         return;
     };
     lab.create_cluster();
-    let create_network = |host: &str, name: &str, subnet: &str| {
-        let create = "network create -d arpanet --ipam-driver arpanet --subnet";
-        lab.docker(host, &format!("{create} {subnet} {name}"));
-        for host in ["node1", "node2", "node3"] {
-            let list = || lab.docker(host, &format!("network ls -q --filter name={name}"));
-            wait_for("the network", list, |networks| !networks.is_empty());
-        }
-    };
     let address = |host: &str, container: &str, network: &str| {
         let format = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
         lab.docker(host, &format!("inspect -f {format} {container}"))
     };
-    create_network("node1", "shop", "10.1.0.0/16");
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
 
     // Docker Compose starts one service on each host.
     let placement = [("node1", "front"), ("node2", "back"), ("node3", "store")];
@@ -272,7 +263,7 @@ fn containers_resolve_names_of_their_docker_networks() {
     );
 
     // Each container resolves the names of all its own networks, and no others.
-    create_network("node3", "other", "10.2.0.0/16");
+    lab.create_docker_network("node3", "other", "10.2.0.0/16");
     lab.docker_run_idle("node3", "both", "--network other --network-alias front");
     lab.docker("node3", "network connect --alias front2 shop both");
     let [in_shop, in_other] = ["shop", "other"].map(|network| address("node3", "both", network));

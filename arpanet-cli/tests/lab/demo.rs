@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::test_lab::{BINARY, ProcessOutput, is_root};
+use crate::test_lab::{BINARY, ProcessOutput, assert_contains, is_root};
 
 #[test]
 fn reports_the_time_of_each_step() {
@@ -66,10 +66,7 @@ fn runs_without_root_if_the_machine_allows_it() {
         return;
     }
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(
-        output.out.contains("everything is removed again"),
-        "{output:?}"
-    );
+    assert_contains(&output.out, &["everything is removed again"]);
 }
 
 #[test]
@@ -83,5 +80,5 @@ fn explains_missing_permissions() {
         output.err.lines().next(),
         Some("error: the demo can't run as an ordinary user here: /dev/net/tun can't be opened")
     );
-    assert!(output.err.contains("hint: run it with sudo"), "{output:?}");
+    assert_contains(&output.err, &["hint: run it with sudo"]);
 }

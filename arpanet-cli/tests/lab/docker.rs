@@ -59,19 +59,12 @@ fn doctor_checks_the_engine() {
     let Some(lab) = TestLab::start_with_docker(1) else {
         return;
     };
-    let doctor = |exit_code: i32, texts: &[&str]| {
-        let doctor = lab.try_arpanet2("node1", "doctor");
-        assert_eq!(doctor.code, Some(exit_code), "{doctor:?}");
-        for text in texts {
-            assert!(doctor.out.contains(text), "{text}: {doctor:?}");
-        }
-    };
     let healthy = ["the engine is ", "layers are stored by ", "port 53 is free"];
-    doctor(0, &healthy);
+    lab.expect_findings("node1", 0, &healthy);
     lab.docker("node1", "network create --subnet 10.254.7.0/24 clash");
     let conflict = "FAIL networks: the Docker network clash, 10.254.7.0/24, overlaps the system subnet 10.254.0.0/16";
-    doctor(1, &[conflict]);
+    lab.expect_findings("node1", 1, &[conflict]);
     lab.docker("node1", "network rm clash");
     lab.kill_docker("node1");
-    doctor(1, &["FAIL docker: "]);
+    lab.expect_findings("node1", 1, &["FAIL docker: "]);
 }

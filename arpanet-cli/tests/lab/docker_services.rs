@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::test_lab::{DOCKER, ProcessOutput, TestLab, wait_for};
+use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for, wait_for_success};
 
 /// Three seconds are promised on an idle machine, but several tests can run at the same time.
 const MAX_FAILOVER: Duration = Duration::from_secs(8);
@@ -27,11 +27,7 @@ fn labels_register_services_that_follow_their_containers(lab: TestLab) {
         let fetch = format!(
             "exec {client} timeout 5 wget -qO /tmp/b http://{server}.service.consul/busybox"
         );
-        wait_for(
-            server,
-            || lab.try_docker(host, &fetch),
-            ProcessOutput::is_success,
-        );
+        wait_for_success(|| lab.try_docker(host, &fetch));
         let size = lab.docker(host, &format!("exec {client} stat -c %s /tmp/b"));
         assert!(size.parse::<u64>().unwrap() > 1_000_000, "{size}");
         let received = checksum(host, client, "/tmp/b");
@@ -123,9 +119,7 @@ fn ignores_privileges_from_images_and_shows_privileged_containers() {
     );
     assert!(!row("evil").unwrap().contains("10."), "{containers}");
     let findings = lab.try_arpanet2("node1", "doctor").out;
-    for text in ["note privileges: ", "proxy (10.242.0.1)"] {
-        assert!(findings.contains(text), "{text}: {findings}");
-    }
+    assert_contains(&findings, &["note privileges: ", "proxy (10.242.0.1)"]);
     assert!(!findings.contains("evil"), "{findings}");
     let log = lab.run("node1", "cat /var/lib/arpanet2/agent.log");
     let mut events = log
@@ -134,5 +128,5 @@ fn ignores_privileges_from_images_and_shows_privileged_containers() {
         .peekable();
     assert!(events.peek().is_some(), "{log}");
     assert!(events.all(|event| event.contains("proxy")), "{log}");
-    assert!(log.contains("of its image has no effect"), "{log}");
+    assert_contains(&log, &["of its image has no effect"]);
 }

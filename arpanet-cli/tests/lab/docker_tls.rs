@@ -1,6 +1,6 @@
 //! Access to the Docker APIs of all nodes with the cluster's certificates.
 
-use crate::test_lab::{BINARY, DOCKER, TestLab, wait_for};
+use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains, wait_for};
 
 const CERTIFICATES: &str = "/var/lib/arpanet2/docker-client";
 const TLS_PORT: &str = "-H tcp://10.254.0.2:2376";
@@ -71,10 +71,7 @@ fn root_reaches_every_engine_with_certificates_that_follow_the_cluster_key() {
     let config = "env DOCKER_CONFIG=/var/lib/docker-settings";
     let setup = || lab.run("node1", &format!("{config} {BINARY} setup"));
     let changes = setup();
-    assert!(
-        changes.contains("write the Docker context arpanet2-0.2"),
-        "{changes}"
-    );
+    assert_contains(&changes, &["write the Docker context arpanet2-0.2"]);
     assert!(setup().contains("nothing to change"));
     let with_context = format!("{config} {DOCKER} --context arpanet2-0.2 {LIST_NAMES}");
     assert_eq!(lab.run("node1", &with_context), "c1");

@@ -1,13 +1,13 @@
 //! Traffic on the underlay is encrypted, and the files of a node are private.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::thread;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::test_lab::{BINARY, TestLab, wait_for};
+use crate::test_lab::{BINARY, TestLab, wait_for_eq};
 
 /// Part of a request that a container sends over the overlay.
 const SECRET: &str = "A-SECRET-PAGE";
@@ -29,25 +29,16 @@ fn hides_traffic_passwords_and_state_files() {
     let messages = BufReader::new(capture.stderr.take().unwrap());
     let mut messages = messages.lines().map(Result::unwrap);
     assert!(messages.any(|line| line.contains("listening on")));
-    let mut packets = capture.stdout.take().unwrap();
-    let reader = thread::spawn(move || {
-        let mut bytes = Vec::new();
-        packets.read_to_end(&mut bytes).unwrap();
-        bytes
-    });
+    let pid = Pid::from_raw(capture.id() as i32);
+    let reader = thread::spawn(move || capture.wait_with_output().unwrap().stdout);
 
     lab.create_cluster();
-    let server = format!(
-        "run --net 10.1.0.0/16 --service quietweb --port 80 --name w1 -- {BINARY} hello --port 80"
-    );
-    lab.arpanet2("node2", &server);
+    lab.run_hello("node2", "w1", "quietweb");
     lab.arpanet2("node1", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     let fetch = format!("exec c1 -- {BINARY} fetch http://quietweb.service.consul/{SECRET}");
-    let page = || lab.try_arpanet2("node1", &fetch).out;
-    wait_for("the page", page, |page| page == "hello from w1");
+    wait_for_eq("hello from w1", || lab.try_arpanet2("node1", &fetch).out);
 
-    kill(Pid::from_raw(capture.id() as i32), Signal::SIGINT).unwrap();
-    capture.wait().unwrap();
+    kill(pid, Signal::SIGINT).unwrap();
     let bytes = reader.join().unwrap();
     assert!(bytes.len() > 10_000, "captured only {} bytes", bytes.len());
     for text in [SECRET, "quietweb", "hello from", "Apples", "GET /"] {

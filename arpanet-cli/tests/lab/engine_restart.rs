@@ -4,21 +4,12 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{BINARY, TestLab, wait_for};
+use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_success};
 
-const CREATE_NETWORK: &str =
-    "network create -d arpanet --ipam-driver arpanet --subnet 10.2.0.0/16 shop";
 const PLACES: [(&str, &str); 2] = [
     ("labels", "--label arpanet.net=10.1.0.0/16"),
     ("driver", "--network shop"),
 ];
-
-/// Creates a Docker network on all hosts.
-fn create_network(lab: &TestLab) {
-    lab.docker("node1", CREATE_NETWORK);
-    let networks = || lab.docker("node2", "network ls -q --filter name=shop");
-    wait_for("the network", networks, |networks| !networks.is_empty());
-}
 
 /// Starts an instance of a service with these options of the Docker client.
 fn start(lab: &TestLab, host: &str, name: &str, options: &str, service: &str) {
@@ -43,7 +34,7 @@ fn containers_with_live_restore_keep_their_connections() {
     };
     lab.enable_live_restore("node2");
     lab.create_cluster();
-    create_network(&lab);
+    lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     for host in ["node1", "node2"] {
         for (service, options) in PLACES {
             start(&lab, host, &format!("{service}-{host}"), options, service);
@@ -76,10 +67,7 @@ fn containers_with_live_restore_keep_their_connections() {
                 }
             }
             let log = lab.log("node2");
-            assert!(
-                log.contains("the container engine is not available"),
-                "{log}"
-            );
+            assert_contains(&log, &["the container engine is not available"]);
             lab.start_docker("node2");
         });
         assert_eq!(lab.docker("node2", list), containers);
@@ -98,10 +86,7 @@ fn containers_with_live_restore_keep_their_connections() {
     lab.start_docker("node2");
     lab.wait_for_addresses("node1", "job", 0);
     let status = lab.arpanet2("node2", "ps");
-    assert!(
-        status.contains("running") && status.contains("exited (137)"),
-        "{status}"
-    );
+    assert_contains(&status, &["running", "exited (137)"]);
 
     // Without live-restore, containers end with their engine, and start with it.
     lab.stop_docker("node1");
@@ -112,11 +97,7 @@ fn containers_with_live_restore_keep_their_connections() {
     for (service, _) in PLACES {
         for ip in lab.wait_for_addresses("node2", service, 2) {
             let ping = format!("exec {service}-node2 ping -c1 -W2 {ip}");
-            wait_for(
-                "a ping",
-                || lab.try_docker("node2", &ping).code,
-                |code| *code == Some(0),
-            );
+            wait_for_success(|| lab.try_docker("node2", &ping));
         }
     }
 }
@@ -140,7 +121,7 @@ fn an_upgrade_replaces_all_processes_and_keeps_connections() {
         return;
     };
     lab.create_cluster();
-    create_network(&lab);
+    lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     for (host, name) in [("node1", "c1"), ("node2", "c2")] {
         start(&lab, host, name, "--network shop", "web");
     }
@@ -159,9 +140,7 @@ fn an_upgrade_replaces_all_processes_and_keeps_connections() {
         // Like the Debian package: SIGTERM ends the agent without a message to other nodes.
         lab.shell("node2", "kill $(cat /run/arpanet2/agent.lock)");
         let running = || running_subcommands(&lab, BINARY);
-        wait_for("the end of the agent", running, |running| {
-            *running == ["plugin-proxy"]
-        });
+        wait_for_eq(["plugin-proxy"], running);
         lab.run("node2", &format!("{new} start"));
     });
     assert_eq!(running_subcommands(&lab, new), ["agent", "plugin-proxy"]);

@@ -19,7 +19,7 @@ const LISTINGS: [(&str, &str); 6] = [
     ),
     (
         "process",
-        "ps -e -o args= | grep arpanet2 | grep -v -e ' holder ' -e grep",
+        "ps -e -o args= | grep arpanet2 | grep -v -e ' host-supervisor ' -e grep",
     ),
     (
         "firewall",

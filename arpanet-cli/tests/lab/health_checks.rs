@@ -5,7 +5,7 @@ use std::path::Path;
 use arpanet_testkit::prerequisites;
 use serde_json::Value;
 
-use crate::test_lab::{BINARY, DOCKER, TestLab};
+use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains};
 
 /// Starts a web server for the files in the directory `DIR`.
 const WEB_SERVER: &str = "mkdir -p DIR && exec busybox httpd -f -p 80 -h DIR";
@@ -42,8 +42,7 @@ fn test_all_checks(lab: &TestLab, image: &str, directory: &str) {
         let mut args = vec![BINARY];
         args.extend(options.split(' '));
         args.extend(["--check", check, "--", "sh", "-c", &command]);
-        let started = lab.try_run_args("node1", &args);
-        assert!(started.is_success(), "{started:?}");
+        lab.run_args("node1", &args);
     };
     let exec = |container: &str, command: &str, file: &str| {
         let line = format!("exec {container} -- {command} {directory}/{file}");
@@ -87,7 +86,7 @@ fn test_all_checks(lab: &TestLab, image: &str, directory: &str) {
     let row = "failing: http:/health: status 404";
     assert!(containers.contains(row), "{containers}");
     let log = lab.log("node1");
-    assert!(log.contains("Health"), "{log}");
+    assert_contains(&log, &["Health"]);
 
     exec("w1", "touch", "health");
     exec("j1", "touch", "healthy");
@@ -157,8 +156,7 @@ fn checks_containers_in_every_kind_of_network() {
         return;
     };
     lab.create_cluster();
-    let network = "network create -d arpanet --ipam-driver arpanet --subnet 10.2.0.0/16 shop";
-    lab.docker("node1", network);
+    lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     // A network of the driver, a plugin subnet, a flat address, and two networks. The second and third have one address.
     let both_checks: &[&str] = &["http:/busybox", "tcp"];
     for (service, options, checks, count) in [

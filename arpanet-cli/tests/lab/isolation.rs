@@ -1,6 +1,6 @@
 //! Containers of applications reach neither system subnets nor other networks, whatever routes and addresses they set.
 
-use crate::test_lab::{DOCKER, ProcessOutput, TestLab, wait_for};
+use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for, wait_for_success};
 
 /// Host, node address, and underlay address.
 const NODES: [(&str, &str, &str); 3] = [
@@ -19,9 +19,7 @@ fn reachable(lab: &TestLab, container: &str, urls: &[String], ips: &[&str]) -> S
         .map(|ip| format!("(ping -c1 -W2 {ip} >/dev/null && echo {ip}) & "));
     let script: String = fetches.chain(pings).collect();
     let script = format!("{script} wait");
-    let output = lab.try_run_args("node2", &[DOCKER, "exec", container, "sh", "-c", &script]);
-    assert!(output.is_success(), "{output:?}");
-    output.out
+    lab.run_args("node2", &[DOCKER, "exec", container, "sh", "-c", &script])
 }
 
 #[test]
@@ -30,8 +28,7 @@ fn containers_reach_only_their_own_networks() {
         return;
     };
     lab.create_cluster();
-    let create = "network create -d arpanet --ipam-driver arpanet --subnet 10.3.0.0/16 shop";
-    lab.docker("node2", create);
+    lab.create_docker_network("node2", "shop", "10.3.0.0/16");
     lab.docker_run_web("node1", "remote", "remote");
     lab.docker_run_web("node2", "local", "local");
     let services = ["remote", "local"]
@@ -60,14 +57,14 @@ fn containers_reach_only_their_own_networks() {
         );
         for (_, api, _) in NODES {
             let as_root = || lab.try_docker(host, &format!("-H tcp://10.254.{api}:2375 version"));
-            wait_for("the API", as_root, ProcessOutput::is_success);
+            wait_for_success(as_root);
             let connected = lab.connect_as_nobody(host, &format!("10.254.{api}"), 2375);
             assert_eq!(connected, "", "{host}: {api}");
         }
     }
     for (_, node, _) in NODES {
         let connected = lab.connect_as_nobody("node3", &format!("10.255.{node}"), 2375);
-        assert!(connected.contains("any link"), "{connected}");
+        assert_contains(&connected, &["any link"]);
     }
     let from_client = || reachable(&lab, "client", &services, &[]);
     let has_all = |reached: &String| services.iter().all(|url| reached.contains(url));
@@ -91,9 +88,7 @@ fn containers_reach_only_their_own_networks() {
     let system_ips = ["10.255.0.1", "10.253.0.1", "10.253.0.2", "10.254.0.2"];
     for (container, _) in attackers {
         for change in &changes {
-            let args = [DOCKER, "exec", container, "sh", "-c", change];
-            let changed = lab.try_run_args("node2", &args);
-            assert!(changed.is_success(), "{container}: {change}: {changed:?}");
+            lab.run_args("node2", &[DOCKER, "exec", container, "sh", "-c", change]);
             let reached = reachable(&lab, container, &urls, &system_ips);
             assert_eq!(reached, "", "{container}: {change}");
         }

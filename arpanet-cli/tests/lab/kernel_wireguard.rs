@@ -8,7 +8,7 @@ use arpanet_lab::TestVm;
 use arpanet_testkit::prerequisites;
 
 use crate::packet_loss_probe::PacketLossProbe;
-use crate::test_lab::{BINARY, SEED, TestLab, block_on, wait_for_within};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, wait_for_within};
 
 /// Time limit of all tests in the virtual machine.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -56,37 +56,30 @@ fn loses_no_packet_while_agents_restart() {
     }
     let lab = TestLab::start(3).unwrap();
     let findings = lab.arpanet2("node1", "doctor");
-    for text in [
-        "the kernel's WireGuard is used, on UDP port 51821",
-        "udp: port 51821 is free",
-    ] {
-        assert!(findings.contains(text), "{text}: {findings}");
-    }
+    assert_contains(
+        &findings,
+        &[
+            "the kernel's WireGuard is used, on UDP port 51821",
+            "udp: port 51821 is free",
+        ],
+    );
     let [node1, node2] = ["node1", "node2"].map(|host| lab.namespace(host));
     let socket = node1.run(|| std::net::UdpSocket::bind("0.0.0.0:51821"));
     let findings = lab.try_arpanet2("node1", "doctor").out;
-    for text in ["udp: port 51821 is in use by", "tunnel_port"] {
-        assert!(findings.contains(text), "{text}: {findings}");
-    }
+    assert_contains(&findings, &["udp: port 51821 is in use by", "tunnel_port"]);
     drop(socket);
 
     // Nodes with either implementation form one cluster.
     lab.arpanet2("node1", "boot 0.1 Apples");
     let findings = lab.arpanet2("node1", "doctor");
-    assert!(
-        findings.contains("udp: port 51821 is in use by"),
-        "{findings}"
-    );
+    assert_contains(&findings, &["udp: port 51821 is in use by"]);
     for (host, node, tunnel) in [("node2", "0.2", "kernel"), ("node3", "0.3", "user")] {
         let join = format!("server {node} Apples 0.1 {SEED} --tunnel {tunnel}");
         lab.arpanet2(host, &join);
         assert_eq!(lab.status(host)["stack"]["tunnel"], tunnel);
     }
     assert_eq!(lab.status("node1")["stack"]["tunnel"], "kernel");
-    let server = format!(
-        "run --net 10.1.0.0/16 --service web --port 80 --name w1 -- {BINARY} hello --port 80"
-    );
-    lab.arpanet2("node3", &server);
+    lab.run_hello("node3", "w1", "web");
 
     let probe = PacketLossProbe::start(&node1, &node2, "10.255.0.2".parse().unwrap());
     for host in ["node1", "node2"] {

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::test_lab::{SEED, TestLab, wait_for};
+use crate::test_lab::{SEED, TestLab, assert_contains, wait_for, wait_for_eq};
 
 const PING_INTERVAL: Duration = Duration::from_millis(20);
 /// The underlay address of `node2`.
@@ -137,8 +137,9 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
     lab.create_cluster();
     let power_off = |host: &str, index: usize| {
         lab.power_off(host);
-        let state = || lab.status("node1")["nodes"][index]["state"].clone();
-        wait_for("the failure is detected", state, |state| state == "down");
+        wait_for_eq("down", || {
+            lab.status("node1")["nodes"][index]["state"].clone()
+        });
     };
     power_off("node2", 1);
     for _ in 0..2 {
@@ -152,7 +153,7 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
 
     power_off("node3", 2);
     let report = lab.arpanet2("node1", "forget 0.14");
-    assert!(report.contains("passwd"), "{report}");
+    assert_contains(&report, &["passwd"]);
     assert!(wait_for_common_key(&lab, &["node1", "node2"]) > previous);
     lab.power_on("node3");
     lab.expect_error("node3", "start", 1, &["0.14 was removed from its cluster"]);

@@ -1,8 +1,11 @@
 //! A host of the same LAN that is not a member, and other programs that change the host's network.
 
 use arpanet_netlink::VethEnd;
+use itertools::Itertools;
 
-use crate::test_lab::{ProcessOutput, SEED, TestLab, block_on, wait_for};
+use crate::test_lab::{
+    ProcessOutput, SEED, TestLab, assert_contains, block_on, wait_for, wait_for_eq, wait_for_text,
+};
 
 /// Docker's bridge on each host.
 const BRIDGE: &str = "172.17.0.1";
@@ -35,9 +38,7 @@ fn other_hosts_cannot_route_packets_into_the_overlay() {
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node1", "register web --port 80");
     let findings = || lab.try_arpanet2("node1", "doctor").out;
-    wait_for("DNS on the bridge", findings, |findings| {
-        findings.contains("DNS is available on Docker's bridge")
-    });
+    wait_for_text("DNS is available on Docker's bridge", findings);
     lab.run("node1", "busybox httpd -p 10.255.0.1:8080 -h /proc");
     assert!(try_connect(&lab, "node1", "10.255.0.1", 8080).is_success());
 
@@ -70,7 +71,7 @@ fn other_hosts_cannot_route_packets_into_the_overlay() {
     // The host itself and containers on all its bridges can use the DNS server.
     let lookup = format!("nslookup {NAME} {BRIDGE}");
     let response = lab.run("node1", &format!("busybox {lookup}"));
-    assert!(response.contains("10.255.0.1"), "{response}");
+    assert_contains(&response, &["10.255.0.1"]);
     lab.docker("node1", "network create mine");
     for (name, network) in [("plain", "bridge"), ("other", "mine")] {
         lab.docker_run_idle("node1", name, &format!("--network {network}"));
@@ -78,7 +79,7 @@ fn other_hosts_cannot_route_packets_into_the_overlay() {
             lab.try_docker("node1", &format!("exec {name} {lookup}"))
                 .out
         };
-        wait_for(name, response, |response| response.contains("10.255.0.1"));
+        wait_for_text("10.255.0.1", response);
         lab.docker("node1", &format!("exec {name} nc -w 2 {BRIDGE} 53 -e true"));
     }
 }
@@ -90,14 +91,9 @@ fn restores_removed_rules_and_links() {
         return;
     };
     lab.create_cluster();
-    let rules = || {
-        let rules = lab.run("node1", "ip rule");
-        let mut rules: Vec<String> = rules.lines().map(str::to_owned).collect();
-        rules.sort();
-        rules
-    };
+    let rules = || lab.run("node1", "ip rule").lines().sorted().join("\n");
     let complete = rules();
-    assert_eq!(complete[0], "0:\tfrom all lookup local");
+    assert_eq!(complete.lines().next(), Some("0:\tfrom all lookup local"));
     let remove = "for priority in $(ip rule | cut -d: -f1 | grep ^10); do ip rule del pref $priority; done; ip link del arpanet0";
     lab.shell("node1", remove);
     // The host stays reachable on the underlay.
@@ -109,13 +105,11 @@ fn restores_removed_rules_and_links() {
     // `doctor` reports changes that no agent can repair.
     lab.kill_agent("node1");
     let findings = lab.try_arpanet2("node1", "doctor").out;
-    assert!(findings.contains("ok   network: "), "{findings}");
+    assert_contains(&findings, &["ok   network: "]);
     lab.run("node1", "ip rule del pref 1010");
-    let doctor = lab.try_arpanet2("node1", "doctor");
-    assert_eq!(doctor.code, Some(1), "{doctor:?}");
     let finding = "FAIL network: this host lacks the rule \"1010: ";
-    assert!(doctor.out.contains(finding), "{doctor:?}");
+    lab.expect_findings("node1", 1, &[finding]);
     lab.arpanet2("node1", "start");
-    wait_for("the rule", rules, |rules| *rules == complete);
+    wait_for_eq(complete, rules);
     lab.arpanet2("node1", "doctor");
 }

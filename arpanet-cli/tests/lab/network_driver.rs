@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::test_lab::{BINARY, TestLab, wait_for};
+use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq};
 
 const CREATE_NETWORK: &str =
     "network create -d arpanet --ipam-driver arpanet --subnet 10.1.0.0/16 --label a=b shop";
@@ -31,24 +31,13 @@ fn connects_containers_on_all_engines(lab: TestLab) {
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
     lab.docker("node1", CREATE_NETWORK);
-    wait_for(
-        "the network",
-        || networks(&lab, "node2"),
-        |names| names == "shop",
-    );
+    wait_for_eq("shop", || networks(&lab, "node2"));
     lab.arpanet2("node3", "client 0.14 Apples 0.1 192.168.8.120");
-    wait_for(
-        "the network",
-        || networks(&lab, "node3"),
-        |names| names == "shop",
-    );
+    wait_for_eq("shop", || networks(&lab, "node3"));
     let overlapping = "network create -d arpanet --ipam-driver arpanet --subnet 10.1.7.0/24 bad";
     let rejected = lab.try_docker("node3", overlapping);
     assert_eq!(rejected.code, Some(1), "{rejected:?}");
-    assert!(
-        rejected.err.contains("overlaps 10.1.0.0/16"),
-        "{rejected:?}"
-    );
+    assert_contains(&rejected.err, &["overlaps 10.1.0.0/16"]);
 
     let run_c1 =
         "run -d --name c1 --network shop --network-alias db --ip 10.1.0.5 arpanet2-lab sleep 600";

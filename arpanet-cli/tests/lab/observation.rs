@@ -1,13 +1,16 @@
-//! What different parts of a host report about the cluster: the router's links, the service catalog, and DNS.
+//! Queries the state of a host: the router's links, the service catalog, and DNS.
 //!
 //! All functions return an error while the host cannot respond, because tests repeat them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
+use std::thread;
 use std::time::Duration;
 
+use arpanet_client::Status;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::test_lab::{BINARY, TestLab};
@@ -31,6 +34,42 @@ pub(crate) struct CatalogEntry {
     pub(crate) health: String,
 }
 
+impl CatalogEntry {
+    pub(crate) fn passing(service: &str, container: &str, ip: Ipv4Addr, node: &str) -> Self {
+        Self {
+            service: service.to_owned(),
+            container: container.to_owned(),
+            ip,
+            node: node.to_owned(),
+            health: "passing".to_owned(),
+        }
+    }
+}
+
+/// Returns the answers for these names that result from catalog entries.
+pub(crate) fn expected_answers<'a>(
+    names: impl IntoIterator<Item = String>,
+    entries: impl IntoIterator<Item = &'a CatalogEntry>,
+) -> DnsAnswers {
+    let mut answers: DnsAnswers = names.into_iter().map(|name| (name, [].into())).collect();
+    for entry in entries {
+        let ips = answers.entry(entry.service.clone()).or_default();
+        ips.insert(entry.ip);
+    }
+    answers
+}
+
+/// Runs a query for all items at the same time, and collects the results in order.
+pub(crate) fn in_parallel<T: Send, R: Send, C: FromIterator<R>>(
+    items: impl Iterator<Item = T>,
+    query: impl Fn(T) -> R + Sync,
+) -> C {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.map(|item| scope.spawn(|| query(item))).collect();
+        threads.into_iter().map(|it| it.join().unwrap()).collect()
+    })
+}
+
 /// Runs a script on a host, and returns its output.
 pub(crate) fn query_text(lab: &TestLab, host: &str, script: &str) -> Result<String, String> {
     let output = lab.try_run_args(host, &["sh", "-c", script]);
@@ -41,12 +80,16 @@ pub(crate) fn query_text(lab: &TestLab, host: &str, script: &str) -> Result<Stri
 }
 
 /// Runs a script on a host that prints JSON.
-pub(crate) fn query_json(lab: &TestLab, host: &str, script: &str) -> Result<Value, String> {
+pub(crate) fn query_json<T: DeserializeOwned>(
+    lab: &TestLab,
+    host: &str,
+    script: &str,
+) -> Result<T, String> {
     let text = query_text(lab, host, script)?;
     serde_json::from_str(&text).map_err(|error| format!("{host}: {error}: {text}"))
 }
 
-pub(crate) fn query_status(lab: &TestLab, host: &str) -> Result<Value, String> {
+pub(crate) fn query_status(lab: &TestLab, host: &str) -> Result<Status, String> {
     query_json(lab, host, &format!("{BINARY} status --json"))
 }
 
@@ -55,9 +98,8 @@ pub(crate) fn router_links(
     lab: &TestLab,
     host: &str,
 ) -> Result<BTreeSet<ContainerAddress>, String> {
-    let links = query_json(lab, host, "nsenter --net=/run/arpanet2/router ip -j link")?;
-    let aliases = links.as_array().into_iter().flatten();
-    let aliases = aliases.filter_map(|link| link["ifalias"].as_str());
+    let links: Vec<Value> = query_json(lab, host, "nsenter --net=/run/arpanet2/router ip -j link")?;
+    let aliases = links.iter().filter_map(|link| link["ifalias"].as_str());
     let parse = |alias: &str| {
         let mut words = alias.split(' ');
         let container = words.next()?.split('+').next()?.to_owned();
@@ -68,27 +110,24 @@ pub(crate) fn router_links(
 }
 
 /// Returns all instances in the output of `status --json`.
-pub(crate) fn catalog(status: &Value) -> Result<BTreeSet<CatalogEntry>, String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+pub(crate) fn catalog(status: &Status) -> BTreeSet<CatalogEntry> {
     let mut entries = BTreeSet::new();
-    for service in status["services"].as_array().into_iter().flatten() {
-        for instance in service["instances"].as_array().into_iter().flatten() {
-            let id = text(&instance["id"]);
-            let container = match id.split(':').collect::<Vec<_>>()[..] {
+    for service in &status.services {
+        for instance in &service.instances {
+            let container = match instance.id.as_str().split(':').collect::<Vec<_>>()[..] {
                 [_, container, _] | [_, container, _, _] => container,
                 _ => "",
             };
-            let ip = instance["ip"].as_str().and_then(|ip| ip.parse().ok());
             entries.insert(CatalogEntry {
-                service: text(&service["name"]),
+                service: service.name.to_string(),
                 container: container.to_owned(),
-                ip: ip.ok_or_else(|| format!("an instance without an address: {instance}"))?,
-                node: text(&instance["node"]),
-                health: text(&instance["health"]),
+                ip: instance.ip,
+                node: instance.node.to_string(),
+                health: instance.health.to_string(),
             });
         }
     }
-    Ok(entries)
+    entries
 }
 
 /// Queries the DNS server of a node, from its own host.
@@ -98,32 +137,28 @@ pub(crate) fn query_dns(
     node: &str,
     names: impl IntoIterator<Item = String>,
 ) -> Result<DnsAnswers, String> {
-    let describe = |error: std::io::Error| format!("{host}: DNS: {error}");
-    let namespace = lab.hosts.namespace(host);
-    let namespace = namespace.map_err(|error| error.to_string())?;
-    let socket = namespace.run(|| UdpSocket::bind("0.0.0.0:0"));
-    let socket = socket.map_err(|error| error.to_string())?;
-    let socket = socket.map_err(describe)?;
-    socket
-        .set_read_timeout(Some(DNS_TIMEOUT))
-        .map_err(describe)?;
-    let server = format!("10.253.{node}:53");
-    socket.connect(server).map_err(describe)?;
-    let mut answers = BTreeMap::new();
-    for name in names {
-        let full_name = Name::from_ascii(format!("{name}.service.consul.")).unwrap();
-        let mut query = Message::query();
-        query.add_query(Query::query(full_name, RecordType::A));
-        socket.send(&query.to_vec().unwrap()).map_err(describe)?;
-        let mut buffer = [0; 4096];
-        let length = socket.recv(&mut buffer).map_err(describe)?;
-        let response = Message::from_vec(&buffer[..length]).map_err(|error| error.to_string())?;
-        let records = response.answers.iter();
-        let ips = records.filter_map(|record| match &record.data {
-            RData::A(ip) => Some(ip.0),
-            _ => None,
-        });
-        answers.insert(name, ips.collect());
-    }
-    Ok(answers)
+    let query_all = || -> Result<_, Box<dyn std::error::Error>> {
+        let namespace = lab.hosts.namespace(host)?;
+        let socket = namespace.run(|| UdpSocket::bind("0.0.0.0:0"))??;
+        socket.set_read_timeout(Some(DNS_TIMEOUT))?;
+        socket.connect(format!("10.253.{node}:53"))?;
+        let mut answers = BTreeMap::new();
+        for name in names {
+            let full_name = Name::from_ascii(format!("{name}.service.consul.")).unwrap();
+            let mut query = Message::query();
+            query.add_query(Query::query(full_name, RecordType::A));
+            socket.send(&query.to_vec().unwrap())?;
+            let mut buffer = [0; 4096];
+            let length = socket.recv(&mut buffer)?;
+            let response = Message::from_vec(&buffer[..length])?;
+            let records = response.answers.iter();
+            let ips = records.filter_map(|record| match &record.data {
+                RData::A(ip) => Some(ip.0),
+                _ => None,
+            });
+            answers.insert(name, ips.collect());
+        }
+        Ok(answers)
+    };
+    query_all().map_err(|error| format!("{host}: DNS: {error}"))
 }

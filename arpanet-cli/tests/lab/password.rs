@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::process::Stdio;
 
 use arpanet_netlink::Namespace;
+use itertools::Itertools;
 
 use crate::test_lab::{BINARY, SEED, TestLab, wait_for};
 
@@ -73,14 +74,9 @@ fn find_in_memory(pid: i32, text: &str) -> Vec<String> {
 }
 
 fn positions(text: &[u8], bytes: &[u8]) -> Vec<usize> {
-    let starts = bytes
-        .iter()
-        .enumerate()
-        .filter(|(_, byte)| **byte == text[0]);
-    starts
-        .map(|(start, _)| start)
-        .filter(|start| bytes[*start..].starts_with(text))
-        .collect()
+    let starts = bytes.iter().positions(|byte| *byte == text[0]);
+    let matches = starts.filter(|start| bytes[*start..].starts_with(text));
+    matches.collect()
 }
 
 fn assert_erased(lab: &TestLab, host: &str, secret: &str, after: &str) {
@@ -108,8 +104,7 @@ fn agents_erase_passwords_and_inherit_no_variables() {
     let run = |host: &str, args: &[&str]| {
         let variable = format!("STARTERS_TOKEN={TOKEN}");
         let command = ["env", "ARPANET2_LOG=debug", &variable, BINARY];
-        let output = lab.try_run_args(host, &[&command, args].concat());
-        assert!(output.is_success(), "{output:?}");
+        lab.run_args(host, &[&command, args].concat());
     };
     run("node1", &["boot", "0.1", FIRST]);
     // The search works: it finds the node's name.

@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use tokio::runtime::Runtime;
 
 use crate::registry::TestRegistry;
-use crate::test_lab::{BINARY, DOCKER, ProcessOutput, TestLab};
+use crate::test_lab::{BINARY, DOCKER, ProcessOutput, TestLab, assert_contains};
 
 const HOST: &str = "node1";
 
@@ -78,7 +78,7 @@ fn pulls_images_with_progress_and_explains_failures() {
         (Some(0), "w1"),
         "{missing:?}"
     );
-    assert!(missing.err.contains(": done"), "{missing:?}");
+    assert_contains(&missing.err, &[": done"]);
     assert_eq!(run("always", &web, "w2").code, Some(0));
     assert_eq!(run("never", &web, "w3").code, Some(0));
     assert_eq!(run("sometimes", &web, "w4").code, Some(2));
@@ -93,7 +93,7 @@ fn pulls_images_with_progress_and_explains_failures() {
         "its registry is out of reach",
         &free_port.to_string(),
     );
-    assert!(closed.err.contains("connection refused"), "{closed:?}");
+    assert_contains(&closed.err, &["connection refused"]);
     let invalid = try_arpanet2("pull registry.invalid/web:1");
     check_error(&invalid, "its registry is out of reach", "registry.invalid");
     assert_eq!(try_arpanet2("pull ../web").code, Some(2));
@@ -132,10 +132,7 @@ fn uses_the_credentials_of_docker_login() {
     fs::write(&file, "{").unwrap();
     let damaged = pull();
     check_error(&damaged, "its registry requires a login", &hint);
-    assert!(
-        damaged.err.contains("warning: pulling without"),
-        "{damaged:?}"
-    );
+    assert_contains(&damaged.err, &["warning: pulling without"]);
 
     // From a credential helper.
     let helper = config.path().join("docker-credential-test");

@@ -1,6 +1,6 @@
 //! `setup --docker-api daemon` changes Docker's configuration, so that containers on other networks use the cluster's DNS.
 
-use crate::test_lab::{TestLab, wait_for};
+use crate::test_lab::{TestLab, assert_contains, wait_for};
 
 const FILE: &str = "/etc/docker/daemon.json";
 const USER_SETTINGS: &str = "{\n    \"debug\": false\n}";
@@ -20,19 +20,20 @@ fn containers_on_other_networks_resolve_services_after_setup() {
     };
     write("node1", USER_SETTINGS);
     let preview = lab.arpanet2("node1", &format!("{SETUP} --dry-run"));
-    for text in [
-        "would change /etc/docker/daemon.json",
-        "\n+     \"live-restore\": true",
-        "\n+     \"debug\": false,",
-    ] {
-        assert!(preview.contains(text), "{text}: {preview}");
-    }
+    assert_contains(
+        &preview,
+        &[
+            "would change /etc/docker/daemon.json",
+            "\n+     \"live-restore\": true",
+            "\n+     \"debug\": false,",
+        ],
+    );
     assert_eq!(read("node1"), USER_SETTINGS);
     let changes = lab.arpanet2("node1", SETUP);
-    assert!(changes.contains("restart the docker engine"), "{changes}");
+    assert_contains(&changes, &["restart the docker engine"]);
     let changed = read("node1");
     let changes = lab.arpanet2("node1", SETUP);
-    assert!(changes.contains("nothing to change"), "{changes}");
+    assert_contains(&changes, &["nothing to change"]);
     assert_eq!(read("node1"), changed);
     lab.stop_docker("node1");
     lab.start_docker("node1");
@@ -58,7 +59,7 @@ fn containers_on_other_networks_resolve_services_after_setup() {
     lab.arpanet2("node1", "setup --undo");
     assert_eq!(read("node1"), USER_SETTINGS);
     let changes = lab.arpanet2("node1", "setup --undo");
-    assert!(changes.contains("nothing to change"), "{changes}");
+    assert_contains(&changes, &["nothing to change"]);
     write("node2", USER_SETTINGS);
     lab.stop_docker("node2");
     lab.start_docker("node2");

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::test_lab::{BINARY, TestLab, wait_for};
+use crate::test_lab::{TestLab, wait_for_eq};
 
 /// Delays `fsync(2)` in all programs of a host that start later.
 struct SlowDisk {
@@ -56,11 +56,8 @@ fn stays_alive_and_runs_containers() {
     lab.create_cluster();
     lab.arpanet2("node1", "register db --port 5432");
     disk.set_delay(Duration::from_secs(3));
-    let run = format!(
-        "run --net 10.1.0.0/16 --service web --port 80 --name w1 -- {BINARY} hello --port 80"
-    );
     thread::scope(|threads| {
-        let run = threads.spawn(|| lab.arpanet2("node2", &run));
+        let run = threads.spawn(|| lab.run_hello("node2", "w1", "web"));
         while !run.is_finished() {
             let started = Instant::now();
             assert_eq!(lab.arpanet2("node2", "resolve db"), "10.255.0.1");
@@ -92,13 +89,7 @@ fn restarts_without_a_delay_for_each_network() {
     // The router has a rule for each network.
     let wait_for_rules = || {
         let rules = || lab.run("node2", "ip rule");
-        wait_for("the rules", rules, |rules| {
-            rules
-                .lines()
-                .filter(|rule| rule.starts_with("1016:"))
-                .count()
-                == NETWORKS
-        });
+        wait_for_eq(NETWORKS, || rules().matches("\n1016:").count());
     };
     wait_for_rules();
     disk.set_delay(Duration::from_millis(700));

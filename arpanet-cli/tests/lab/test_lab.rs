@@ -136,45 +136,39 @@ impl TestLab {
 
     /// Starts hosts that are configured for service discovery by Consul.
     pub(crate) fn start_with_consul(hosts: u8) -> Option<Self> {
-        is_root().then_some(())?;
         let program = consul_program()?;
-        Some(Self::create(hosts, false).configure_consul(hosts, &program))
+        Some(Self::start(hosts)?.configure_consul(hosts, &program))
     }
 
     /// Starts hosts with a Docker engine each that are configured for service discovery by Consul.
     pub(crate) fn start_with_docker_and_consul(hosts: u8) -> Option<Self> {
-        (is_root() && has_docker()).then_some(())?;
         let program = consul_program()?;
-        Some(Self::create(hosts, true).configure_consul(hosts, &program))
+        Some(Self::start_with_docker(hosts)?.configure_consul(hosts, &program))
     }
 
     /// Starts hosts that are configured for weave, with the real router if `ARPANET_WEAVER` is set.
     pub(crate) fn start_with_weave(hosts: u8) -> Option<Self> {
-        is_root().then_some(())?;
-        let lab = Self::create(hosts, false);
+        let lab = Self::start(hosts)?;
         Some(lab.configure_weave(hosts, "overlay = \"weave\"", weave_program()))
     }
 
     /// Starts hosts that are configured for the simulated weave router.
     pub(crate) fn start_with_simulated_weave(hosts: u8) -> Option<Self> {
-        is_root().then_some(())?;
-        let lab = Self::create(hosts, false);
+        let lab = Self::start(hosts)?;
         Some(lab.configure_weave(hosts, "overlay = \"weave\"", None))
     }
 
     /// Starts hosts that are configured for the classic stack: weave, Consul and Docker.
     pub(crate) fn start_with_classic_stack(hosts: u8) -> Option<Self> {
-        (is_root() && has_docker()).then_some(())?;
         let consul = consul_program()?;
         let settings = format!("stack = \"classic\"\nconsul = \"{}\"", consul.display());
-        let lab = Self::create(hosts, true);
+        let lab = Self::start_with_docker(hosts)?;
         Some(lab.configure_weave(hosts, &settings, weave_program()))
     }
 
     /// Starts hosts that run the simulated weave router in a container.
     pub(crate) fn start_with_weave_image(hosts: u8) -> Option<Self> {
-        (is_root() && has_docker()).then_some(())?;
-        let lab = Self::create(hosts, true);
+        let lab = Self::start_with_docker(hosts)?;
         let lab = lab.configure_weave(hosts, "overlay = \"weave\"", None);
         for number in 1..=hosts {
             let host = format!("node{number}");
@@ -195,8 +189,8 @@ impl TestLab {
 
     fn create(hosts: u8, docker: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let holder = HostSupervisorCommand::new(PathBuf::from(BINARY), ["host-supervisor"]);
-        let config = LabConfig::new(directory.path().join("lab"), holder).docker(docker);
+        let supervisor = HostSupervisorCommand::new(PathBuf::from(BINARY), ["host-supervisor"]);
+        let config = LabConfig::new(directory.path().join("lab"), supervisor).docker(docker);
         Self {
             hosts: block_on(|| Lab::up(config, hosts)).unwrap(),
             directory,
@@ -261,6 +255,11 @@ impl TestLab {
         self.hosts.output(host, args).unwrap().into()
     }
 
+    #[track_caller]
+    pub(crate) fn run_args(&self, host: &str, args: &[&str]) -> String {
+        expect_success(host, &args.join(" "), self.try_run_args(host, args))
+    }
+
     /// Runs a command on a host. Single spaces separate its arguments.
     pub(crate) fn try_run(&self, host: &str, line: &str) -> ProcessOutput {
         self.try_run_args(host, &line.split(' ').collect::<Vec<_>>())
@@ -279,8 +278,7 @@ impl TestLab {
 
     #[track_caller]
     pub(crate) fn shell(&self, host: &str, script: &str) -> String {
-        let output = self.try_run_args(host, &["sh", "-c", script]);
-        expect_success(host, script, output)
+        self.run_args(host, &["sh", "-c", script])
     }
 
     /// Runs the Docker client on a host.
@@ -311,12 +309,36 @@ impl TestLab {
         self.docker(host, &line);
     }
 
+    /// Creates a network of the Docker driver, and waits until all engines have it.
+    #[track_caller]
+    pub(crate) fn create_docker_network(&self, host: &str, name: &str, subnet: &str) {
+        let create = "network create -d arpanet --ipam-driver arpanet --subnet";
+        self.docker(host, &format!("{create} {subnet} {name}"));
+        for host in self.hosts.status().unwrap() {
+            wait_for_text(name, || self.docker(&host.name, "network ls"));
+        }
+    }
+
+    /// Starts a process that provides a service in the network 10.1.0.0/16. It responds with "hello from NAME".
+    #[track_caller]
+    pub(crate) fn run_hello(&self, host: &str, name: &str, service: &str) {
+        let options = format!("--net 10.1.0.0/16 --service {service} --port 80 --name {name}");
+        self.arpanet2(host, &format!("run {options} {BINARY} hello --port 80"));
+    }
+
+    /// Runs `arpanet2 doctor`, which must have this exit code and print all these texts.
+    #[track_caller]
+    pub(crate) fn expect_findings(&self, host: &str, exit_code: i32, texts: &[&str]) {
+        let doctor = self.try_arpanet2(host, "doctor");
+        assert_eq!(doctor.code, Some(exit_code), "{doctor:?}");
+        assert_contains(&doctor.out, texts);
+    }
+
     /// Waits until a Docker container has an address that starts with this text.
     #[track_caller]
     pub(crate) fn wait_for_container_address(&self, host: &str, name: &str, prefix: &str) {
         let addresses = || self.docker(host, &format!("exec {name} ip -4 -o addr"));
-        let expected = format!("inet {prefix}");
-        wait_for(name, addresses, |addresses| addresses.contains(&expected));
+        wait_for_text(&format!("inet {prefix}"), addresses);
     }
 
     pub(crate) fn try_arpanet2(&self, host: &str, line: &str) -> ProcessOutput {
@@ -408,8 +430,7 @@ impl TestLab {
     /// Waits until an address replies to a ping from a host.
     #[track_caller]
     pub(crate) fn wait_for_ping(&self, host: &str, ip: &str) {
-        let ping = || self.try_run(host, &format!("ping -c1 -W1 {ip}"));
-        wait_for("a ping", ping, ProcessOutput::is_success);
+        wait_for_success(|| self.try_run(host, &format!("ping -c1 -W1 {ip}")));
     }
 
     /// Checks that `arpanet2` has left no files on a host.
@@ -518,9 +539,14 @@ pub(crate) fn check_error(output: &ProcessOutput, line: &str, exit_code: i32, te
         .skip_while(|line| line.starts_with("warning: "));
     let is_error = lines.next().is_some_and(|line| line.starts_with("error: "));
     assert!(is_error, "{line}: {output:?}");
-    for text in texts.iter().chain(&["hint: "]) {
-        let found = output.err.contains(text);
-        assert!(found, "{line}: {text:?} is missing in {output:?}");
+    assert_contains(&output.err, &[texts, &["hint: "]].concat());
+}
+
+/// Checks that a text contains all these parts.
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is missing in:\n{text}");
     }
 }
 
@@ -543,6 +569,29 @@ pub(crate) fn wait_for<T: Debug>(
     is_expected: impl Fn(&T) -> bool,
 ) -> Duration {
     wait_for_within(description, TIMEOUT, query, is_expected)
+}
+
+/// Repeats a query until it returns this value.
+#[track_caller]
+pub(crate) fn wait_for_eq<T: Debug + PartialEq<E>, E: Debug>(
+    expected: E,
+    query: impl FnMut() -> T,
+) {
+    wait_for(&format!("expected {expected:?}"), query, |now| {
+        *now == expected
+    });
+}
+
+/// Repeats a query until its result contains this text.
+#[track_caller]
+pub(crate) fn wait_for_text(part: &str, query: impl FnMut() -> String) {
+    wait_for(part, query, |text| text.contains(part));
+}
+
+/// Repeats a command until it succeeds.
+#[track_caller]
+pub(crate) fn wait_for_success(command: impl FnMut() -> ProcessOutput) {
+    wait_for("success", command, ProcessOutput::is_success);
 }
 
 /// Like [`wait_for`], with another time limit.

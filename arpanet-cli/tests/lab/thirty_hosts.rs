@@ -32,10 +32,8 @@ fn all_hosts_resolve_the_services_of_all_hosts() {
         joins[joins.len() - 1]
     );
     for number in 1..=HOSTS {
-        let run = format!(
-            "run --net 10.1.0.0/16 --service s{number} --port 80 --name w{number} -- {BINARY} hello --port 80"
-        );
-        lab.arpanet2(&format!("node{number}"), &run);
+        let [host, name, service] = ["node", "w", "s"].map(|prefix| format!("{prefix}{number}"));
+        lab.run_hello(&host, &name, &service);
     }
     let names: Vec<String> = (1..=HOSTS).map(|number| format!("s{number}")).collect();
     let started = Instant::now();

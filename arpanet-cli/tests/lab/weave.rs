@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use itertools::Itertools;
 use serde_json::Value;
 
 use crate::test_lab::{
-    BINARY, ProcessOutput, SEED, TestLab, wait_for, wait_for_within, weave_program,
+    BINARY, ProcessOutput, SEED, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_within,
+    weave_program,
 };
 
 /// Time limit of commands while the router fails.
@@ -17,9 +19,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 fn links(lab: &TestLab, host: &str) -> Vec<String> {
     let links = lab.run(host, "ip -o link");
     let names = links.lines().filter_map(|line| line.split(": ").nth(1));
-    let mut names: Vec<String> = names.map(str::to_owned).collect();
-    names.sort_unstable();
-    names
+    names.map(str::to_owned).sorted().collect()
 }
 
 fn has_weave_links(lab: &TestLab, host: &str) -> bool {
@@ -52,11 +52,7 @@ fn rejects_a_host_with_another_overlay() {
             "this node's overlay is {host_overlay}, and the cluster's is {cluster_overlay}"
         );
         lab.expect_error("node2", &join, 1, &[&message]);
-        wait_for(
-            "the original links",
-            || links(&lab, "node2"),
-            |now| *now == before,
-        );
+        wait_for_eq(before, || links(&lab, "node2"));
         lab.arpanet2("node1", "reset");
     }
 }
@@ -102,13 +98,14 @@ fn setup_checks_the_classic_stack_and_lists_downloads() {
     };
     let setup = "setup --stack classic --dry-run";
     let report = lab.arpanet2("node1", setup);
-    for text in [
-        "ok   weave: its router is",
-        "ok   consul: the program is",
-        "ok   docker: ",
-    ] {
-        assert!(report.contains(text), "{text}: {report}");
-    }
+    assert_contains(
+        &report,
+        &[
+            "ok   weave: its router is",
+            "ok   consul: the program is",
+            "ok   docker: ",
+        ],
+    );
     assert!(!report.contains("download"), "{report}");
     lab.run("node1", "sed -i /weaver/d /etc/arpanet2/config.toml");
     let report = lab.arpanet2("node1", setup);
@@ -117,7 +114,7 @@ fn setup_checks_the_classic_stack_and_lists_downloads() {
     lab.run("node1", "sed -i /consul/d /etc/arpanet2/config.toml");
     let report = lab.try_run("node1", &format!("env PATH=/usr/bin:/bin {BINARY} {setup}"));
     assert_eq!(report.code, Some(1), "{report:?}");
-    assert!(report.out.contains("FAIL consul: "), "{report:?}");
+    assert_contains(&report.out, &["FAIL consul: "]);
 }
 
 #[test]
@@ -161,10 +158,7 @@ fn recovers_from_every_failure_of_the_router() {
     let failed = lab.try_arpanet2("node3", &join);
     assert!(started.elapsed() < COMMAND_TIMEOUT * 3);
     assert_eq!(failed.code, Some(1), "{failed:?}");
-    assert!(
-        failed.err.contains("could not launch the overlay"),
-        "{failed:?}"
-    );
+    assert_contains(&failed.err, &["could not launch the overlay"]);
     assert!(!has_weave_links(&lab, "node3"));
     lab.assert_no_state("node3");
     set_behavior("node3", "");

@@ -1,10 +1,9 @@
 //! `arpanet2 why` predicts for each pair of containers and hosts whether packets arrive.
 
-use std::thread;
-
 use serde_json::Value;
 
-use crate::test_lab::{TestLab, wait_for};
+use crate::observation::in_parallel;
+use crate::test_lab::{TestLab, assert_contains, wait_for};
 
 /// Host, name, and requested address. The last two have a flat address.
 const CONTAINERS: [(&str, &str, &str); 6] = [
@@ -68,23 +67,15 @@ fn predicts_whether_packets_arrive() {
         .collect();
     let mut reachable = 0;
     for pairs in pairs.chunks(CONCURRENCY) {
-        reachable += thread::scope(|threads| {
-            let checks: Vec<_> = pairs
-                .iter()
-                .map(|(host, from, to)| threads.spawn(|| check_prediction(&lab, host, from, to)))
-                .collect();
-            let results = checks.into_iter().map(|check| check.join().unwrap());
-            results.filter(|is_reachable| *is_reachable).count()
-        });
+        let check = |&(host, from, to)| check_prediction(&lab, host, from, to);
+        let results: Vec<bool> = in_parallel(pairs.iter(), check);
+        reachable += results.into_iter().filter(|arrives| *arrives).count();
     }
     // The four containers of a network reach one other each. Two flat containers and two hosts reach four others each.
     assert_eq!(reachable, 4 + 4 * 4);
 
     let report = lab.arpanet2("node1", "why red1 red2");
-    assert!(
-        report.contains("red2 is registered at 10.1.0.12"),
-        "{report}"
-    );
+    assert_contains(&report, &["red2 is registered at 10.1.0.12"]);
     for (line, message) in [
         (
             "red1 blue2",

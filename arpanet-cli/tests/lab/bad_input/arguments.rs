@@ -24,7 +24,7 @@ fn rejects_invalid_arguments_with_valid_examples() {
             "server 0.2 Apples 0.1",
             ["IP of the seed 0.1 is missing", ""],
         ),
-        ("boot 0.1 ", ["no password", "ARPANET2_PASSWORD"]),
+        ("boot 0.1", ["no password", "ARPANET2_PASSWORD"]),
         ("boot 0.1 ", ["1 to 1,024 bytes", ""]),
         (
             "server 0.1 Apples 0.1 192.168.8.120",

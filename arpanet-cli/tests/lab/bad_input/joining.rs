@@ -8,7 +8,7 @@ use std::time::Duration;
 use arpanet_lab::Protocol;
 
 use super::{PORT, expect_rejection};
-use crate::test_lab::{SEED, TestLab, block_on, wait_for};
+use crate::test_lab::{SEED, TestLab, block_on, wait_for, wait_for_eq};
 
 const JOIN: &str = "server 0.2 Apples 0.1 192.168.8.120";
 const SEED_PORT: &str = "192.168.8.120 port 51820/tcp";
@@ -74,24 +74,16 @@ fn explains_why_the_seed_rejects_a_node() {
         1,
         &["the address 0.2 is held by node2, which is alive"],
     );
-    expect(
-        &format!("server 0.3 Apples 0.1 {SEED} --name node2"),
-        1,
-        &["the name node2 is held by node 0.2", "--name"],
-    );
-    expect(
-        &format!("server 0.3 Apples 0.9 {SEED}"),
-        2,
-        &[&format!("node 0.1 answers at {SEED_PORT}, not 0.9")],
-    );
-    expect(
-        "server 0.3 Apples 0.2 192.168.8.121",
-        1,
-        &[
-            "node 0.2 at 192.168.8.121 port 51820/tcp is a client and admits nobody",
-            "0.1 at 192.168.8.120:51820",
-        ],
-    );
+    let join = "server 0.3 Apples";
+    let texts = ["the name node2 is held by node 0.2", "--name"];
+    expect(&format!("{join} 0.1 {SEED} --name node2"), 1, &texts);
+    let text = format!("node 0.1 answers at {SEED_PORT}, not 0.9");
+    expect(&format!("{join} 0.9 {SEED}"), 2, &[&text]);
+    let texts = [
+        "node 0.2 at 192.168.8.121 port 51820/tcp is a client and admits nobody",
+        "0.1 at 192.168.8.120:51820",
+    ];
+    expect(&format!("{join} 0.2 192.168.8.121"), 1, &texts);
 
     // The seed limits the number of guesses for each source address.
     let wrong = format!("server 0.3 Pears 0.1 {SEED}");
@@ -167,8 +159,7 @@ fn a_host_without_its_state_does_not_create_a_second_cluster() {
         "--replace",
     ];
     expect_rejection(&lab, "node2", boot, 1, &texts);
-    let state = || lab.status("node1")["nodes"][1]["state"].clone();
-    wait_for("the failure is detected", state, |state| state == "down");
+    wait_for_eq("down", || lab.status("node1")["nodes"][1]["state"].clone());
     let texts = [
         "the address 0.2 is held by node2, which is down",
         "--replace",

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::expect_rejection;
-use crate::test_lab::{TestLab, wait_for_within};
+use crate::test_lab::{TestLab, assert_contains, wait_for_within};
 
 const STATE: &str = "/var/lib/arpanet2";
 const FILES: [&str; 4] = [
@@ -91,11 +91,7 @@ fn network_and_dns_continue_on_a_full_disk() {
     let resolve = || lab.resolve(host, "db");
     let limit = Duration::from_secs(5);
     wait_for_within("the new name", limit, resolve, |ips| *ips == ["10.255.0.1"]);
-    let doctor = lab.try_arpanet2(host, "doctor");
-    assert_eq!(doctor.code, Some(1), "{doctor:?}");
-    for text in ["FAIL disk", STATE] {
-        assert!(doctor.out.contains(text), "{doctor:?}");
-    }
+    lab.expect_findings(host, 1, &["FAIL disk", STATE]);
 
     // The node can also restart, with a warning.
     for is_stopped in [true, false] {
@@ -107,9 +103,10 @@ fn network_and_dns_continue_on_a_full_disk() {
         }
         let started = lab.try_arpanet2(host, "start");
         assert!(started.is_success(), "{started:?}\n{}", lab.log(host));
-        for text in ["warning: ", STATE, "No space left on device"] {
-            assert!(started.err.contains(text), "{started:?}");
-        }
+        assert_contains(
+            &started.err,
+            &["warning: ", STATE, "No space left on device"],
+        );
         check_ping();
         assert_eq!(lab.arpanet2(host, "resolve db"), "10.255.0.1");
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use super::plan::{CONTESTED_ADDRESSES, HOSTS, NODES, SLOTS};
-use crate::observation::{CatalogEntry, ContainerAddress, DnsAnswers};
+use crate::observation::{CatalogEntry, ContainerAddress, DnsAnswers, expected_answers};
 
 /// The service of all containers.
 pub(super) const WEB_SERVICE: &str = "web";
@@ -13,7 +13,7 @@ const NODE_SERVICE: &str = "arpanet2";
 /// The service of all nodes with a Docker engine.
 const DOCKER_SERVICE: &str = "docker";
 
-/// What successful commands have requested. Hosts, slots and addresses are indexes.
+/// The state that successful commands have requested. Hosts, slots and addresses are indexes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ExpectedState {
     /// Registered services, by host and slot.
@@ -30,7 +30,7 @@ pub(super) struct ExpectedState {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HostView {
     /// The id of the cluster key. Older builds do not report it.
-    pub(super) key: Option<u64>,
+    pub(super) key: Option<u32>,
     /// Name and role, and the state of each node.
     pub(super) nodes: BTreeMap<String, (String, String)>,
     pub(super) catalog: BTreeSet<CatalogEntry>,
@@ -102,25 +102,18 @@ pub(super) fn differences(
         return lines;
     };
     for (host, view) in views {
-        let mut contradictions = Vec::new();
+        let hosts = format!("{} and {}", HOSTS[*first], HOSTS[*host]);
+        let mut report = |text| lines.push(format!("{hosts} disagree: {text}"));
         if let (Some(first), Some(key)) = (first_view.key, view.key)
             && first != key
         {
-            contradictions.push(format!("the keys are {first} and {key}"));
+            report(format!("the keys are {first} and {key}"));
         }
         if first_view.nodes != view.nodes {
-            contradictions.push(format!("nodes: {:?}; {:?}", first_view.nodes, view.nodes));
+            report(format!("nodes: {:?}; {:?}", first_view.nodes, view.nodes));
         }
-        let entries: Vec<_> = first_view
-            .catalog
-            .symmetric_difference(&view.catalog)
-            .collect();
-        if !entries.is_empty() {
-            contradictions.push(format!("catalog: {entries:?}"));
-        }
-        if !contradictions.is_empty() {
-            let hosts = format!("{} and {}", HOSTS[*first], HOSTS[*host]);
-            lines.push(format!("{hosts} disagree: {}", contradictions.join("; ")));
+        for entry in first_view.catalog.symmetric_difference(&view.catalog) {
+            report(format!("catalog: {entry:?}"));
         }
     }
     lines
@@ -162,7 +155,6 @@ fn expected_differences(expected: &ExpectedState, view: &HostView) -> Vec<String
     }));
 
     let mut holder_counts: BTreeMap<usize, usize> = BTreeMap::new();
-    let mut expected_dns: BTreeMap<&str, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for entry in &view.catalog {
         let is_failed = failed_node == Some(&*entry.node);
         let expected_health = if is_failed { "suspended" } else { "passing" };
@@ -172,12 +164,6 @@ fn expected_differences(expected: &ExpectedState, view: &HostView) -> Vec<String
                 "{name} is {} instead of {expected_health}",
                 entry.health
             ));
-        }
-        if !is_failed {
-            expected_dns
-                .entry(&entry.service)
-                .or_default()
-                .insert(entry.ip);
         }
         let host = NODES.iter().position(|node| *node == entry.node);
         let host = host.unwrap_or(usize::MAX);
@@ -201,20 +187,18 @@ fn expected_differences(expected: &ExpectedState, view: &HostView) -> Vec<String
             HOSTS[host]
         ));
     }
-    for (address, hosts) in expected
-        .claims
-        .iter()
-        .filter(|(_, hosts)| !hosts.is_empty())
-    {
+    for (address, hosts) in &expected.claims {
         let count = holder_counts.get(address).copied().unwrap_or(0);
-        if count != 1 {
+        if count != 1 && !hosts.is_empty() {
             let ip = contested_address(*address);
             lines.push(format!("{ip} has {count} holders among {hosts:?}"));
         }
     }
+    let is_alive = |entry: &&CatalogEntry| failed_node != Some(&*entry.node);
+    let expected_dns = expected_answers(dns_names(), view.catalog.iter().filter(is_alive));
     for (name, ips) in &view.dns {
-        let expected = expected_dns.remove(&**name).unwrap_or_default();
-        if *ips != expected {
+        let expected = &expected_dns[name];
+        if ips != expected {
             lines.push(format!(
                 "DNS returns {ips:?} for {name} instead of {expected:?}"
             ));
@@ -226,15 +210,10 @@ fn expected_differences(expected: &ExpectedState, view: &HostView) -> Vec<String
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_lab::assert_contains;
 
     fn entry(service: &str, container: &str, ip: &str, node: &str) -> CatalogEntry {
-        CatalogEntry {
-            service: service.to_owned(),
-            container: container.to_owned(),
-            ip: ip.parse().unwrap(),
-            node: node.to_owned(),
-            health: "passing".to_owned(),
-        }
+        CatalogEntry::passing(service, container, ip.parse().unwrap(), node)
     }
 
     /// `node1` has a service and a container. `node2` and `node4` have claimed an address, which `node4` holds.
@@ -252,13 +231,7 @@ mod tests {
         ]
         .into();
         catalog.extend(NODES.map(|node| entry(NODE_SERVICE, "", &format!("10.255.{node}"), node)));
-        let mut dns: DnsAnswers = dns_names()
-            .into_iter()
-            .map(|name| (name, BTreeSet::new()))
-            .collect();
-        for entry in &catalog {
-            dns.get_mut(&entry.service).unwrap().insert(entry.ip);
-        }
+        let dns = expected_answers(dns_names(), &catalog);
         let view = HostView {
             key: Some(1),
             nodes: NODES
@@ -289,13 +262,14 @@ mod tests {
         expected.failed_host = Some(0);
         views.remove(&0);
         let lines = differences(&expected, &views).join("\n");
-        for text in [
-            "0.1 is Some(\"alive\") instead of down",
-            "w0-0 on 0.1 is passing",
-            "DNS returns",
-        ] {
-            assert!(lines.contains(text), "{text}: {lines}");
-        }
+        assert_contains(
+            &lines,
+            &[
+                "0.1 is Some(\"alive\") instead of down",
+                "w0-0 on 0.1 is passing",
+                "DNS returns",
+            ],
+        );
         for view in views.values_mut() {
             view.nodes.get_mut("0.1").unwrap().1 = "down".to_owned();
             let catalog = std::mem::take(&mut view.catalog).into_iter();

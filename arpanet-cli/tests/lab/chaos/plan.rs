@@ -181,14 +181,10 @@ fn plans_are_reproducible_and_contain_all_actions() {
         let loses_power = actions.contains(&Action::PowerOff(host));
         assert_eq!(loses_power, host != SMALL_DISK_HOST, "{host}");
         for slot in 0..SLOTS {
-            assert!(
-                actions.contains(&Action::ToggleService(host, slot)),
-                "{host} {slot}"
-            );
-            assert!(
-                actions.contains(&Action::ToggleContainer(host, slot)),
-                "{host} {slot}"
-            );
+            for toggle in [Action::ToggleService, Action::ToggleContainer] {
+                let action = toggle(host, slot);
+                assert!(actions.contains(&action), "{action:?}");
+            }
         }
     }
 }

@@ -5,14 +5,14 @@ use std::fmt::Debug;
 use std::net::Ipv4Addr;
 
 use super::plan::{ContainerConfig, HOSTS};
-use crate::observation::{CatalogEntry, ContainerAddress, DnsAnswers};
+use crate::observation::{CatalogEntry, ContainerAddress, DnsAnswers, expected_answers};
 
 /// The node addresses of the hosts.
 pub(super) const NODES: [&str; 3] = ["0.1", "0.2", "0.14"];
 /// The prefix of all network aliases.
 pub(super) const ALIAS_PREFIX: &str = "alias-";
 
-/// What one host reports.
+/// The containers as one host reports them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HostView {
     /// Docker's running containers, with their address in the Docker network.
@@ -50,7 +50,7 @@ pub(super) fn differences(containers: &[ContainerConfig], views: &[HostView]) ->
     for ((view, host), node) in views.iter().zip(HOSTS).zip(NODES) {
         let running: BTreeSet<&String> = view.docker.keys().collect();
         let linked: BTreeSet<&String> = view.links.iter().map(|(name, _)| name).collect();
-        compare(&mut lines, &format!("{host}: links"), &running, &linked);
+        lines.extend(compare(host, "links", &running, &linked));
         if view.links.len() != linked.len() {
             lines.push(format!(
                 "{host}: several links of a container: {:?}",
@@ -58,20 +58,10 @@ pub(super) fn differences(containers: &[ContainerConfig], views: &[HostView]) ->
             ));
         }
         let addresses = &view.container_addresses;
-        compare(
-            &mut lines,
-            &format!("{host}: addresses in containers"),
-            &view.links,
-            addresses,
-        );
+        lines.extend(compare(host, "containers", &view.links, addresses));
         let in_network: BTreeSet<Ipv4Addr> = view.docker.values().flatten().copied().collect();
         let assigned = &view.driver_addresses;
-        compare(
-            &mut lines,
-            &format!("{host}: addresses of the driver"),
-            &in_network,
-            assigned,
-        );
+        lines.extend(compare(host, "driver", &in_network, assigned));
         for (name, ip) in &view.links {
             if let Some(Some(docker_ip)) = view.docker.get(name)
                 && docker_ip != ip
@@ -87,51 +77,34 @@ pub(super) fn differences(containers: &[ContainerConfig], views: &[HostView]) ->
             let names = dns_names(container).into_iter();
             let names =
                 names.filter(|name| !name.starts_with(ALIAS_PREFIX) || view.aliases.contains(name));
-            expected_catalog.extend(names.map(|service| CatalogEntry {
-                service,
-                container: name.clone(),
-                ip: *ip,
-                node: node.to_owned(),
-                health: "passing".to_owned(),
-            }));
+            expected_catalog
+                .extend(names.map(|service| CatalogEntry::passing(&service, name, *ip, node)));
         }
     }
     let names = containers.iter().flat_map(dns_names);
-    let mut expected_dns: DnsAnswers = names.map(|name| (name, BTreeSet::new())).collect();
-    for entry in &expected_catalog {
-        let ips = expected_dns.entry(entry.service.clone()).or_default();
-        ips.insert(entry.ip);
-    }
+    let expected_dns = expected_answers(names, &expected_catalog);
     for (view, host) in views.iter().zip(HOSTS) {
-        compare(
-            &mut lines,
-            &format!("{host}: catalog"),
-            &expected_catalog,
-            &view.catalog,
-        );
+        lines.extend(compare(host, "catalog", &expected_catalog, &view.catalog));
         for (name, expected) in &expected_dns {
             let ips = view.dns.get(name).cloned().unwrap_or_default();
-            compare(
-                &mut lines,
-                &format!("{host}: DNS for {name}"),
-                expected,
-                &ips,
-            );
+            lines.extend(compare(host, &format!("DNS for {name}"), expected, &ips));
         }
     }
     lines
 }
 
 fn compare<T: Ord + Debug>(
-    lines: &mut Vec<String>,
-    description: &str,
+    host: &str,
+    subject: &str,
     expected: &BTreeSet<T>,
     actual: &BTreeSet<T>,
-) {
-    let missing = expected.difference(actual);
-    lines.extend(missing.map(|item| format!("{description}: missing {item:?}")));
-    let unexpected = actual.difference(expected);
-    lines.extend(unexpected.map(|item| format!("{description}: unexpected {item:?}")));
+) -> Vec<String> {
+    let items = expected.symmetric_difference(actual);
+    let lines = items.map(|item| match expected.contains(item) {
+        true => format!("{host}: {subject}: missing {item:?}"),
+        false => format!("{host}: {subject}: unexpected {item:?}"),
+    });
+    lines.collect()
 }
 
 #[cfg(test)]
@@ -151,20 +124,11 @@ mod tests {
         let ips = ["10.1.0.5", "10.1.0.6"].map(|ip| ip.parse::<Ipv4Addr>().unwrap());
         let services = [("web", 0), ("web", 1), ("alias-b", 1), ("b", 1)];
         let catalog: BTreeSet<CatalogEntry> = services
-            .map(|(service, host)| CatalogEntry {
-                service: service.to_owned(),
-                container: containers[host].name.clone(),
-                ip: ips[host],
-                node: NODES[host].to_owned(),
-                health: "passing".to_owned(),
+            .map(|(service, host)| {
+                CatalogEntry::passing(service, &containers[host].name, ips[host], NODES[host])
             })
             .into();
-        let mut dns = DnsAnswers::new();
-        for entry in &catalog {
-            dns.entry(entry.service.clone())
-                .or_default()
-                .insert(entry.ip);
-        }
+        let dns = expected_answers([], &catalog);
         let views = containers.iter().zip(ips).map(|(container, ip)| {
             let docker_ip = container.uses_driver.then_some(ip);
             let address = (container.name.clone(), ip);
@@ -196,12 +160,9 @@ mod tests {
             (|view| view.links.clear(), "links: missing \"b\""),
             (
                 |view| view.container_addresses.clear(),
-                "addresses in containers",
+                "containers: missing",
             ),
-            (
-                |view| view.driver_addresses.clear(),
-                "addresses of the driver",
-            ),
+            (|view| view.driver_addresses.clear(), "driver: missing"),
             (
                 |view| {
                     view.links

@@ -2,7 +2,7 @@
 
 mod lock;
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::process::ExitCode;
 
 use arpanet_client::NodeClient;
@@ -11,8 +11,8 @@ use arpanet_core::kv::Key;
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Args, Subcommand};
 
-use super::CommandContext;
-use crate::output::{print_message, print_result};
+use crate::context::CommandContext;
+use crate::output::{print_message, write_bytes};
 
 #[derive(Debug, Args)]
 pub(crate) struct KvArgs {
@@ -72,7 +72,7 @@ pub(crate) async fn run(context: &CommandContext, args: KvArgs) -> Result<ExitCo
         KvCommand::Del { key } => client.kv_delete(&key).await,
         KvCommand::Ls { prefix } => {
             let keys = client.kv_list(&prefix).await?;
-            context.printer.print(&keys, |keys| keys.join("\n"))
+            context.print(&keys, |keys| keys.join("\n"))
         }
         KvCommand::Watch { prefix } => watch(context, &client, &prefix).await,
         KvCommand::Lock { key, command } => return lock::run(&client, &key, command).await,
@@ -82,17 +82,12 @@ pub(crate) async fn run(context: &CommandContext, args: KvArgs) -> Result<ExitCo
 
 async fn get(context: &CommandContext, client: &NodeClient, key: &Key) -> Result<()> {
     let (value, revision) = client.kv_get(key).await?;
-    if context.printer.is_json() {
+    if context.global.json {
         let entry = KvEntry::new(key, &value, revision);
-        return context.printer.print(&entry, |_| String::new());
+        return context.print(&entry, |_| String::new());
     }
     // Values can be binary, so nothing is added.
-    let mut stdout = std::io::stdout().lock();
-    let written = stdout.write_all(&value).and_then(|()| stdout.flush());
-    written.map_err(|source| {
-        let message = "could not write to standard output";
-        Error::new(ErrorKind::Internal, message).with_source(source)
-    })
+    write_bytes(std::io::stdout(), &value).map(drop)
 }
 
 async fn put(
@@ -111,30 +106,29 @@ async fn put(
         })?;
     }
     let revision = client.kv_put(key, bytes, expect).await?;
-    if context.printer.is_json() {
-        let result = serde_json::json!({ "key": key.as_str(), "revision": revision });
-        return context.printer.print(&result, |_| String::new());
-    }
-    Ok(())
+    let result = serde_json::json!({ "key": key.as_str(), "revision": revision });
+    context.print(&result, |_| String::new())
 }
 
 async fn watch(context: &CommandContext, client: &NodeClient, prefix: &str) -> Result<()> {
     let mut changes = client.kv_watch(prefix).await?;
     while let Some(change) = changes.next().await? {
-        if context.printer.is_json() {
-            let line = serde_json::to_string(&change).map_err(|source| {
-                let message = "could not convert the change to JSON";
-                Error::new(ErrorKind::Internal, message).with_source(source)
-            })?;
-            print_result(&line)?;
-            continue;
-        }
-        match change {
-            KvChange::Snapshot(entries) => entries.iter().try_for_each(print_entry)?,
-            KvChange::Put(entry) => print_entry(&entry)?,
-            KvChange::Deleted(key) => print_result(&format!("deleted {key}"))?,
-            KvChange::Stale => print_message("the key-value store is unreachable"),
-            KvChange::Fresh => print_message("the key-value store is reachable again"),
+        let lines = match &change {
+            _ if context.global.json => format!("{}\n", serde_json::json!(change)),
+            KvChange::Snapshot(entries) => entries.iter().map(format_entry).collect(),
+            KvChange::Put(entry) => format_entry(entry),
+            KvChange::Deleted(key) => format!("deleted {key}\n"),
+            KvChange::Stale => {
+                print_message("the key-value store is unreachable");
+                continue;
+            }
+            KvChange::Fresh => {
+                print_message("the key-value store is reachable again");
+                continue;
+            }
+        };
+        if !write_bytes(anstream::stdout(), lines.as_bytes())? {
+            return Ok(());
         }
     }
     Err(Error::new(
@@ -143,10 +137,9 @@ async fn watch(context: &CommandContext, client: &NodeClient, prefix: &str) -> R
     ))
 }
 
-fn print_entry(entry: &KvEntry) -> Result<()> {
-    let value = entry.value.as_ref().or(entry.hex.as_ref());
-    let value = value.map(String::as_str).unwrap_or_default();
-    print_result(&format!("{} {value}", entry.key))
+fn format_entry(entry: &KvEntry) -> String {
+    let value = entry.value.as_deref().or(entry.hex.as_deref());
+    format!("{} {}\n", entry.key, value.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -155,56 +148,34 @@ mod tests {
 
     use arpanet_core::kv::{HeldLock, KeyValue};
     use arpanet_core::{Cluster, ErrorKind};
-    use arpanet_node::HostConfig;
     use arpanet_testkit::simulation::{MemoryKeyValue, World};
     use tempfile::TempDir;
-    use tokio::net::UnixListener;
 
     use super::*;
-    use crate::args::GlobalOptions;
 
     /// Serves the key-value store of a simulated cluster.
     struct KvTestServer {
         directory: TempDir,
         store: Arc<MemoryKeyValue>,
         context: CommandContext,
-        task: tokio::task::JoinHandle<()>,
         _world: World,
-    }
-
-    impl Drop for KvTestServer {
-        fn drop(&mut self) {
-            self.task.abort();
-        }
     }
 
     impl KvTestServer {
         async fn new() -> Self {
             let world = World::with_nodes(3).await;
             let store = Arc::new(world.key_value("0.1"));
-            let cluster = cluster(&world).key_value(Arc::clone(&store) as _);
-            Self::with_cluster(world, store, cluster.build().unwrap())
-        }
-
-        fn with_cluster(world: World, store: Arc<MemoryKeyValue>, cluster: Cluster) -> Self {
-            let directory = tempfile::tempdir().unwrap();
-            let global = GlobalOptions {
-                json: false,
-                config: None,
-                state_dir: Some(directory.path().join("state")),
-                run_dir: Some(directory.path().to_owned()),
-            };
-            let context = CommandContext::with_config(global, HostConfig::default());
-            let listener = UnixListener::bind(context.paths().socket()).unwrap();
-            let router: axum::Router = arpanet_node::cluster_router(cluster);
-            let task = tokio::spawn(async move {
-                axum::serve(listener, router).await.unwrap();
-            });
+            let cluster = Cluster::builder()
+                .node("0.1".parse().unwrap())
+                .overlay(Arc::new(world.overlay("0.1")))
+                .discovery(Arc::new(world.discovery("0.1")))
+                .admission(Arc::new(world.admission("0.1")))
+                .key_value(Arc::clone(&store) as _);
+            let (context, directory) = CommandContext::serve(cluster.build().unwrap());
             Self {
                 directory,
                 store,
                 context,
-                task,
                 _world: world,
             }
         }
@@ -237,14 +208,6 @@ mod tests {
             let command = ["sh", "-c", script].map(str::to_owned).to_vec();
             async move { lock::run(&client, &key(), command).await }
         }
-    }
-
-    fn cluster(world: &World) -> arpanet_core::cluster::ClusterBuilder {
-        Cluster::builder()
-            .node("0.1".parse().unwrap())
-            .overlay(Arc::new(world.overlay("0.1")))
-            .discovery(Arc::new(world.discovery("0.1")))
-            .admission(Arc::new(world.admission("0.1")))
     }
 
     fn key() -> Key {
@@ -342,10 +305,9 @@ mod tests {
     #[tokio::test]
     async fn suggests_consul_without_a_key_value_store() {
         let world = World::with_nodes(1).await;
-        let store = Arc::new(world.key_value("0.1"));
-        let without_store = cluster(&world).build().unwrap();
-        let server = KvTestServer::with_cluster(world, store, without_store);
-        let error = server.put("one", None).await.unwrap_err();
+        let (context, _directory) = CommandContext::serve(world.cluster("0.1"));
+        let client = context.client().unwrap();
+        let error = client.kv_put(&key(), "one".into(), None).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unsupported);
         assert!(error.hint().is_some_and(|hint| hint.contains("consul")));
     }

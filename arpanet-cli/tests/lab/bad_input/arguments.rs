@@ -20,6 +20,10 @@ fn rejects_invalid_arguments_with_valid_examples() {
         expect(&format!("boot {address} Apples"), &texts);
     }
     for (line, texts) in [
+        (
+            "server 0.2 Apples 0.1",
+            ["IP of the seed 0.1 is missing", ""],
+        ),
         ("boot 0.1", ["no password", "ARPANET2_PASSWORD"]),
         ("boot 0.1 ", ["1 to 1,024 bytes", ""]),
         (

@@ -4,12 +4,14 @@
 //! its Docker API and 10.253.A.B for discovery. Application containers use 10.0.0.0 to 10.240.255.255, and plugins use
 //! 10.241.0.0 to 10.252.255.255.
 
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use crate::{Error, ErrorKind, Result};
+use derive_more::Display;
 use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, ErrorKind, Result};
 
 /// The overlay's address range, 10.0.0.0/8.
 pub const OVERLAY: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
@@ -46,7 +48,9 @@ const LAST_APP_OCTET: u8 = 240;
 /// assert!("255.255".parse::<NodeAddr>().is_err()); // 10.255.255.255 is the broadcast address of the /8
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display, derive_more::Debug)]
+#[debug("{self}")]
+#[display("{}.{}", self.octets()[0], self.octets()[1])]
 pub struct NodeAddr(u16);
 
 impl NodeAddr {
@@ -119,19 +123,6 @@ impl NodeAddr {
             },
             (None, _) => None,
         }
-    }
-}
-
-impl fmt::Display for NodeAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b] = self.octets();
-        write!(f, "{a}.{b}")
-    }
-}
-
-impl fmt::Debug for NodeAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 
@@ -221,7 +212,8 @@ impl SystemSubnet {
 }
 
 /// A subnet for plugins, identified by its second octet from 241 to 252.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
 pub struct PluginBlock(u8);
 
 impl PluginBlock {
@@ -235,30 +227,19 @@ impl PluginBlock {
     }
 }
 
+impl TryFrom<u8> for PluginBlock {
+    type Error = &'static str;
+
+    fn try_from(octet: u8) -> Result<Self, Self::Error> {
+        Self::new(octet).ok_or("a plugin subnet is a number from 241 to 252")
+    }
+}
+
 /// Returns 10.241.0.0 to 10.255.255.255, which contains all system subnets, as CIDRs.
 #[must_use]
 pub fn system_range() -> [Ipv4Net; 4] {
     [(241, 16), (242, 15), (244, 14), (248, 13)]
         .map(|(octet, prefix)| Ipv4Net::new_assert(Ipv4Addr::new(10, octet, 0, 0), prefix))
-}
-
-impl serde::Serialize for PluginBlock {
-    fn serialize<S: serde::Serializer>(
-        &self,
-        serializer: S,
-    ) -> std::result::Result<S::Ok, S::Error> {
-        serializer.serialize_u8(self.0)
-    }
-}
-
-impl<'de> serde::Deserialize<'de> for PluginBlock {
-    fn deserialize<D: serde::Deserializer<'de>>(
-        deserializer: D,
-    ) -> std::result::Result<Self, D::Error> {
-        let octet = u8::deserialize(deserializer)?;
-        Self::new(octet)
-            .ok_or_else(|| serde::de::Error::custom("a plugin subnet is a number from 241 to 252"))
-    }
 }
 
 /// Whether application containers can have this address: 10.0.0.0 to 10.240.255.255.
@@ -283,7 +264,8 @@ pub fn application_range() -> [Ipv4Net; 5] {
 /// assert!("10.253.0.0/16".parse::<AppNet>().is_err()); // a system subnet
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display, derive_more::Debug)]
+#[debug("{self}")]
 pub struct AppNet(Ipv4Net);
 
 impl AppNet {
@@ -352,18 +334,6 @@ impl AppNet {
     }
 }
 
-impl fmt::Display for AppNet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Debug for AppNet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for AppNet {
     type Err = Error;
 
@@ -390,7 +360,8 @@ impl FromStr for AppNet {
 /// assert!("10.1.0.0/16".parse::<AppAddr>().is_err()); // the network's own address
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display, derive_more::Debug)]
+#[debug("{self}")]
 pub struct AppAddr(Ipv4Net);
 
 impl AppAddr {
@@ -442,18 +413,6 @@ impl AppAddr {
     #[must_use]
     pub const fn as_ipnet(self) -> Ipv4Net {
         self.0
-    }
-}
-
-impl fmt::Display for AppAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Debug for AppAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 
@@ -510,11 +469,11 @@ mod tests {
         #[test]
         fn each_overlay_address_is_in_exactly_one_range(bits: u32) {
             let ip = Ipv4Addr::from(bits);
-            let planes = SystemSubnet::all().filter(|subnet| subnet.cidr().contains(&ip)).count();
+            let subnets = SystemSubnet::all().filter(|subnet| subnet.cidr().contains(&ip)).count();
             let range = application_range().iter().filter(|cidr| cidr.contains(&ip)).count();
-            prop_assert_eq!(planes == 1, SystemSubnet::containing(ip).is_some());
+            prop_assert_eq!(subnets == 1, SystemSubnet::containing(ip).is_some());
             prop_assert_eq!(range == 1, is_application(ip));
-            prop_assert_eq!(planes + range, usize::from(OVERLAY.contains(&ip)));
+            prop_assert_eq!(subnets + range, usize::from(OVERLAY.contains(&ip)));
         }
 
         #[test]

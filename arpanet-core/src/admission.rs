@@ -9,14 +9,17 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use async_trait::async_trait;
+use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
+use zeroize::{Zeroize, Zeroizing};
 
 use crate::cluster::OwnedRanges;
 use crate::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
-use crate::{AppAddr, NodeAddr, NodeName, Result};
+use crate::{AppAddr, Error, ErrorKind, NodeAddr, NodeName, Result};
 
 /// Secret bytes. They are hidden in `Debug` output and overwritten when dropped.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("(secret)")]
 pub struct Secret<const N: usize>(#[serde(with = "secret_bytes")] [u8; N]);
 
 impl<const N: usize> Secret<N> {
@@ -35,14 +38,7 @@ impl<const N: usize> Secret<N> {
 
 impl<const N: usize> Drop for Secret<N> {
     fn drop(&mut self) {
-        self.0.fill(0);
-        std::hint::black_box(&self.0);
-    }
-}
-
-impl<const N: usize> fmt::Debug for Secret<N> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("(secret)")
+        self.0.zeroize();
     }
 }
 
@@ -68,8 +64,9 @@ mod secret_bytes {
 }
 
 /// The cluster's password. It is hidden in `Debug` output and overwritten when dropped.
-#[derive(Clone)]
-pub struct Password(Box<str>);
+#[derive(Clone, derive_more::Debug)]
+#[debug("Password(secret)")]
+pub struct Password(Zeroizing<Box<str>>);
 
 impl Password {
     /// Creates a password of 1 to 1,024 bytes.
@@ -77,12 +74,12 @@ impl Password {
     /// # Errors
     /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for another length.
     pub fn new(text: impl Into<Box<str>>) -> Result<Self> {
-        let text = text.into();
+        let text = Zeroizing::new(text.into());
         if (1..=1024).contains(&text.len()) {
             return Ok(Self(text));
         }
-        Err(crate::Error::new(
-            crate::ErrorKind::InvalidInput,
+        Err(Error::new(
+            ErrorKind::InvalidInput,
             "the password must have 1 to 1,024 bytes",
         )
         .with_hint("enter it when asked, or use --password-file"))
@@ -95,25 +92,12 @@ impl Password {
     }
 }
 
-impl Drop for Password {
-    fn drop(&mut self) {
-        let mut bytes = std::mem::take(&mut self.0).into_boxed_bytes();
-        bytes.fill(0);
-        std::hint::black_box(&bytes);
-    }
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Password(secret)")
-    }
-}
-
 /// Data for verifying the password, in the format of the [`Admission`] backend.
 ///
 /// It is as sensitive as the password: anyone who has it can join. Only nodes that admit others store it. `Debug`
 /// output hides it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("PasswordVerifier(secret)")]
 #[serde(transparent)]
 pub struct PasswordVerifier(Vec<u8>);
 
@@ -129,8 +113,8 @@ impl PasswordVerifier {
         if (1..=Self::MAX_BYTES).contains(&bytes.len()) {
             return Ok(Self(bytes));
         }
-        Err(crate::Error::new(
-            crate::ErrorKind::InvalidInput,
+        Err(Error::new(
+            ErrorKind::InvalidInput,
             format!(
                 "a password verifier must have 1 to {} bytes",
                 Self::MAX_BYTES
@@ -147,14 +131,7 @@ impl PasswordVerifier {
 
 impl Drop for PasswordVerifier {
     fn drop(&mut self) {
-        self.0.fill(0);
-        std::hint::black_box(&self.0);
-    }
-}
-
-impl fmt::Debug for PasswordVerifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Credential(secret)")
+        self.0.zeroize();
     }
 }
 
@@ -214,7 +191,7 @@ impl ClusterKey {
 }
 
 /// The cluster's key and the verifier of its current password.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct ClusterKeys {
     /// The cluster's key.
@@ -222,17 +199,6 @@ pub struct ClusterKeys {
     /// Verifies the password after it was changed. `None` before the first change, and on nodes that do not admit
     /// others.
     pub password_verifier: Option<PasswordVerifier>,
-}
-
-impl ClusterKeys {
-    /// Creates a value from its parts.
-    #[must_use]
-    pub const fn new(key: ClusterKey, verifier: Option<PasswordVerifier>) -> Self {
-        Self {
-            key,
-            password_verifier: verifier,
-        }
-    }
 }
 
 /// The address, name and role of a node.
@@ -270,21 +236,13 @@ impl NodeInfo {
 }
 
 /// The existing member that a joining node connects to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Constructor)]
 #[non_exhaustive]
 pub struct Seed {
     /// The seed's node address.
     pub node: NodeAddr,
     /// The seed's endpoint on the underlay.
     pub endpoint: SocketAddr,
-}
-
-impl Seed {
-    /// Creates a seed from its address and endpoint.
-    #[must_use]
-    pub const fn new(node: NodeAddr, endpoint: SocketAddr) -> Self {
-        Self { node, endpoint }
-    }
 }
 
 /// The container addresses that a node assigned or owns. They are stored with its membership, so that they survive a
@@ -382,10 +340,7 @@ pub trait AdmissionPolicy: fmt::Debug + Send + Sync + 'static {
     /// [`Unsupported`](crate::ErrorKind::Unsupported) if admissions cannot be withdrawn.
     async fn withdraw(&self, node: NodeAddr, public_key: NodePublicKey) -> Result<bool> {
         let _ = (node, public_key);
-        Err(crate::Error::unsupported(
-            "this admission policy",
-            "withdraw",
-        ))
+        Err(Error::unsupported("this admission policy", "withdraw"))
     }
 }
 
@@ -439,10 +394,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         seed: Seed,
     ) -> Result<bool> {
         let _ = (password, local_node, seed);
-        Err(crate::Error::unsupported(
-            "this admission backend",
-            "withdraw",
-        ))
+        Err(Error::unsupported("this admission backend", "withdraw"))
     }
 
     /// Creates the verifier of a new password, for [`Discovery::rotate_key`](crate::Discovery::rotate_key). The
@@ -452,7 +404,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// [`Unsupported`](crate::ErrorKind::Unsupported) if the password cannot be changed.
     async fn create_password_verifier(&self, password: &Password) -> Result<PasswordVerifier> {
         let _ = password;
-        Err(crate::Error::unsupported(
+        Err(Error::unsupported(
             "this admission backend",
             "change the password",
         ))

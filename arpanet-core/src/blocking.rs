@@ -3,9 +3,9 @@
 //! A call such as `fsync(2)` in an async task blocks all other tasks of its worker thread. If this delays gossip for
 //! seconds, other nodes declare the node down.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::Result;
@@ -59,18 +59,12 @@ type StoreFn<T> = dyn Fn(&T) -> Result<()> + Send + Sync;
 /// A value in memory with a copy on disk. Changes are written to disk first.
 ///
 /// Readers get the last stored value without waiting for a write.
+#[derive(derive_more::Debug)]
 pub struct PersistedValue<T> {
     value: Arc<Mutex<Arc<T>>>,
+    #[debug(skip)]
     store: Arc<StoreFn<T>>,
     executor: SerialExecutor,
-}
-
-impl<T: fmt::Debug> fmt::Debug for PersistedValue<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PersistedValue")
-            .field(&*lock(&self.value))
-            .finish()
-    }
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> PersistedValue<T> {
@@ -86,7 +80,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> PersistedValue<T> {
     /// Returns the last stored value.
     #[must_use]
     pub fn get(&self) -> Arc<T> {
-        Arc::clone(&lock(&self.value))
+        Arc::clone(&self.value.lock())
     }
 
     /// Changes the value on disk and then in memory, and returns the result of `change`. A change without effect is not
@@ -107,18 +101,13 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> PersistedValue<T> {
         let (value, store) = (Arc::clone(&self.value), Arc::clone(&self.store));
         run_blocking(move || {
             store(&after)?;
-            *lock(&value) = Arc::new(after);
+            *value.lock() = Arc::new(after);
             drop(guard);
             Ok(())
         })
         .await?;
         Ok(result)
     }
-}
-
-/// Ignores poisoning, because no code panics while it holds the lock.
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -160,20 +149,20 @@ mod tests {
         let log = Arc::clone(&written);
         let first = executor.run(move || {
             work()?;
-            lock(&log).push("first");
+            log.lock().push("first");
             Ok(())
         });
         // Starts the first operation and cancels its caller.
         assert!(futures_util::poll!(Box::pin(first)).is_pending());
         let log = Arc::clone(&written);
         let mut second = Box::pin(executor.run(move || {
-            lock(&log).push("second");
+            log.lock().push("second");
             Ok(())
         }));
         assert!(futures_util::poll!(&mut second).is_pending());
         finish.send(()).unwrap();
         second.await.unwrap();
-        assert_eq!(*lock(&written), ["first", "second"]);
+        assert_eq!(*written.lock(), ["first", "second"]);
     }
 
     #[tokio::test]
@@ -183,8 +172,8 @@ mod tests {
         let disk = Arc::new(Mutex::new(0));
         let copy = Arc::clone(&disk);
         let value = PersistedValue::new(0, move |value| {
-            lock(&may_finish).recv().unwrap()?;
-            *lock(&copy) = *value;
+            may_finish.lock().recv().unwrap()?;
+            *copy.lock() = *value;
             Ok(())
         });
         // A change without effect is not written.
@@ -204,12 +193,12 @@ mod tests {
                 .unwrap(),
             1
         );
-        assert_eq!((*value.get(), *lock(&disk)), (2, 2));
+        assert_eq!((*value.get(), *disk.lock()), (2, 2));
 
         let full = Error::new(ErrorKind::Exhausted, "the disk is full");
         finish.send(Err(full)).unwrap();
         let error = value.change(|value| *value = 3).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Exhausted);
-        assert_eq!((*value.get(), *lock(&disk)), (2, 2));
+        assert_eq!((*value.get(), *disk.lock()), (2, 2));
     }
 }

@@ -5,12 +5,13 @@
 
 use std::cmp::Ordering;
 
+use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
 
 use crate::{AppAddr, AppNet, ContainerName, NodeAddr};
 
 /// Assigns a container address to a container on one node. Nodes publish their claims through discovery.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Constructor)]
 #[non_exhaustive]
 pub struct Claim {
     /// The address, with the prefix that determines its isolation.
@@ -24,17 +25,6 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Creates a claim for a container of `node`.
-    #[must_use]
-    pub fn new(addr: AppAddr, node: NodeAddr, container: ContainerName, logical_time: u64) -> Self {
-        Self {
-            addr,
-            node,
-            container,
-            logical_time,
-        }
-    }
-
     /// Returns the network in which the container is isolated, or `None` for a flat address.
     #[must_use]
     pub fn net(&self) -> Option<AppNet> {

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use derive_more::Display;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
@@ -70,7 +72,8 @@ impl DiscoveryCapabilities {
 }
 
 /// Whether an instance should receive traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Health {
@@ -82,38 +85,32 @@ pub enum Health {
     Suspended,
 }
 
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Passing => "passing",
-            Self::Critical => "critical",
-            Self::Suspended => "suspended",
-        })
-    }
-}
-
 /// An address that provides a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct Instance {
     /// The id, unique in the cluster.
     pub id: InstanceId,
     /// The service's name.
     pub service: ServiceName,
-    /// Returns the address without its prefix.
+    /// The instance's address.
     pub ip: Ipv4Addr,
     /// The port, or 0 if it is unknown.
     pub port: u16,
     /// The node that runs the instance.
     pub node: NodeAddr,
     /// The application network; `None` for flat and system addresses.
+    #[setters(generate, rename = "in_net")]
     pub net: Option<AppNet>,
     /// Tags of the instance. `TAG.SERVICE` is also a DNS name.
     pub tags: BTreeSet<Tag>,
     /// Whether the name is visible only in the instance's network, like container names in Docker. Other names are
     /// visible in the whole cluster.
+    #[setters(generate)]
     pub network_scoped: bool,
     /// Whether the instance should receive traffic.
+    #[setters(generate)]
     pub health: Health,
 }
 
@@ -140,31 +137,10 @@ impl Instance {
         }
     }
 
-    /// Sets the application network.
-    #[must_use]
-    pub fn in_net(mut self, net: Option<AppNet>) -> Self {
-        self.net = net;
-        self
-    }
-
-    /// Sets whether the name is visible only in the instance's network.
-    #[must_use]
-    pub const fn network_scoped(mut self, network_scoped: bool) -> Self {
-        self.network_scoped = network_scoped;
-        self
-    }
-
     /// Adds tags.
     #[must_use]
     pub fn tagged(mut self, tags: impl IntoIterator<Item = Tag>) -> Self {
         self.tags.extend(tags);
-        self
-    }
-
-    /// Sets the health.
-    #[must_use]
-    pub fn health(mut self, health: Health) -> Self {
-        self.health = health;
         self
     }
 }
@@ -191,7 +167,8 @@ impl Selector {
 }
 
 /// Whether a member is reachable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum MemberState {
@@ -203,18 +180,9 @@ pub enum MemberState {
     Down,
 }
 
-impl fmt::Display for MemberState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-        })
-    }
-}
-
 /// A member of the cluster, as the discovery backend sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct Member {
     /// The node's address.
@@ -224,11 +192,14 @@ pub struct Member {
     /// The node's role.
     pub role: Role,
     /// Whether the member is reachable from the cluster.
+    #[setters(generate)]
     pub state: MemberState,
     /// The member's endpoint on the underlay.
+    #[setters(generate, rename = "with_endpoint")]
     pub endpoint: Option<SocketAddr>,
     /// Whether this node has a direct connection to the member. A member without one can still be alive for other
     /// nodes.
+    #[setters(generate)]
     pub reachable: bool,
 }
 
@@ -245,39 +216,20 @@ impl Member {
             reachable: true,
         }
     }
-
-    /// Sets the state.
-    #[must_use]
-    pub const fn state(mut self, state: MemberState) -> Self {
-        self.state = state;
-        self
-    }
-
-    /// Sets the endpoint.
-    #[must_use]
-    pub const fn with_endpoint(mut self, endpoint: Option<SocketAddr>) -> Self {
-        self.endpoint = endpoint;
-        self
-    }
-
-    /// Sets whether this node has a direct connection to the member.
-    #[must_use]
-    pub const fn reachable(mut self, reachable: bool) -> Self {
-        self.reachable = reachable;
-        self
-    }
 }
 
 /// Identifies a record of a node: path segments separated by `/`, at most 128 bytes.
 pub type RecordKey = String;
 
 /// A value that a node publishes to all others, such as an announcement, a claim or a network.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct Record {
     /// The value, at most 16 KiB.
     pub value: Bytes,
     /// Whether the publishing node is unreachable.
+    #[setters(generate)]
     pub suspended: bool,
 }
 
@@ -289,13 +241,6 @@ impl Record {
             value,
             suspended: false,
         }
-    }
-
-    /// Sets whether the publishing node is unreachable.
-    #[must_use]
-    pub const fn suspended(mut self, suspended: bool) -> Self {
-        self.suspended = suspended;
-        self
     }
 }
 

@@ -3,11 +3,17 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+
 /// The result of all fallible operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The kind of an error. Retries and exit codes depend on it, never on the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+///
+/// Unknown kinds, such as those of a newer version, are deserialized as [`Internal`](Self::Internal).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The requested item does not exist.
@@ -35,6 +41,7 @@ pub enum ErrorKind {
     /// A disk, table or range is full.
     Exhausted,
     /// Any other error, such as a violated invariant or a failed system call.
+    #[serde(other)]
     Internal,
 }
 
@@ -81,7 +88,8 @@ impl fmt::Display for ErrorKind {
 /// assert_eq!(error.to_string(), "no answer from 192.168.8.120:51820");
 /// assert_eq!(error.hint(), Some("is port 51820/tcp open there?"));
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Display)]
+#[display("{}", _0.message)]
 pub struct Error(Box<ErrorDetails>);
 
 #[derive(Debug)]
@@ -207,12 +215,6 @@ impl Error {
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.0.hint.as_deref()
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.message)
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use derive_more::{Constructor, Display};
 
 use crate::watch::Watch;
 use crate::{Error, ErrorKind, Result};
@@ -20,7 +21,7 @@ use crate::{Error, ErrorKind, Result};
 /// assert!("".parse::<Key>().is_err());
 /// assert!("two words".parse::<Key>().is_err());
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Key(String);
 
 impl Key {
@@ -28,12 +29,6 @@ impl Key {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 
@@ -60,7 +55,7 @@ impl std::str::FromStr for Key {
 pub struct Revision(pub u64);
 
 /// A stored value and its version.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct Entry {
     /// The value, at most 512 KiB.
@@ -69,20 +64,12 @@ pub struct Entry {
     pub revision: Revision,
 }
 
-impl Entry {
-    /// Creates an entry.
-    #[must_use]
-    pub const fn new(value: Bytes, revision: Revision) -> Self {
-        Self { value, revision }
-    }
-}
-
 /// Identifies a session. A session holds locks as long as it is renewed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub String);
 
 /// A lock that is held by a session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct HeldLock {
     /// The lock's key.
@@ -92,18 +79,6 @@ pub struct HeldLock {
     /// Increases each time the lock is acquired. A resource that rejects lower tokens is protected from a holder that
     /// has not noticed the loss of its lock.
     pub fencing_token: u64,
-}
-
-impl HeldLock {
-    /// Creates a value from its parts.
-    #[must_use]
-    pub const fn new(key: Key, session: SessionId, fencing: u64) -> Self {
-        Self {
-            key,
-            session,
-            fencing_token: fencing,
-        }
-    }
 }
 
 /// Consistent shared state of the cluster.

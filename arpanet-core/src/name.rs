@@ -1,6 +1,5 @@
 //! Validated names of nodes, services, instances, tags and containers.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::addr::serde_through_string;
@@ -23,14 +22,16 @@ fn check_label(what: &str, text: &str, hint: &str) -> Result<String> {
     )))
 }
 
-macro_rules! label {
-    ($(#[$doc:meta])* $name:ident, $what:literal, $hint:literal) => {
+/// Defines a string type. `$check` validates a text and returns its normal form.
+macro_rules! validated_string {
+    ($(#[$doc:meta])* $name:ident, $check:expr) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display)]
+        #[debug("{:?}", self.0)]
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
-            /// Returns the name in lower case.
+            /// Returns the text.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -41,25 +42,7 @@ macro_rules! label {
             type Err = Error;
 
             fn from_str(text: &str) -> Result<Self> {
-                check_label($what, text, $hint).map(|label| Self(label.into()))
-            }
-        }
-
-        impl_text!($name);
-    };
-}
-
-macro_rules! impl_text {
-    ($name:ident) => {
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Debug::fmt(&self.0, f)
+                $check(text).map(|text| Self(text.into()))
             }
         }
 
@@ -67,7 +50,7 @@ macro_rules! impl_text {
     };
 }
 
-label!(
+validated_string!(
     /// The name of a node: a DNS label in lower case.
     ///
     /// ```
@@ -76,10 +59,10 @@ label!(
     /// assert!("my_host".parse::<NodeName>().is_err());
     /// # Ok::<(), arpanet_core::Error>(())
     /// ```
-    NodeName, "node", "; choose one with --name"
+    NodeName, |text| check_label("node", text, "; choose one with --name")
 );
 
-label!(
+validated_string!(
     /// The name of a service: a DNS label in lower case.
     ///
     /// ```
@@ -88,10 +71,10 @@ label!(
     /// assert!("web.shop".parse::<ServiceName>().is_err());
     /// # Ok::<(), arpanet_core::Error>(())
     /// ```
-    ServiceName, "service", ""
+    ServiceName, |text| check_label("service", text, "")
 );
 
-label!(
+validated_string!(
     /// A tag of an instance: a DNS label, because `TAG.SERVICE` is also a DNS name.
     ///
     /// ```
@@ -100,128 +83,89 @@ label!(
     /// assert!("".parse::<Tag>().is_err());
     /// # Ok::<(), arpanet_core::Error>(())
     /// ```
-    Tag, "tag", ""
+    Tag, |text| check_label("tag", text, "")
 );
 
-/// The name of a container: 1 to 100 letters, digits, `_`, `.` and `-`, starting with a letter or digit.
-///
-/// ```
-/// use arpanet_core::ContainerName;
-/// assert_eq!("shop_web_1".parse::<ContainerName>()?.as_str(), "shop_web_1");
-/// assert!("-w1".parse::<ContainerName>().is_err());
-/// # Ok::<(), arpanet_core::Error>(())
-/// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ContainerName(std::sync::Arc<str>);
+validated_string!(
+    /// The name of a container: 1 to 100 letters, digits, `_`, `.` and `-`, starting with a letter or digit. Case-sensitive.
+    ///
+    /// ```
+    /// use arpanet_core::ContainerName;
+    /// assert_eq!("shop_web_1".parse::<ContainerName>()?.as_str(), "shop_web_1");
+    /// assert!("-w1".parse::<ContainerName>().is_err());
+    /// # Ok::<(), arpanet_core::Error>(())
+    /// ```
+    ContainerName, check_container_name
+);
 
-impl ContainerName {
-    /// Returns the name. Container engines distinguish upper and lower case.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
+fn check_container_name(text: &str) -> Result<&str> {
+    let valid = (1..=100).contains(&text.len())
+        && text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if valid {
+        return Ok(text);
     }
-}
-
-impl FromStr for ContainerName {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let valid = (1..=100).contains(&text.len())
-            && text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
-            && text
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
-        if valid {
-            return Ok(Self(text.into()));
-        }
-        Err(Error::new(
+    Err(Error::new(
             ErrorKind::InvalidInput,
             format!("{text:?} is not a valid container name"),
         )
         .with_hint(
             "a container name has 1 to 100 letters, digits, _, . and -, and starts with a letter or digit",
         ))
-    }
 }
 
-impl_text!(ContainerName);
+validated_string!(
+    /// Identifies an instance in the cluster: 1 to 128 printable ASCII characters except space, `/` and `"`.
+    ///
+    /// ```
+    /// use arpanet_core::InstanceId;
+    /// assert_eq!("0.2:w1:10.1.0.5".parse::<InstanceId>()?.as_str(), "0.2:w1:10.1.0.5");
+    /// assert!("two words".parse::<InstanceId>().is_err());
+    /// # Ok::<(), arpanet_core::Error>(())
+    /// ```
+    InstanceId, check_instance_id
+);
 
-/// Identifies an instance in the cluster: 1 to 128 printable ASCII characters except space, `/` and `"`.
-///
-/// ```
-/// use arpanet_core::InstanceId;
-/// assert_eq!("0.2:w1:10.1.0.5".parse::<InstanceId>()?.as_str(), "0.2:w1:10.1.0.5");
-/// assert!("two words".parse::<InstanceId>().is_err());
-/// # Ok::<(), arpanet_core::Error>(())
-/// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct InstanceId(std::sync::Arc<str>);
-
-impl InstanceId {
-    /// Returns the id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
+fn check_instance_id(text: &str) -> Result<&str> {
+    let valid = (1..=128).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b'"');
+    if valid {
+        return Ok(text);
     }
+    Err(Error::new(
+        ErrorKind::InvalidInput,
+        format!("{text:?} can't be the id of an instance"),
+    )
+    .with_hint("an id is 1 to 128 printable ASCII characters without space, slash or quote"))
 }
 
-impl FromStr for InstanceId {
-    type Err = Error;
+validated_string!(
+    /// Identifies a container's connection to one network, as assigned by the container engine: 1 to 64 letters and digits.
+    ///
+    /// ```
+    /// use arpanet_core::EndpointId;
+    /// assert_eq!("6a9c03".parse::<EndpointId>()?.as_str(), "6a9c03");
+    /// assert!("6a9c/03".parse::<EndpointId>().is_err());
+    /// # Ok::<(), arpanet_core::Error>(())
+    /// ```
+    EndpointId, check_endpoint_id
+);
 
-    fn from_str(text: &str) -> Result<Self> {
-        let valid = (1..=128).contains(&text.len())
-            && text
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b'"');
-        if valid {
-            return Ok(Self(text.into()));
-        }
-        Err(Error::new(
-            ErrorKind::InvalidInput,
-            format!("{text:?} can't be the id of an instance"),
-        )
-        .with_hint("an id is 1 to 128 printable ASCII characters without space, slash or quote"))
+fn check_endpoint_id(text: &str) -> Result<&str> {
+    let valid =
+        (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    if valid {
+        return Ok(text);
     }
+    Err(Error::new(
+        ErrorKind::InvalidInput,
+        format!("{text:?} can't be the id of an endpoint"),
+    ))
 }
-
-impl_text!(InstanceId);
-
-/// Identifies a container's connection to one network, as assigned by the container engine: 1 to 64 letters and digits.
-///
-/// ```
-/// use arpanet_core::EndpointId;
-/// assert_eq!("6a9c03".parse::<EndpointId>()?.as_str(), "6a9c03");
-/// assert!("6a9c/03".parse::<EndpointId>().is_err());
-/// # Ok::<(), arpanet_core::Error>(())
-/// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EndpointId(std::sync::Arc<str>);
-
-impl EndpointId {
-    /// Returns the id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl FromStr for EndpointId {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let valid =
-            (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        if valid {
-            return Ok(Self(text.into()));
-        }
-        Err(Error::new(
-            ErrorKind::InvalidInput,
-            format!("{text:?} can't be the id of an endpoint"),
-        ))
-    }
-}
-
-impl_text!(EndpointId);
 
 #[cfg(test)]
 mod tests {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::PluginBlock;
@@ -174,7 +175,7 @@ pub enum NetNamespace {
 }
 
 /// Attaches an address to a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct Attachment {
     /// The container's name.
@@ -183,18 +184,6 @@ pub struct Attachment {
     pub namespace: NetNamespace,
     /// The address.
     pub addr: AttachAddr,
-}
-
-impl Attachment {
-    /// Creates an attachment from its parts.
-    #[must_use]
-    pub const fn new(container: ContainerName, namespace: NetNamespace, addr: AttachAddr) -> Self {
-        Self {
-            container,
-            namespace,
-            addr,
-        }
-    }
 }
 
 /// The address of an attachment.
@@ -250,21 +239,13 @@ impl ContainerEndpoint {
 }
 
 /// A link in the host's namespace that the container engine moves into a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct EndpointLink {
     /// The name of the link in the host's namespace.
     pub name: String,
     /// The MAC address. It must not be changed.
     pub mac: [u8; 6],
-}
-
-impl EndpointLink {
-    /// Creates a value from its parts.
-    #[must_use]
-    pub const fn new(link: String, mac: [u8; 6]) -> Self {
-        Self { name: link, mac }
-    }
 }
 
 /// An encrypted network between nodes.
@@ -366,8 +347,8 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`Conflict`](crate::ErrorKind::Conflict) if another container or endpoint of this node has the address.
-    async fn create_endpoint(&self, plug: &ContainerEndpoint) -> Result<EndpointLink> {
-        let _ = plug;
+    async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
+        let _ = endpoint;
         Err(Error::unsupported(
             self.name(),
             "create container endpoints",

@@ -1,17 +1,18 @@
 //! The roster: the nodes of a cluster and the holders of its node addresses. Nodes merge their rosters to agree on it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
 /// A node's role in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Role {
@@ -31,44 +32,21 @@ impl Role {
     }
 }
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Boot => "boot",
-            Self::Server => "server",
-            Self::Client => "client",
-        })
-    }
-}
-
-fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-}
-
 fn parse_hex<const N: usize>(what: &str, text: &str) -> Result<[u8; N]> {
-    let bytes: Option<Vec<u8>> =
-        text.is_ascii()
-            .then(|| text.as_bytes().chunks(2))
-            .and_then(|pairs| {
-                pairs
-                    .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
-                    .collect()
-            });
-    bytes
-        .filter(|_| text.len() == 2 * N)
-        .and_then(|bytes| bytes.try_into().ok())
-        .ok_or_else(|| {
-            Error::new(
-                ErrorKind::InvalidInput,
-                format!("{what} must have {} hexadecimal digits", 2 * N),
-            )
-        })
+    let mut bytes = [0; N];
+    hex::decode_to_slice(text, &mut bytes).map_err(|_| {
+        let message = format!("{what} must have {} hexadecimal digits", 2 * N);
+        Error::new(ErrorKind::InvalidInput, message)
+    })?;
+    Ok(bytes)
 }
 
 macro_rules! public_bytes {
     ($(#[$doc:meta])* $name:ident, $size:literal, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display, derive_more::Debug)]
+        #[display("{}", hex::encode(self.0))]
+        #[debug("{self}")]
         pub struct $name([u8; $size]);
 
         impl $name {
@@ -82,18 +60,6 @@ macro_rules! public_bytes {
             #[must_use]
             pub const fn as_bytes(&self) -> &[u8; $size] {
                 &self.0
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write_hex(&self.0, f)
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write_hex(&self.0, f)
             }
         }
 

@@ -3,10 +3,10 @@
 //! A backend updates the set in a [`WatchHub`], and each reader has a [`Watch`]. For slow readers, changes of the same
 //! key are merged, so that pending changes need no more memory than the set itself.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A change that a watch reports.
@@ -35,7 +35,7 @@ struct Subscriber<K, V> {
 
 struct Pending<K, V> {
     snapshot_due: bool,
-    known_keys: BTreeMap<K, ()>,
+    known_keys: BTreeSet<K>,
     changed: BTreeMap<K, Option<V>>,
     stale_changes: VecDeque<bool>,
     closed: bool,
@@ -45,7 +45,7 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
     /// Records a change. Values that do not match the filter count as removed.
     fn record(&self, key: &K, value: Option<&V>) {
         let matching = value.filter(|value| (self.filter)(key, value));
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.snapshot_due {
             return;
         }
@@ -53,7 +53,7 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
             Some(value) => {
                 state.changed.insert(key.clone(), Some(value.clone()));
             }
-            None if state.known_keys.contains_key(key) => {
+            None if state.known_keys.contains(key) => {
                 state.changed.insert(key.clone(), None);
             }
             None => {
@@ -66,6 +66,8 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
 }
 
 /// The current set and its watches. Clones share the same set.
+#[derive(derive_more::Debug)]
+#[debug("WatchHub")]
 pub struct WatchHub<K, V> {
     inner: Arc<Mutex<HubState<K, V>>>,
 }
@@ -81,12 +83,6 @@ impl<K, V> Clone for WatchHub<K, V> {
         Self {
             inner: Arc::clone(&self.inner),
         }
-    }
-}
-
-impl<K, V> fmt::Debug for WatchHub<K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchHub").finish_non_exhaustive()
     }
 }
 
@@ -111,7 +107,7 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
 
     /// Inserts or replaces a value. An unchanged value is not reported.
     pub fn upsert(&self, key: K, value: V) {
-        let mut hub = lock(&self.inner);
+        let mut hub = self.inner.lock();
         if hub.set.get(&key) == Some(&value) {
             return;
         }
@@ -121,7 +117,7 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
 
     /// Removes a value. A second call does nothing.
     pub fn remove(&self, key: &K) {
-        let mut hub = lock(&self.inner);
+        let mut hub = self.inner.lock();
         if hub.set.remove(key).is_some() {
             hub.for_each_subscriber(|reader| reader.record(key, None));
         }
@@ -129,7 +125,9 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
 
     /// Replaces the whole set. Watches report only the differences.
     pub fn replace(&self, set: BTreeMap<K, V>) {
-        let removed: Vec<K> = lock(&self.inner)
+        let removed: Vec<K> = self
+            .inner
+            .lock()
             .set
             .keys()
             .filter(|key| !set.contains_key(key))
@@ -142,10 +140,10 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
 
     /// Sets whether the data source is unreachable.
     pub fn set_stale(&self, stale: bool) {
-        let mut hub = lock(&self.inner);
+        let mut hub = self.inner.lock();
         if std::mem::replace(&mut hub.stale, stale) != stale {
             hub.for_each_subscriber(|reader| {
-                lock(&reader.state).stale_changes.push_back(stale);
+                reader.state.lock().stale_changes.push_back(stale);
                 reader.changed.notify_one();
             });
         }
@@ -153,9 +151,9 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
 
     /// Closes all watches after their pending changes.
     pub fn close(&self) {
-        let mut hub = lock(&self.inner);
+        let mut hub = self.inner.lock();
         hub.for_each_subscriber(|reader| {
-            lock(&reader.state).closed = true;
+            reader.state.lock().closed = true;
             reader.changed.notify_one();
         });
         hub.subscribers.clear();
@@ -164,18 +162,18 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
     /// Returns a value.
     #[must_use]
     pub fn get(&self, key: &K) -> Option<V> {
-        lock(&self.inner).set.get(key).cloned()
+        self.inner.lock().set.get(key).cloned()
     }
 
     /// Returns a copy of the set.
     #[must_use]
     pub fn snapshot(&self) -> BTreeMap<K, V> {
-        lock(&self.inner).set.clone()
+        self.inner.lock().set.clone()
     }
 
     /// Reads the set without copying it. `read` must not call methods of this hub, because the hub is locked.
     pub fn with<R>(&self, read: impl FnOnce(&BTreeMap<K, V>) -> R) -> R {
-        read(&lock(&self.inner).set)
+        read(&self.inner.lock().set)
     }
 
     /// Watches all values.
@@ -190,18 +188,14 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
         &self,
         filter: impl Fn(&K, &V) -> bool + Send + Sync + 'static,
     ) -> Watch<K, V> {
-        let mut hub = lock(&self.inner);
+        let mut hub = self.inner.lock();
         let reader = Arc::new(Subscriber {
             filter: Box::new(filter),
             state: Mutex::new(Pending {
                 snapshot_due: true,
-                known_keys: BTreeMap::new(),
+                known_keys: BTreeSet::new(),
                 changed: BTreeMap::new(),
-                stale_changes: if hub.stale {
-                    VecDeque::from([true])
-                } else {
-                    VecDeque::new()
-                },
+                stale_changes: VecDeque::from_iter(hub.stale.then_some(true)),
                 closed: false,
             }),
             changed: Notify::new(),
@@ -223,15 +217,11 @@ impl<K, V> HubState<K, V> {
 }
 
 /// Receives the changes of a set. Dropping the watch ends it.
+#[derive(derive_more::Debug)]
+#[debug("Watch")]
 pub struct Watch<K, V> {
     subscriber: Arc<Subscriber<K, V>>,
     hub: Arc<Mutex<HubState<K, V>>>,
-}
-
-impl<K, V> fmt::Debug for Watch<K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").finish_non_exhaustive()
-    }
 }
 
 impl<K: Ord + Clone, V: Clone> Watch<K, V> {
@@ -251,7 +241,7 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
     pub async fn ready(&self) {
         loop {
             {
-                let state = lock(&self.subscriber.state);
+                let state = self.subscriber.state.lock();
                 if state.snapshot_due
                     || state.closed
                     || !state.stale_changes.is_empty()
@@ -267,8 +257,8 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
     /// Returns what [`next`](Self::next) would return now, or `None` if it would wait.
     pub fn try_next(&mut self) -> Option<Option<Change<K, V>>> {
         // Lock order: hub, then subscriber, as in all writers.
-        let hub = lock(&self.hub);
-        let mut state = lock(&self.subscriber.state);
+        let hub = self.hub.lock();
+        let mut state = self.subscriber.state.lock();
         if std::mem::take(&mut state.snapshot_due) {
             let set: BTreeMap<K, V> = hub
                 .set
@@ -276,7 +266,7 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
                 .filter(|(key, value)| (self.subscriber.filter)(key, value))
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect();
-            state.known_keys = set.keys().map(|key| (key.clone(), ())).collect();
+            state.known_keys = set.keys().cloned().collect();
             return Some(Some(Change::Snapshot(set)));
         }
         if let Some(stale) = state.stale_changes.pop_front() {
@@ -285,7 +275,7 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
         if let Some((key, value)) = state.changed.pop_first() {
             return Some(Some(match value {
                 Some(value) => {
-                    state.known_keys.insert(key.clone(), ());
+                    state.known_keys.insert(key.clone());
                     Change::Upsert(key, value)
                 }
                 None => {
@@ -296,11 +286,6 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
         }
         state.closed.then_some(None)
     }
-}
-
-/// Ignores poisoning, because no code panics while it holds one of these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! [`Admission`] over TCP on the underlay.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arpanet_core::admission::{
     Admission, AdmissionPolicy, ClusterKey, Membership, NodeInfo, Password, PasswordVerifier,
@@ -10,15 +10,16 @@ use arpanet_core::admission::{
 use arpanet_core::roster::{ClusterId, Roster, RosterEntry};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::{self, AdmissionRequest};
 use crate::error::{self, BACKEND};
 use crate::identity::random_bytes;
 use crate::rate_limit::GuessQueue;
-use crate::server::{JoinServer, ServerState, lock};
+use crate::server::{JoinServer, ServerState};
 use crate::{JoinConfig, NodeIdentity, PasswordHash, password_hash};
 
 /// Minimum size of datagrams between members, which contain encrypted gossip or a handshake.
@@ -40,14 +41,8 @@ pub struct JoinAdmission {
 #[derive(Debug)]
 struct RunningServer {
     server: Arc<JoinServer>,
-    task: JoinHandle<()>,
+    task: AbortOnDropHandle<()>,
     address: SocketAddr,
-}
-
-impl Drop for RunningServer {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl JoinAdmission {
@@ -66,7 +61,7 @@ impl JoinAdmission {
     /// Sets the password hash of an earlier run, so that the node can admit others without the password.
     #[must_use]
     pub fn with_password_hash(self, password_hash: Option<PasswordHash>) -> Self {
-        *lock(&self.password_hash) = password_hash;
+        *self.password_hash.lock() = password_hash;
         self
     }
 
@@ -74,7 +69,7 @@ impl JoinAdmission {
     /// if the membership has a changed password.
     #[must_use]
     pub fn password_hash(&self) -> Option<PasswordHash> {
-        lock(&self.password_hash).clone()
+        self.password_hash.lock().clone()
     }
 
     /// Returns this node's identity.
@@ -86,7 +81,8 @@ impl JoinAdmission {
     /// Returns the listening address while the node admits others.
     #[must_use]
     pub fn local_addr(&self) -> Option<SocketAddr> {
-        lock(&self.running_server)
+        self.running_server
+            .lock()
             .as_ref()
             .map(|running| running.address)
     }
@@ -153,21 +149,15 @@ impl JoinAdmission {
         };
         open().map_err(|source: std::io::Error| {
             let endpoint = self.config.listen;
-            Error::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "{} port {}/tcp is not available",
-                    endpoint.ip(),
+            let message = format!("{} is not available", error::tcp_endpoint(endpoint));
+            Error::new(ErrorKind::Unavailable, message)
+                .operation("serve")
+                .backend(BACKEND)
+                .with_hint(format!(
+                    "find the process that uses it: ss -ltnp 'sport = :{}'",
                     endpoint.port()
-                ),
-            )
-            .operation("serve")
-            .backend(BACKEND)
-            .with_hint(format!(
-                "find the process that uses it: ss -ltnp 'sport = :{}'",
-                endpoint.port()
-            ))
-            .with_source(source)
+                ))
+                .with_source(source)
         })
     }
 }
@@ -185,7 +175,7 @@ impl Admission for JoinAdmission {
         let entry = RosterEntry::new(node.node, node.name.clone(), node.role, identity, 0)
             .with_endpoint(node.advertise);
         let roster = Roster::from_iter([entry]);
-        *lock(&self.password_hash) = Some(password_hash);
+        *self.password_hash.lock() = Some(password_hash);
         Ok(Membership::new(
             node.clone(),
             identity,
@@ -203,35 +193,23 @@ impl Admission for JoinAdmission {
         replace: bool,
     ) -> Result<Membership> {
         if node.node == seed.node {
-            return Err(Error::new(
-                ErrorKind::InvalidInput,
-                format!("the seed {} is this node", seed.node),
-            )
-            .operation("join")
-            .backend(BACKEND)
-            .with_hint("use a node that is already in the cluster"));
+            let message = format!("the seed {} is this node", seed.node);
+            return Err(error::join_error(ErrorKind::InvalidInput, message)
+                .with_hint("use a node that is already in the cluster"));
         }
         let request = AdmissionRequest {
             replace,
             ..self.admission_request(password, node, seed)
         };
-        let cluster = client::join(&self.config, &request).await?;
+        let (mut membership, password_hash) = client::join(&self.config, &request).await?;
         // The seed may not know its own endpoint, but this one was just used.
-        let mut roster = cluster.roster;
-        roster.set_endpoint(seed.node, seed.endpoint);
-        // After a password change, the members must be able to tell the new hash from older ones.
-        let verifier = (node.role.admits() && cluster.key.password_key_id != 0)
-            .then(|| cluster.password_hash.to_verifier())
-            .transpose()?;
-        *lock(&self.password_hash) = node.role.admits().then_some(cluster.password_hash);
-        Ok(Membership::new(
-            node.clone(),
-            self.identity.public(),
-            cluster.cluster,
-            cluster.key,
-            roster,
-        )
-        .with_password_verifier(verifier))
+        membership.roster.set_endpoint(seed.node, seed.endpoint);
+        // After a password change, the members must distinguish the new hash from older ones.
+        if node.role.admits() && membership.key.password_key_id != 0 {
+            membership.password_verifier = Some(password_hash.to_verifier()?);
+        }
+        *self.password_hash.lock() = node.role.admits().then_some(password_hash);
+        Ok(membership)
     }
 
     async fn withdraw(&self, password: &Password, node: &NodeInfo, seed: Seed) -> Result<bool> {
@@ -250,7 +228,7 @@ impl Admission for JoinAdmission {
 
     async fn serve(&self, membership: &Membership, policy: Arc<dyn AdmissionPolicy>) -> Result<()> {
         if let Some(verifier) = &membership.password_verifier {
-            *lock(&self.password_hash) = Some(PasswordHash::from_verifier(verifier)?);
+            *self.password_hash.lock() = Some(PasswordHash::from_verifier(verifier)?);
         }
         let password_hash = match (membership.local_node.role.admits(), self.password_hash()) {
             (false, _) => None,
@@ -270,7 +248,7 @@ impl Admission for JoinAdmission {
             password_hash,
             policy,
         };
-        let mut running = lock(&self.running_server);
+        let mut running = self.running_server.lock();
         if let Some(running) = running
             .as_ref()
             .filter(|running| !running.task.is_finished())
@@ -284,7 +262,7 @@ impl Admission for JoinAdmission {
             state,
             Arc::clone(&self.guess_queue),
         ));
-        let task = tokio::spawn(Arc::clone(&server).run(listener));
+        let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&server).run(listener)));
         *running = Some(RunningServer {
             server,
             task,
@@ -294,11 +272,11 @@ impl Admission for JoinAdmission {
     }
 
     async fn stop(&self) -> Result<()> {
-        let running = lock(&self.running_server).take();
-        if let Some(mut running) = running {
+        let running = self.running_server.lock().take();
+        if let Some(running) = running {
             running.task.abort();
             // Wait until the task has closed the port.
-            let _ = (&mut running.task).await;
+            let _ = running.task.await;
         }
         Ok(())
     }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use arpanet_core::Result;
-use arpanet_core::admission::{ClusterKey, NodeInfo, Password, Seed};
-use arpanet_core::roster::{ClusterId, Roster};
+use arpanet_core::admission::{Membership, NodeInfo, Password, Seed};
+use arpanet_core::roster::ClusterId;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -34,41 +34,51 @@ pub(crate) struct AdmissionRequest<'a> {
     pub(crate) seed: Seed,
 }
 
-/// Cluster state that the seed returned.
-pub(crate) struct JoinedCluster {
-    pub(crate) cluster: ClusterId,
-    pub(crate) key: ClusterKey,
-    pub(crate) roster: Roster,
-    pub(crate) password_hash: PasswordHash,
-}
-
-/// Result of a completed request.
-enum JoinOutcome {
-    Admitted(Box<JoinedCluster>),
-    /// Whether the seed has received anything from this node over discovery.
-    Withdrawn(bool),
+/// The seed's response to an authenticated request, and the results of the handshake.
+struct CompletedExchange {
+    response: SealedResponse,
+    keys: SessionKeys,
+    cluster: ClusterId,
+    password_hash: PasswordHash,
 }
 
 /// Requests admission from the seed.
 pub(crate) async fn join(
     config: &JoinConfig,
     request: &AdmissionRequest<'_>,
-) -> Result<JoinedCluster> {
-    match send_request(config, request).await? {
-        JoinOutcome::Admitted(cluster) => Ok(*cluster),
-        JoinOutcome::Withdrawn(_) => Err(error::no_response(request.seed, config.timeout)),
+) -> Result<(Membership, PasswordHash)> {
+    let seed = request.seed;
+    let exchange = send_request(config, request).await?;
+    let grant = exchange.response.into_admitted();
+    let grant = grant.map_err(|error| error::to_error(seed, error))?;
+
+    let (node, public_key) = (request.node.clone(), request.identity.public());
+    let seed_key = grant.identity.verify(JoinSide::Seed, &exchange.keys);
+    let roster_key = |node| grant.roster.holder(node).map(|entry| entry.public_key);
+    if seed_key.is_none() || roster_key(seed.node) != seed_key {
+        let problem = "its identity differs from the roster";
+        return Err(error::invalid_admission(seed, problem));
     }
+    if roster_key(node.node) != Some(public_key) {
+        let problem = "its roster has another node at this address";
+        return Err(error::invalid_admission(seed, problem));
+    }
+    let membership = Membership::new(node, public_key, exchange.cluster, grant.key, grant.roster);
+    Ok((membership, exchange.password_hash))
 }
 
 /// Withdraws an admission. Returns whether the seed has received anything from this node over discovery.
 pub(crate) async fn withdraw(config: &JoinConfig, request: &AdmissionRequest<'_>) -> Result<bool> {
-    match send_request(config, request).await? {
-        JoinOutcome::Withdrawn(seen_by_discovery) => Ok(seen_by_discovery),
-        JoinOutcome::Admitted(_) => Err(error::no_response(request.seed, config.timeout)),
-    }
+    let response = send_request(config, request).await?.response;
+    response
+        .into_withdrawn()
+        .map_err(|error| error::to_error(request.seed, error))
 }
 
-async fn send_request(config: &JoinConfig, request: &AdmissionRequest<'_>) -> Result<JoinOutcome> {
+async fn send_request(
+    config: &JoinConfig,
+    request: &AdmissionRequest<'_>,
+) -> Result<CompletedExchange> {
     let seed = request.seed;
     let deadline = Instant::now() + config.timeout;
     let connect = TcpStream::connect(seed.endpoint);
@@ -88,7 +98,7 @@ async fn send_request(config: &JoinConfig, request: &AdmissionRequest<'_>) -> Re
 async fn run_protocol(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     request: &AdmissionRequest<'_>,
-) -> Result<JoinOutcome, JoinError> {
+) -> Result<CompletedExchange, JoinError> {
     let seed = request.seed;
     let mut transcript = Transcript::default();
 
@@ -112,13 +122,13 @@ async fn run_protocol(
     let offer: PakeOffer = match decode(&response)? {
         HelloResponse::Offer(offer) if offer.node == seed.node => offer,
         HelloResponse::Offer(PakeOffer { node, .. }) | HelloResponse::WrongNode { node } => {
-            return Err(error::wrong_node(seed, node));
+            return Err(error::wrong_node(seed, node).into());
         }
         HelloResponse::NotAdmitting { node, .. } if node != seed.node => {
-            return Err(error::wrong_node(seed, node));
+            return Err(error::wrong_node(seed, node).into());
         }
         HelloResponse::NotAdmitting { servers, .. } => {
-            return Err(error::not_admitting(seed, &servers));
+            return Err(error::not_admitting(seed, &servers).into());
         }
     };
 
@@ -143,11 +153,11 @@ async fn run_protocol(
         ProofResponse::WrongPassword => return Err(JoinError::WrongPassword),
         ProofResponse::RateLimited { retry_after_ms } => {
             let retry_after = Duration::from_millis(retry_after_ms);
-            return Err(error::too_many_guesses(seed, retry_after));
+            return Err(error::too_many_guesses(seed, retry_after).into());
         }
     };
     if !bool::from(confirmation.ct_eq(keys.confirmation(JoinSide::Seed).as_ref())) {
-        return Err(error::unauthenticated_seed(seed));
+        return Err(error::unauthenticated_seed(seed).into());
     }
 
     let mut channel = keys.channel(JoinSide::Joiner);
@@ -160,31 +170,10 @@ async fn run_protocol(
         software_version: SOFTWARE_VERSION.to_owned(),
     };
     channel.send(stream, &encode(&sealed_request)?).await?;
-    let sealed_response: SealedResponse =
-        decode(&channel.receive(stream, MAX_RESPONSE_BYTES).await?)?;
-    if request.withdraw {
-        return sealed_response.into_withdrawn().map(JoinOutcome::Withdrawn);
-    }
-    let admitted = sealed_response.into_admitted()?;
-
-    let seed_key = admitted.identity.verify(JoinSide::Seed, &keys);
-    let roster_key = |node| admitted.roster.holder(node).map(|entry| entry.public_key);
-    if seed_key.is_none() || roster_key(seed.node) != seed_key {
-        return Err(error::invalid_admission(
-            seed,
-            "its identity differs from the roster",
-        ));
-    }
-    if roster_key(request.node.node) != Some(request.identity.public()) {
-        return Err(error::invalid_admission(
-            seed,
-            "its roster has another node at this address",
-        ));
-    }
-    Ok(JoinOutcome::Admitted(Box::new(JoinedCluster {
+    Ok(CompletedExchange {
+        response: decode(&channel.receive(stream, MAX_RESPONSE_BYTES).await?)?,
+        keys,
         cluster: offer.cluster,
-        key: admitted.key,
-        roster: admitted.roster,
         password_hash,
-    })))
+    })
 }

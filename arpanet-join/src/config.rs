@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use arpanet_core::addr::UNDERLAY_PORT;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::KdfParams;
@@ -15,7 +16,8 @@ use crate::KdfParams;
 /// let config = JoinConfig::default();
 /// assert_eq!(config.listen.port(), 51820);
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(strip_option)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JoinConfig {
@@ -25,6 +27,7 @@ pub struct JoinConfig {
     /// port of `listen`.
     pub udp_port: Option<u16>,
     /// Time limit of a join, including the connection. Default: 9 s.
+    #[setters(skip)]
     pub timeout: Duration,
     /// Time limit of the connection. Default: 4 s.
     pub connect_timeout: Duration,
@@ -50,39 +53,11 @@ impl Default for JoinConfig {
 }
 
 impl JoinConfig {
-    /// Sets the TCP address for admitting other nodes.
-    #[must_use]
-    pub fn listen(mut self, listen: SocketAddr) -> Self {
-        self.listen = listen;
-        self
-    }
-
-    /// Sets the UDP port of this node's tunnel.
-    #[must_use]
-    pub fn udp_port(mut self, port: u16) -> Self {
-        self.udp_port = Some(port);
-        self
-    }
-
     /// Sets the time limit of a join, and reduces that of the connection if it is longer.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self.connect_timeout = self.connect_timeout.min(timeout);
-        self
-    }
-
-    /// Sets the time to detect an existing cluster before a new one is created.
-    #[must_use]
-    pub fn cluster_detection_time(mut self, duration: Duration) -> Self {
-        self.cluster_detection_time = duration;
-        self
-    }
-
-    /// Sets the cost of the password hash in clusters that this node creates.
-    #[must_use]
-    pub fn kdf(mut self, kdf: KdfParams) -> Self {
-        self.kdf = kdf;
         self
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::rate_limit::rate_limit_key;
-use crate::server::lock;
 
 /// Maximum number of open connections.
 pub(crate) const MAX_CONNECTIONS: usize = 128;
@@ -45,7 +45,7 @@ impl Connections {
         table: &Arc<Mutex<Self>>,
         source: IpAddr,
     ) -> Option<(ConnectionPermit, oneshot::Receiver<()>)> {
-        let mut connections = lock(table);
+        let mut connections = table.lock();
         if connections.open.len() >= MAX_CONNECTIONS {
             let dispensable = connections.connection_to_close()?;
             connections.open.remove(&dispensable);
@@ -90,7 +90,7 @@ pub(crate) struct ConnectionPermit {
 
 impl ConnectionPermit {
     pub(crate) fn set_progress(&self, progress: JoinProgress) {
-        if let Some(connection) = lock(&self.table).open.get_mut(&self.id) {
+        if let Some(connection) = self.table.lock().open.get_mut(&self.id) {
             connection.progress = progress;
         }
     }
@@ -98,7 +98,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        lock(&self.table).open.remove(&self.id);
+        self.table.lock().open.remove(&self.id);
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     }
 
     fn is_open(connection: &ConnectionPermit) -> bool {
-        lock(&connection.table).open.contains_key(&connection.id)
+        connection.table.lock().open.contains_key(&connection.id)
     }
 
     #[test]
@@ -130,11 +130,11 @@ mod tests {
             idle.push(open(&table, 2));
         }
         assert!(is_open(&single) && is_open(&introduced));
-        assert_eq!(lock(&table).open.len(), MAX_CONNECTIONS);
+        assert_eq!(table.lock().open.len(), MAX_CONNECTIONS);
         assert!(!is_open(&idle[299]) && is_open(&idle[300]));
         // Dropping the permit of a closed connection must not remove another entry.
         drop(idle);
-        assert_eq!(lock(&table).open.len(), 2);
+        assert_eq!(table.lock().open.len(), 2);
     }
 
     #[test]

@@ -36,14 +36,14 @@ pub(crate) enum JoinError {
     #[error("timed out")]
     Timeout,
     #[error(transparent)]
-    Rejected(Error),
+    Rejected(#[from] Error),
 }
 
-fn join_error(kind: ErrorKind, message: String) -> Error {
+pub(crate) fn join_error(kind: ErrorKind, message: String) -> Error {
     Error::new(kind, message).operation("join").backend(BACKEND)
 }
 
-fn tcp_endpoint(endpoint: SocketAddr) -> String {
+pub(crate) fn tcp_endpoint(endpoint: SocketAddr) -> String {
     format!("{} port {}/tcp", endpoint.ip(), endpoint.port())
 }
 
@@ -98,15 +98,10 @@ pub(crate) fn connect_failed(seed: Seed, source: io::Error) -> Error {
 
 /// There was no response to the connection attempt.
 pub(crate) fn connect_timeout(seed: Seed, timeout: Duration) -> Error {
-    join_error(
-        ErrorKind::Timeout,
-        format!(
-            "no answer from {} within {} s",
-            tcp_endpoint(seed.endpoint),
-            timeout.as_secs_f32()
-        ),
-    )
-    .with_hint(format!(
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let seconds = timeout.as_secs_f32();
+    let message = format!("no answer from {endpoint} within {seconds} s");
+    join_error(ErrorKind::Timeout, message).with_hint(format!(
         "check the address, and whether a firewall drops TCP port {}; {}",
         seed.endpoint.port(),
         connectivity_hint(seed.endpoint)
@@ -115,15 +110,11 @@ pub(crate) fn connect_timeout(seed: Seed, timeout: Duration) -> Error {
 
 /// The connection was established, but the seed did not respond in time.
 pub(crate) fn no_response(seed: Seed, timeout: Duration) -> Error {
-    join_error(
-        ErrorKind::Timeout,
-        format!(
-            "{} accepts connections, but did not answer within {} s",
-            tcp_endpoint(seed.endpoint),
-            timeout.as_secs_f32()
-        ),
-    )
-    .with_hint(format!("run arpanet2 status on the seed {}", seed.node))
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let seconds = timeout.as_secs_f32();
+    let message = format!("{endpoint} accepts connections, but did not answer within {seconds} s");
+    join_error(ErrorKind::Timeout, message)
+        .with_hint(format!("run arpanet2 status on the seed {}", seed.node))
 }
 
 /// Converts an error of the protocol.
@@ -153,136 +144,68 @@ pub(crate) fn to_error(seed: Seed, error: JoinError) -> Error {
 }
 
 fn wrong_password(seed: Seed) -> Error {
-    join_error(
-        ErrorKind::Unauthenticated,
-        format!(
-            "the password is wrong: node {} at {} does not accept it",
-            seed.node,
-            tcp_endpoint(seed.endpoint)
-        ),
-    )
-    .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd")
+    let seed_node = seed.node;
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message =
+        format!("the password is wrong: node {seed_node} at {endpoint} does not accept it");
+    join_error(ErrorKind::Unauthenticated, message)
+        .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd")
 }
 
 /// The seed accepted the password's proof, but can't prove the password itself.
-pub(crate) fn unauthenticated_seed(seed: Seed) -> JoinError {
-    JoinError::Rejected(
-        join_error(
-            ErrorKind::Unauthenticated,
-            format!(
-                "the service at {} does not know the cluster's password",
-                tcp_endpoint(seed.endpoint)
-            ),
-        )
-        .with_hint("check the seed's address; someone may be intercepting the connection"),
-    )
+pub(crate) fn unauthenticated_seed(seed: Seed) -> Error {
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message = format!("the service at {endpoint} does not know the cluster's password");
+    join_error(ErrorKind::Unauthenticated, message)
+        .with_hint("check the seed's address; someone may be intercepting the connection")
 }
 
 /// Another node than the seed responded.
-pub(crate) fn wrong_node(seed: Seed, node: NodeAddr) -> JoinError {
-    JoinError::Rejected(
-        join_error(
-            ErrorKind::InvalidInput,
-            format!(
-                "node {node} answers at {}, not {}",
-                tcp_endpoint(seed.endpoint),
-                seed.node
-            ),
-        )
-        .with_hint(format!(
-            "use {node} as the seed, or the IP address of {}",
-            seed.node
-        )),
-    )
+pub(crate) fn wrong_node(seed: Seed, node: NodeAddr) -> Error {
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let seed_node = seed.node;
+    let message = format!("node {node} answers at {endpoint}, not {seed_node}");
+    join_error(ErrorKind::InvalidInput, message).with_hint(format!(
+        "use {node} as the seed, or the IP address of {}",
+        seed.node
+    ))
 }
 
 /// The seed is a client, which can't admit nodes.
-pub(crate) fn not_admitting(seed: Seed, servers: &[(NodeAddr, SocketAddr)]) -> JoinError {
+pub(crate) fn not_admitting(seed: Seed, servers: &[(NodeAddr, SocketAddr)]) -> Error {
     let mut hint = String::from("use a boot or server node as the seed");
     for (index, (node, endpoint)) in servers.iter().enumerate() {
         let separator = if index == 0 { ": " } else { ", " };
         let _ = write!(hint, "{separator}{node} at {endpoint}");
     }
-    JoinError::Rejected(
-        join_error(
-            ErrorKind::PermissionDenied,
-            format!(
-                "node {} at {} is a client and admits nobody",
-                seed.node,
-                tcp_endpoint(seed.endpoint)
-            ),
-        )
-        .with_hint(hint),
-    )
+    let seed_node = seed.node;
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message = format!("node {seed_node} at {endpoint} is a client and admits nobody");
+    join_error(ErrorKind::PermissionDenied, message).with_hint(hint)
 }
 
 /// The seed has rejected the proof because of too many wrong guesses.
-pub(crate) fn too_many_guesses(seed: Seed, retry_after: Duration) -> JoinError {
+pub(crate) fn too_many_guesses(seed: Seed, retry_after: Duration) -> Error {
     let seconds = retry_after.as_secs().clamp(1, 3600);
-    JoinError::Rejected(
-        join_error(
-            ErrorKind::Unavailable,
-            format!(
-                "the seed at {} received too many wrong passwords and accepts no more for {seconds} s",
-                tcp_endpoint(seed.endpoint)
-            ),
-        )
-        .with_hint(format!("try again in {seconds} s")),
-    )
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message = format!(
+        "the seed at {endpoint} received too many wrong passwords and accepts no more for {seconds} s"
+    );
+    join_error(ErrorKind::Unavailable, message).with_hint(format!("try again in {seconds} s"))
 }
 
 /// The seed requires a password hash outside of the allowed cost.
-pub(crate) fn invalid_kdf_params(seed: Seed, source: Error) -> JoinError {
-    JoinError::Rejected(
-        join_error(
-            ErrorKind::Incompatible,
-            format!(
-                "the seed at {} requires a password hash with a cost outside of the allowed range",
-                tcp_endpoint(seed.endpoint)
-            ),
-        )
-        .with_source(source),
-    )
+pub(crate) fn invalid_kdf_params(seed: Seed, source: Error) -> Error {
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message = format!(
+        "the seed at {endpoint} requires a password hash with a cost outside of the allowed range"
+    );
+    join_error(ErrorKind::Incompatible, message).with_source(source)
 }
 
 /// The seed's response contradicts itself.
-pub(crate) fn invalid_admission(seed: Seed, problem: &str) -> JoinError {
-    JoinError::Rejected(join_error(
-        ErrorKind::Incompatible,
-        format!(
-            "the seed at {} admitted this node, but {problem}",
-            tcp_endpoint(seed.endpoint)
-        ),
-    ))
-}
-
-/// Names of error kinds in messages. Unknown names are treated as internal errors of the seed.
-const KINDS: [(&str, ErrorKind); 13] = [
-    ("not_found", ErrorKind::NotFound),
-    ("already_exists", ErrorKind::AlreadyExists),
-    ("conflict", ErrorKind::Conflict),
-    ("invalid_input", ErrorKind::InvalidInput),
-    ("unauthenticated", ErrorKind::Unauthenticated),
-    ("permission_denied", ErrorKind::PermissionDenied),
-    ("unavailable", ErrorKind::Unavailable),
-    ("timeout", ErrorKind::Timeout),
-    ("unsupported", ErrorKind::Unsupported),
-    ("incompatible", ErrorKind::Incompatible),
-    ("corrupt", ErrorKind::Corrupt),
-    ("exhausted", ErrorKind::Exhausted),
-    ("internal", ErrorKind::Internal),
-];
-
-pub(crate) fn kind_name(kind: ErrorKind) -> &'static str {
-    KINDS
-        .iter()
-        .find(|(_, other)| *other == kind)
-        .map_or("internal", |(name, _)| name)
-}
-
-pub(crate) fn kind_from_name(name: &str) -> ErrorKind {
-    KINDS
-        .iter()
-        .find(|(other, _)| *other == name)
-        .map_or(ErrorKind::Internal, |(_, kind)| *kind)
+pub(crate) fn invalid_admission(seed: Seed, problem: &str) -> Error {
+    let endpoint = tcp_endpoint(seed.endpoint);
+    let message = format!("the seed at {endpoint} admitted this node, but {problem}");
+    join_error(ErrorKind::Incompatible, message)
 }

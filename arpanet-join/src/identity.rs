@@ -1,7 +1,5 @@
 //! A node's long-lived Ed25519 key (RFC 8032).
 
-use std::fmt;
-
 use arpanet_core::admission::Secret;
 use arpanet_core::roster::NodePublicKey;
 use arpanet_core::{Error, ErrorKind, Result};
@@ -15,7 +13,8 @@ pub type Signature = [u8; 64];
 /// A node's long-lived key pair. The public key identifies the node to others.
 ///
 /// Anyone with the [`secret`](Self::secret) can impersonate the node, so only root should be able to read it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("NodeIdentity({})", self.public())]
 pub struct NodeIdentity(SigningKey);
 
 impl NodeIdentity {
@@ -52,12 +51,6 @@ impl NodeIdentity {
     }
 }
 
-impl fmt::Debug for NodeIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("NodeIdentity").field(&self.public()).finish()
-    }
-}
-
 /// Whether the signature is valid for this public key, purpose and message. Weak keys and malleable signatures are
 /// rejected.
 ///
@@ -84,11 +77,7 @@ pub fn verify(
 }
 
 fn signed_bytes(purpose: &str, message: &[u8]) -> Vec<u8> {
-    let mut framed = Vec::with_capacity(purpose.len() + 1 + message.len());
-    framed.extend_from_slice(purpose.as_bytes());
-    framed.push(0);
-    framed.extend_from_slice(message);
-    framed
+    [purpose.as_bytes(), &[0], message].concat()
 }
 
 /// Returns random bytes of the operating system.

@@ -2,6 +2,7 @@
 
 use argon2::{Algorithm, Argon2, Params};
 use arpanet_core::admission::{Password, PasswordVerifier, Secret};
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -86,8 +87,8 @@ impl Default for KdfParams {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PasswordHash {
-    kdf: KdfParams,
-    salt: [u8; 16],
+    pub(crate) kdf: KdfParams,
+    pub(crate) salt: [u8; 16],
     hash: Secret<32>,
 }
 
@@ -146,14 +147,6 @@ impl PasswordHash {
         Ok(hash)
     }
 
-    pub(crate) const fn kdf(&self) -> KdfParams {
-        self.kdf
-    }
-
-    pub(crate) const fn salt(&self) -> [u8; 16] {
-        self.salt
-    }
-
     pub(crate) const fn hash(&self) -> &Secret<32> {
         &self.hash
     }
@@ -167,14 +160,11 @@ pub(crate) async fn hash_password(
     salt: Option<[u8; 16]>,
 ) -> Result<PasswordHash> {
     let password = password.clone();
-    tokio::task::spawn_blocking(move || match salt {
+    run_blocking(move || match salt {
         Some(salt) => PasswordHash::with_salt(&password, kdf, salt),
         None => PasswordHash::new(&password, kdf),
     })
     .await
-    .map_err(|source| {
-        Error::new(ErrorKind::Internal, "the password could not be hashed").with_source(source)
-    })?
 }
 
 #[cfg(test)]

@@ -6,13 +6,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::server::lock;
 
 /// Wrong guesses of a source within [`WINDOW`]. Further ones are rejected.
 const MAX_PER_SOURCE: usize = 5;
@@ -60,7 +58,7 @@ impl GuessLimiter {
 
     /// Decides about a proof in the queue. A correct proof must wait like a wrong one, or the delay would reveal the
     /// result.
-    fn decide(&mut self, id: u64, is_right: bool, now: Instant) -> GuessDecision {
+    fn decide(&mut self, id: u64, is_correct: bool, now: Instant) -> GuessDecision {
         let Some(source) = self.waiting.get(&id).copied() else {
             return GuessDecision::Reject(INTERVAL);
         };
@@ -77,7 +75,7 @@ impl GuessLimiter {
         if self.next_proof() != Some(id) {
             return GuessDecision::Wait(INTERVAL);
         }
-        if !is_right {
+        if !is_correct {
             self.record_wrong_guess(source, now);
         }
         GuessDecision::Answer
@@ -141,15 +139,18 @@ impl GuessQueue {
     pub(crate) async fn wait_for_turn(
         &self,
         source: IpAddr,
-        is_right: bool,
+        is_correct: bool,
     ) -> Result<(), Duration> {
-        let id = lock(&self.limiter).enqueue(rate_limit_key(source));
+        let id = self.limiter.lock().enqueue(rate_limit_key(source));
         let waiting = WaitingProof { queue: self, id };
         let decision = async {
             loop {
                 // Subscribe before the decision, so that no later change is missed.
                 let changed = self.changed.notified();
-                let decision = lock(&self.limiter).decide(waiting.id, is_right, Instant::now());
+                let decision = self
+                    .limiter
+                    .lock()
+                    .decide(waiting.id, is_correct, Instant::now());
                 match decision {
                     GuessDecision::Answer => return Ok(()),
                     GuessDecision::Reject(wait) => return Err(wait),
@@ -172,7 +173,7 @@ struct WaitingProof<'a> {
 
 impl Drop for WaitingProof<'_> {
     fn drop(&mut self) {
-        lock(&self.queue.limiter).waiting.remove(&self.id);
+        self.queue.limiter.lock().waiting.remove(&self.id);
         self.queue.changed.notify_waiters();
     }
 }
@@ -194,6 +195,7 @@ mod tests {
 
     use tokio::task::JoinSet;
 
+    use super::GuessDecision::{Answer, Reject};
     use super::*;
 
     fn source(number: u32) -> IpAddr {
@@ -204,11 +206,11 @@ mod tests {
     fn guess(
         limiter: &mut GuessLimiter,
         source: IpAddr,
-        is_right: bool,
+        is_correct: bool,
         now: Instant,
     ) -> GuessDecision {
         let id = limiter.enqueue(source);
-        let decision = limiter.decide(id, is_right, now);
+        let decision = limiter.decide(id, is_correct, now);
         limiter.waiting.remove(&id);
         decision
     }
@@ -219,25 +221,16 @@ mod tests {
         let start = Instant::now();
         for second in 0..5 {
             let now = start + Duration::from_secs(second);
-            assert_eq!(
-                guess(&mut limiter, source(1), false, now),
-                GuessDecision::Answer
-            );
+            assert_eq!(guess(&mut limiter, source(1), false, now), Answer);
         }
         let now = start + Duration::from_secs(20);
-        let rejected = GuessDecision::Reject(Duration::from_secs(40));
+        let rejected = Reject(Duration::from_secs(40));
         assert_eq!(guess(&mut limiter, source(1), false, now), rejected);
         assert_eq!(guess(&mut limiter, source(1), true, now), rejected);
-        assert_eq!(
-            guess(&mut limiter, source(2), false, now),
-            GuessDecision::Answer
-        );
+        assert_eq!(guess(&mut limiter, source(2), false, now), Answer);
         let later = start + WINDOW;
-        assert_eq!(
-            guess(&mut limiter, source(1), false, later),
-            GuessDecision::Answer
-        );
-        let rejected = GuessDecision::Reject(Duration::from_secs(1));
+        assert_eq!(guess(&mut limiter, source(1), false, later), Answer);
+        let rejected = Reject(Duration::from_secs(1));
         assert_eq!(guess(&mut limiter, source(1), false, later), rejected);
     }
 
@@ -246,10 +239,7 @@ mod tests {
         let mut limiter = GuessLimiter::default();
         let now = Instant::now();
         for _ in 0..1000 {
-            assert_eq!(
-                guess(&mut limiter, source(1), true, now),
-                GuessDecision::Answer
-            );
+            assert_eq!(guess(&mut limiter, source(1), true, now), Answer);
         }
     }
 
@@ -262,8 +252,7 @@ mod tests {
         // Guess twice per second from new addresses, with a break in which the burst is replenished.
         for half_second in (0..1_000).chain(1_200..20_000) {
             let at = Duration::from_millis(500) * half_second;
-            if guess(&mut limiter, source(half_second), false, start + at) == GuessDecision::Answer
-            {
+            if guess(&mut limiter, source(half_second), false, start + at) == Answer {
                 answered.push_back(at);
             }
             while answered.front().is_some_and(|first| *first + WINDOW <= at) {
@@ -303,7 +292,7 @@ mod tests {
         }
         // Wait until the burst is used up and each address has a wrong guess.
         sleep(Duration::from_secs(30)).await;
-        assert_eq!(lock(&queue.limiter).wrong_guesses.len(), 30);
+        assert_eq!(queue.limiter.lock().wrong_guesses.len(), 30);
         for number in 0..300 {
             let started = Instant::now();
             let result = queue.wait_for_turn(source(1_000 + number), true).await;
@@ -315,7 +304,7 @@ mod tests {
             );
             sleep(Duration::from_millis(700)).await;
         }
-        assert!(lock(&queue.limiter).waiting.len() <= 120);
+        assert!(queue.limiter.lock().waiting.len() <= 120);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use arpanet_core::roster::{NodePublicKey, Roster};
 use arpanet_core::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{JoinError, kind_from_name, kind_name};
+use crate::error::JoinError;
 use crate::identity::{NodeIdentity, verify};
 use crate::session::{JoinSide, SessionKeys};
 
@@ -39,7 +39,7 @@ pub(crate) enum SealedResponse {
         seen_by_discovery: bool,
     },
     Rejected {
-        kind: String,
+        kind: ErrorKind,
         message: String,
         hint: Option<String>,
     },
@@ -55,7 +55,7 @@ pub(crate) struct AdmissionGrant {
 impl SealedResponse {
     pub(crate) fn rejected(error: &Error) -> Self {
         Self::Rejected {
-            kind: kind_name(error.kind()).to_owned(),
+            kind: error.kind(),
             message: error.to_string(),
             hint: error.hint().map(str::to_owned),
         }
@@ -83,7 +83,7 @@ impl SealedResponse {
                 message,
                 hint,
             } => {
-                let error = Error::new(kind_from_name(&kind), message);
+                let error = Error::new(kind, message);
                 JoinError::Rejected(match hint {
                     Some(hint) => error.with_hint(hint),
                     None => error,
@@ -168,6 +168,8 @@ mod tests {
         assert_eq!(received.kind(), ErrorKind::AlreadyExists);
         assert_eq!(received.to_string(), error.to_string());
         assert_eq!(received.hint(), error.hint());
+        let kinds: [ErrorKind; 2] = serde_json::from_str(r#"["not_found", "newer"]"#).unwrap();
+        assert_eq!(kinds, [ErrorKind::NotFound, ErrorKind::Internal]);
     }
 
     #[test]

@@ -2,12 +2,13 @@
 //! [`AdmissionPolicy`].
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{AdmissionPolicy, Membership};
 use arpanet_core::roster::RosterEntry;
 use arpanet_core::{Error, ErrorKind, NodeAddr};
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -84,7 +85,7 @@ impl JoinServer {
 
     /// Uses this state for new connections.
     pub(crate) fn set_state(&self, state: ServerState) {
-        *lock(&self.state) = Arc::new(state);
+        *self.state.lock() = Arc::new(state);
     }
 
     /// Accepts connections until the task is aborted, which also closes them.
@@ -140,7 +141,7 @@ impl JoinServer {
         peer: SocketAddr,
         progress: impl Fn(JoinProgress),
     ) -> Result<Option<NodeAddr>, JoinError> {
-        let state = Arc::clone(&lock(&self.state));
+        let state = Arc::clone(&self.state.lock());
         let mut transcript = Transcript::default();
         let hello = with_timeout(HELLO_TIMEOUT, receive_hello(stream, &mut transcript)).await?;
         progress(JoinProgress::Introduced);
@@ -184,27 +185,21 @@ impl JoinServer {
         mut transcript: Transcript,
     ) -> Result<Option<SessionKeys>, JoinError> {
         let node = state.node();
-        let result = match &state.password_hash {
-            _ if hello.seed != node => Err(HelloResponse::WrongNode { node }),
-            None => Err(HelloResponse::NotAdmitting {
-                node,
-                servers: state.suggested_servers(),
-            }),
-            Some(password_hash) => Ok(password_hash),
-        };
-        let password_hash = match result {
-            Ok(password_hash) => password_hash,
-            Err(rejection) => {
-                send(stream, &rejection).await?;
-                return Ok(None);
-            }
+        if hello.seed != node {
+            send(stream, &HelloResponse::WrongNode { node }).await?;
+            return Ok(None);
+        }
+        let Some(password_hash) = &state.password_hash else {
+            let servers = state.suggested_servers();
+            send(stream, &HelloResponse::NotAdmitting { node, servers }).await?;
+            return Ok(None);
         };
         let (pake, message) = start_pake(JoinSide::Seed, password_hash.hash(), hello.node, node);
         let offer = encode(&HelloResponse::Offer(PakeOffer {
             node,
             cluster: state.membership.cluster,
-            kdf: password_hash.kdf(),
-            salt: password_hash.salt(),
+            kdf: password_hash.kdf,
+            salt: password_hash.salt,
             pake: message,
         }))?;
         let exchange = async {
@@ -320,11 +315,6 @@ async fn close_gracefully(stream: &mut TcpStream) {
     let _ = timeout(Duration::from_secs(1), drain).await;
 }
 
-/// Locks a mutex. No code panics while it holds one of these locks, so a poisoned mutex has consistent data.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
@@ -350,14 +340,14 @@ mod tests {
             client.write_all(sent).await.unwrap();
             let started = Instant::now();
             let progress = Mutex::new(None);
-            let report = |now| *lock(&progress) = Some(now);
+            let report = |now| *progress.lock() = Some(now);
             let peer = ([192, 0, 2, 7], 4711).into();
             let result = join_server()
                 .handle_connection(&mut stream, peer, report)
                 .await;
             assert!(matches!(result, Err(JoinError::Timeout)));
             assert_eq!(started.elapsed().as_secs(), duration.as_secs());
-            assert_eq!(*lock(&progress), expected_progress);
+            assert_eq!(*progress.lock(), expected_progress);
         }
     }
 }

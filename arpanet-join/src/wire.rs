@@ -2,11 +2,11 @@
 //!
 //! Unknown JSON fields are ignored, so that later minor versions can add some.
 
-use std::fmt;
 use std::net::SocketAddr;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::roster::ClusterId;
+use derive_more::{Constructor, Display};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -24,29 +24,20 @@ pub(crate) const PREAMBLE_BYTES: usize = 12;
 pub(crate) const MAX_CLEAR_FRAME_BYTES: usize = 4 * 1024;
 
 /// Version of the join protocol. Minor versions are compatible with each other, major versions are not.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display, Constructor,
+)]
+#[display("{major}.{minor}")]
 pub struct ProtocolVersion {
     major: u16,
     minor: u16,
 }
 
 impl ProtocolVersion {
-    /// Creates the version `major.minor`.
-    #[must_use]
-    pub const fn new(major: u16, minor: u16) -> Self {
-        Self { major, minor }
-    }
-
     /// Whether nodes with these versions can communicate.
     #[must_use]
     pub const fn is_compatible_with(self, other: Self) -> bool {
         self.major == other.major
-    }
-}
-
-impl fmt::Display for ProtocolVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.major, self.minor)
     }
 }
 
@@ -57,18 +48,6 @@ pub(crate) fn encode_preamble(version: ProtocolVersion) -> [u8; PREAMBLE_BYTES] 
     bytes[8..10].copy_from_slice(&version.major.to_be_bytes());
     bytes[10..].copy_from_slice(&version.minor.to_be_bytes());
     bytes
-}
-
-/// Parses the other side's version.
-pub(crate) fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<ProtocolVersion, JoinError> {
-    let [magic @ .., a, b, c, d] = bytes;
-    if magic != MAGIC {
-        return Err(JoinError::BadMagic);
-    }
-    Ok(ProtocolVersion::new(
-        u16::from_be_bytes([a, b]),
-        u16::from_be_bytes([c, d]),
-    ))
 }
 
 /// Reads a preamble. Fails at the first wrong byte, because other protocols may send fewer than twelve.
@@ -92,7 +71,8 @@ pub(crate) async fn read_preamble(
         }
         filled += read;
     }
-    parse_preamble(bytes)
+    let [major, minor] = [8, 10].map(|at| u16::from_be_bytes([bytes[at], bytes[at + 1]]));
+    Ok(ProtocolVersion { major, minor })
 }
 
 /// First message of the joining node.
@@ -155,9 +135,7 @@ pub(crate) async fn write_frame(
     body: &[u8],
 ) -> Result<(), JoinError> {
     let length = u32::try_from(body.len()).map_err(|_| JoinError::TooLong(body.len()))?;
-    let mut frame = Vec::with_capacity(4 + body.len());
-    frame.extend_from_slice(&length.to_be_bytes());
-    frame.extend_from_slice(body);
+    let frame = [&length.to_be_bytes(), body].concat();
     stream.write_all(&frame).await?;
     stream.flush().await?;
     Ok(())

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
@@ -22,9 +22,10 @@ use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Interval for writing the node's own file and reading the others.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +35,7 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 const DOWN_AFTER: Duration = Duration::from_secs(1);
 
 /// The content of a node's file.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Default)]
 struct NodeFile {
     heartbeat: u64,
     instances: BTreeMap<InstanceId, Instance>,
@@ -64,14 +65,11 @@ struct StartedNode {
     instances: WatchHub<InstanceId, Instance>,
     members: WatchHub<NodeAddr, Member>,
     records: WatchHub<(NodeAddr, RecordKey), Record>,
-    heartbeat_task: Option<AbortHandle>,
+    heartbeat_task: Option<AbortOnDropHandle<()>>,
 }
 
 impl Drop for StartedNode {
     fn drop(&mut self) {
-        if let Some(heartbeat) = &self.heartbeat_task {
-            heartbeat.abort();
-        }
         self.instances.close();
         self.members.close();
         self.records.close();
@@ -86,7 +84,7 @@ fn unavailable(what: &str, source: io::Error) -> Error {
 }
 
 impl StartedNode {
-    fn me(&self) -> NodeAddr {
+    fn local_node(&self) -> NodeAddr {
         self.membership.local_node.node
     }
 
@@ -96,7 +94,7 @@ impl StartedNode {
 
     /// Returns the path of a file that marks a node as removed.
     fn tombstone_path(&self, node: NodeAddr) -> PathBuf {
-        self.directory.join(format!("{node}.forgotten"))
+        self.directory.join(format!("{node}.removed"))
     }
 
     fn members(&self) -> impl Iterator<Item = &RosterEntry> {
@@ -109,9 +107,9 @@ impl StartedNode {
         change(&mut self.own_file);
         self.own_file.heartbeat += 1;
         let text = serde_json::to_vec(&self.own_file).map_err(io::Error::from);
-        let new = self.directory.join(format!("{}.new", self.me()));
+        let new = self.directory.join(format!("{}.new", self.local_node()));
         text.and_then(|text| std::fs::write(&new, text))
-            .and_then(|()| std::fs::rename(&new, self.file_path(self.me())))
+            .and_then(|()| std::fs::rename(&new, self.file_path(self.local_node())))
             .map_err(|error| unavailable("cannot write the node's file", error))?;
         self.read_files(Instant::now());
         Ok(())
@@ -119,7 +117,7 @@ impl StartedNode {
 
     /// Reads all files and notifies the watches.
     fn read_files(&mut self, now: Instant) {
-        let nodes: Vec<NodeAddr> = self.members().map(|instance| instance.node).collect();
+        let nodes: Vec<NodeAddr> = self.members().map(|entry| entry.node).collect();
         for node in nodes {
             let file = std::fs::read(self.file_path(node))
                 .ok()
@@ -127,13 +125,9 @@ impl StartedNode {
             match (file, self.observed.get(&node)) {
                 (Some(file), Some(seen)) if seen.file == file => {}
                 (Some(file), _) => {
-                    self.observed.insert(
-                        node,
-                        ObservedFile {
-                            file,
-                            changed_at: now,
-                        },
-                    );
+                    let changed_at = now;
+                    self.observed
+                        .insert(node, ObservedFile { file, changed_at });
                 }
                 // The node left: only the node itself and its removal delete the file.
                 (None, _) => {
@@ -146,7 +140,7 @@ impl StartedNode {
 
     fn state(&self, node: NodeAddr, now: Instant) -> MemberState {
         match self.observed.get(&node).map(|seen| now - seen.changed_at) {
-            Some(_) if node == self.me() => MemberState::Alive,
+            Some(_) if node == self.local_node() => MemberState::Alive,
             Some(unchanged_for) if unchanged_for < SUSPECT_AFTER => MemberState::Alive,
             Some(unchanged_for) if unchanged_for < DOWN_AFTER => MemberState::Suspect,
             _ => MemberState::Down,
@@ -183,12 +177,11 @@ impl StartedNode {
 
     /// Lists all others as unacknowledged, because they read the file later.
     fn write_result(&self) -> WriteResult {
-        let living = self
-            .members
-            .snapshot()
-            .into_values()
-            .filter(|member| member.state != MemberState::Down && member.node != self.me());
-        WriteResult::unacknowledged_by(living.map(|member| member.node).collect())
+        let others =
+            self.members.snapshot().into_values().filter(|member| {
+                member.state != MemberState::Down && member.node != self.local_node()
+            });
+        WriteResult::unacknowledged_by(others.map(|member| member.node).collect())
     }
 }
 
@@ -202,14 +195,10 @@ impl DirectoryDiscovery {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<StartedNode>> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Accesses the started node. No lock is held across an `await`, so a cancelled call is either complete or has no
     /// effect.
     fn with_started<R>(&self, act: impl FnOnce(&mut StartedNode) -> Result<R>) -> Result<R> {
-        match &mut *self.lock() {
+        match &mut *self.started.lock() {
             Some(running) => act(running),
             None => Err(
                 Error::new(ErrorKind::Unavailable, "discovery is not started").backend("directory"),
@@ -223,7 +212,7 @@ impl DirectoryDiscovery {
             let Some(running) = running.upgrade() else {
                 return;
             };
-            let mut running = running.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut running = running.lock();
             let Some(running) = &mut *running else { return };
             // The next heartbeat writes the file again. Until then, other nodes see no heartbeat.
             if running.update_own_file(|_| ()).is_err() {
@@ -244,7 +233,7 @@ impl Discovery for DirectoryDiscovery {
     }
 
     async fn start(&self, membership: &Membership) -> Result<()> {
-        let mut started = self.lock();
+        let mut started = self.started.lock();
         if started
             .as_ref()
             .is_some_and(|running| running.membership == *membership)
@@ -254,31 +243,27 @@ impl Discovery for DirectoryDiscovery {
         let mut running = StartedNode {
             directory: self.directory.clone(),
             membership: membership.clone(),
-            own_file: NodeFile {
-                heartbeat: 0,
-                instances: BTreeMap::new(),
-                records: BTreeMap::new(),
-            },
+            own_file: NodeFile::default(),
             observed: BTreeMap::new(),
             instances: WatchHub::new(),
             members: WatchHub::new(),
             records: WatchHub::new(),
             heartbeat_task: None,
         };
-        if running.tombstone_path(running.me()).exists() {
-            let message = format!("{} was removed from its cluster", running.me());
+        if running.tombstone_path(running.local_node()).exists() {
+            let message = format!("{} was removed from its cluster", running.local_node());
             return Err(Error::new(ErrorKind::PermissionDenied, message).backend("directory"));
         }
         running.update_own_file(|_| ())?;
         let heartbeat = tokio::spawn(Self::run_heartbeat(Arc::downgrade(&self.started)));
-        running.heartbeat_task = Some(heartbeat.abort_handle());
+        running.heartbeat_task = Some(AbortOnDropHandle::new(heartbeat));
         *started = Some(running);
         Ok(())
     }
 
     async fn register(&self, instance: Instance) -> Result<WriteResult> {
         self.with_started(|running| {
-            if instance.node != running.me() {
+            if instance.node != running.local_node() {
                 let message = format!("{} runs on {}, not here", instance.id, instance.node);
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
@@ -331,9 +316,9 @@ impl Discovery for DirectoryDiscovery {
     }
 
     async fn publish(&self, key: &str, value: Bytes) -> Result<WriteResult> {
-        let whole = !key.is_empty() && key.len() <= 128 && key.split('/').all(is_valid_part);
+        let is_valid_key = !key.is_empty() && key.len() <= 128 && key.split('/').all(is_valid_part);
         self.with_started(|running| {
-            if !whole || value.len() > 16 * 1024 {
+            if !is_valid_key || value.len() > 16 * 1024 {
                 let message = format!("{key:?} with {} bytes is not a valid record", value.len());
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
@@ -370,13 +355,11 @@ impl Discovery for DirectoryDiscovery {
                 ));
             }
             let alive = running.state(node, Instant::now()) != MemberState::Down;
-            if alive && node != running.me() {
+            if alive && node != running.local_node() {
                 return Err(Error::new(ErrorKind::Conflict, format!("{node} is alive")));
             }
-            if node == running.me()
-                && let Some(heartbeat) = running.heartbeat_task.take()
-            {
-                heartbeat.abort();
+            if node == running.local_node() {
+                running.heartbeat_task = None;
             }
             std::fs::write(running.tombstone_path(node), [])
                 .map_err(|error| unavailable("cannot mark a member as removed", error))?;
@@ -385,17 +368,17 @@ impl Discovery for DirectoryDiscovery {
     }
 
     async fn leave(&self, _: Duration) -> Result<()> {
-        match self.lock().take() {
+        match self.started.lock().take() {
             Some(mut running) => {
-                let me = running.me();
-                remove_file(&mut running, me)
+                let local_node = running.local_node();
+                remove_file(&mut running, local_node)
             }
             None => Ok(()),
         }
     }
 
     async fn stop(&self) -> Result<()> {
-        *self.lock() = None;
+        *self.started.lock() = None;
         Ok(())
     }
 }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use arpanet_core::runtime::{ContainerSpec, ContainerState};
 use arpanet_core::{Cluster, ContainerName, NodeAddr, Result, ServiceName};
+use parking_lot::Mutex;
 
 /// The label that assigns a container to a service.
 const SERVICE_LABEL: &str = "paas.service";
@@ -109,12 +109,6 @@ impl Paas {
         }
     }
 
-    fn deployments(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Deployment>> {
-        self.deployments
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Deploys a service and returns the executed steps. A second call with another spec applies it only to new
     /// replicas.
     ///
@@ -131,7 +125,7 @@ impl Paas {
             .service(service.clone(), port)
             .label(SERVICE_LABEL, service.as_str());
         let deployment = Deployment { spec, replicas };
-        self.deployments().insert(service.clone(), deployment);
+        self.deployments.lock().insert(service.clone(), deployment);
         self.reconcile().await
     }
 
@@ -144,7 +138,7 @@ impl Paas {
         service: &ServiceName,
         replicas: usize,
     ) -> Result<Vec<DeploymentStep>> {
-        if let Some(deployment) = self.deployments().get_mut(service) {
+        if let Some(deployment) = self.deployments.lock().get_mut(service) {
             deployment.replicas = replicas;
         }
         self.reconcile().await
@@ -156,7 +150,7 @@ impl Paas {
     /// # Errors
     /// The errors of the cluster. Executed steps are not undone, and the next call continues.
     pub async fn reconcile(&self) -> Result<Vec<DeploymentStep>> {
-        let expected = self.deployments().clone();
+        let expected = self.deployments.lock().clone();
         let mut steps = Vec::new();
         for (service, deployment) in expected {
             let (placed, load) = self.current_state(&service).await?;

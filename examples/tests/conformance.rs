@@ -1,9 +1,7 @@
 //! Tests the discovery backend with the conformance suite.
 #![allow(clippy::unwrap_used)]
 
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use arpanet_core::Discovery;
 use arpanet_core::admission::Membership;
@@ -14,33 +12,23 @@ use examples::directory::DirectoryDiscovery;
 
 /// Uses a temporary directory, which is removed at the end.
 struct DirectoryHarness {
-    directory: PathBuf,
+    _directory: tempfile::TempDir,
     memberships: Vec<Membership>,
     nodes: Vec<Arc<dyn Discovery>>,
 }
 
 impl DirectoryHarness {
     async fn new() -> Self {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
-        let name = format!("arpanet-directory-{}-{number}", std::process::id());
-        let directory = std::env::temp_dir().join(name);
-        std::fs::create_dir(&directory).unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // The simulation only creates the memberships.
         let memberships = World::new(1).memberships(3).await.unwrap();
-        let node = |_| Arc::new(DirectoryDiscovery::new(&directory)) as Arc<dyn Discovery>;
+        let node = |_| Arc::new(DirectoryDiscovery::new(directory.path())) as Arc<dyn Discovery>;
         let nodes = (0..3).map(node).collect();
         Self {
-            directory,
+            _directory: directory,
             memberships,
             nodes,
         }
-    }
-}
-
-impl Drop for DirectoryHarness {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 

@@ -55,8 +55,9 @@ mod subsystem;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast, watch};
 
 pub use self::builder::ClusterBuilder;
@@ -132,7 +133,7 @@ struct NodeInner {
 
 impl NodeInner {
     fn view(&self) -> MutexGuard<'_, NodeView> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 
     fn emit(&self, event: ClusterEvent) {

@@ -1,12 +1,12 @@
 //! A discovery backend that combines two others: one for members, one for service instances.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -51,9 +51,11 @@ pub struct LayeredDiscovery {
     shared: Arc<LayeredState>,
 }
 
+#[derive(derive_more::Debug)]
 struct LayeredState {
     members: Arc<dyn Discovery>,
     catalog: Arc<dyn Discovery>,
+    #[debug(skip)]
     started: Mutex<Option<StartedState>>,
 }
 
@@ -72,15 +74,6 @@ enum CatalogState {
     Starting(AbortHandle),
     /// Forwards changes of the catalog.
     Running(AbortHandle),
-}
-
-impl fmt::Debug for LayeredState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared")
-            .field("members", &self.members)
-            .field("catalog", &self.catalog)
-            .finish_non_exhaustive()
-    }
 }
 
 impl StartedState {
@@ -133,17 +126,12 @@ impl LayeredDiscovery {
 }
 
 impl LayeredState {
-    /// Ignores poisoning, because no code panics while it holds the lock.
-    fn lock(&self) -> MutexGuard<'_, Option<StartedState>> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_started<R>(
         &self,
         operation: &'static str,
         action: impl FnOnce(&mut StartedState) -> Result<R>,
     ) -> Result<R> {
-        let result = match self.lock().as_mut() {
+        let result = match self.started.lock().as_mut() {
             Some(state) => action(state),
             None => Err(Error::new(
                 ErrorKind::Unavailable,
@@ -200,7 +188,7 @@ impl LayeredState {
                     Ok(_) => {}
                 }
             }
-            let mut state = self.lock();
+            let mut state = self.started.lock();
             let Some(state) = state.as_mut() else {
                 return Ok(());
             };
@@ -259,7 +247,7 @@ impl LayeredState {
             Err(_) if !is_up => Ok(()),
             result => result,
         };
-        if let Some(state) = self.lock().as_mut() {
+        if let Some(state) = self.started.lock().as_mut() {
             state.stop_catalog_task();
         }
         let leave_result = self.catalog.leave(CATALOG_LEAVE_TIMEOUT).await;
@@ -340,7 +328,7 @@ impl Discovery for LayeredDiscovery {
 
     async fn start(&self, membership: &Membership) -> Result<()> {
         self.shared.members.start(membership).await?;
-        let mut state = self.shared.lock();
+        let mut state = self.shared.started.lock();
         if state.is_none() {
             let hub = WatchHub::new();
             hub.set_stale(true);
@@ -472,7 +460,7 @@ impl Discovery for LayeredDiscovery {
 
     async fn remove_member(&self, node: NodeAddr) -> Result<()> {
         let shared = &self.shared;
-        let (is_local, is_up) = shared.with_started("forget", |state| {
+        let (is_local, is_up) = shared.with_started("remove a member", |state| {
             let is_up = matches!(state.catalog_state, CatalogState::Running(_));
             Ok((node == state.membership.local_node.node, is_up))
         })?;
@@ -505,17 +493,17 @@ impl Discovery for LayeredDiscovery {
 
     async fn leave(&self, limit: Duration) -> Result<()> {
         let started = Instant::now();
-        *self.shared.lock() = None;
+        *self.shared.started.lock() = None;
         let catalog = self.shared.catalog.leave(limit).await;
-        let leave_result = limit
+        let remaining = limit
             .saturating_sub(started.elapsed())
             .max(MIN_LEAVE_TIMEOUT);
-        let members = self.shared.members.leave(leave_result).await;
+        let members = self.shared.members.leave(remaining).await;
         catalog.and(members)
     }
 
     async fn stop(&self) -> Result<()> {
-        *self.shared.lock() = None;
+        *self.shared.started.lock() = None;
         let catalog = self.shared.catalog.stop().await;
         let members = self.shared.members.stop().await;
         catalog.and(members)

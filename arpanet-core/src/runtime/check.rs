@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::serde_through_string;
@@ -118,7 +119,8 @@ serde_through_string!(Probe);
 /// assert_eq!((check.interval(), check.timeout()), (Duration::from_secs(2), Check::DEFAULT_TIMEOUT));
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(prefix = "with_", strip_option)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Check {
@@ -168,41 +170,6 @@ impl Check {
             fall: None,
             start_period: None,
         }
-    }
-
-    /// Sets the interval.
-    #[must_use]
-    pub const fn with_interval(mut self, interval: Duration) -> Self {
-        self.interval = Some(interval);
-        self
-    }
-
-    /// Sets the time limit of a probe.
-    #[must_use]
-    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
-
-    /// Sets the number of consecutive passes until the check passes.
-    #[must_use]
-    pub const fn with_rise(mut self, passes: NonZeroU32) -> Self {
-        self.rise = Some(passes);
-        self
-    }
-
-    /// Sets the number of consecutive failures until the check fails.
-    #[must_use]
-    pub const fn with_fall(mut self, failures: NonZeroU32) -> Self {
-        self.fall = Some(failures);
-        self
-    }
-
-    /// Sets the time after the container's start in which failures are ignored.
-    #[must_use]
-    pub const fn with_start_period(mut self, period: Duration) -> Self {
-        self.start_period = Some(period);
-        self
     }
 
     /// Returns the interval, at least 100 ms.

@@ -15,6 +15,8 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use derive_more::Constructor;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -141,7 +143,8 @@ impl ResolverConfig {
 }
 
 /// An existing container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct Container {
     /// The name, unique on this host.
@@ -151,16 +154,20 @@ pub struct Container {
     /// The spec of the container.
     pub spec: ContainerSpec,
     /// The state.
+    #[setters(generate)]
     pub state: ContainerState,
     /// The network namespace, if the container has one.
+    #[setters(generate)]
     pub namespace: Option<NetNamespace>,
     /// Creation time.
     pub created: SystemTime,
     /// Result of the container engine's health check, or `None` if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
     pub health: Option<EngineHealth>,
     /// A description of each invalid setting in the container's labels (see [`label::parse`](crate::label::parse)).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[setters(generate)]
     pub problems: Vec<String>,
     /// DNS names for single addresses, assigned by the container engine's networks. [Aliases](ContainerSpec::aliases),
     /// in contrast, apply to all addresses.
@@ -190,27 +197,6 @@ impl Container {
         }
     }
 
-    /// Sets the state.
-    #[must_use]
-    pub const fn state(mut self, state: ContainerState) -> Self {
-        self.state = state;
-        self
-    }
-
-    /// Sets the result of the container engine's health check.
-    #[must_use]
-    pub const fn health(mut self, health: Option<EngineHealth>) -> Self {
-        self.health = health;
-        self
-    }
-
-    /// Sets the descriptions of invalid settings.
-    #[must_use]
-    pub fn problems(mut self, problems: Vec<String>) -> Self {
-        self.problems = problems;
-        self
-    }
-
     /// Adds DNS names for one address.
     #[must_use]
     pub fn with_names(
@@ -219,13 +205,6 @@ impl Container {
         names: impl IntoIterator<Item = ServiceName>,
     ) -> Self {
         self.names_by_ip.entry(ip).or_default().extend(names);
-        self
-    }
-
-    /// Sets the network namespace.
-    #[must_use]
-    pub fn namespace(mut self, namespace: Option<NetNamespace>) -> Self {
-        self.namespace = namespace;
         self
     }
 }
@@ -242,7 +221,7 @@ pub enum OutputStream {
 }
 
 /// A chunk of output.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Constructor)]
 #[non_exhaustive]
 pub struct Output {
     /// The output stream.
@@ -251,21 +230,15 @@ pub struct Output {
     pub bytes: Bytes,
 }
 
-impl Output {
-    /// Creates a chunk of output.
-    #[must_use]
-    pub const fn new(stream: OutputStream, bytes: Bytes) -> Self {
-        Self { stream, bytes }
-    }
-}
-
 /// Selects a part of a container's output.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Setters)]
+#[setters(strip_option)]
 #[non_exhaustive]
 pub struct LogOptions {
     /// Returns only this number of lines from the end of the existing output.
     pub tail: Option<usize>,
     /// Waits for new output until the container is removed or the receiver is dropped.
+    #[setters(bool)]
     pub follow: bool,
     /// Returns only output that was written at or after this time.
     pub since: Option<SystemTime>,
@@ -274,33 +247,8 @@ pub struct LogOptions {
 impl LogOptions {
     /// Selects all existing output.
     #[must_use]
-    pub const fn all() -> Self {
-        Self {
-            tail: None,
-            follow: false,
-            since: None,
-        }
-    }
-
-    /// Selects the last lines of the existing output.
-    #[must_use]
-    pub const fn tail(mut self, lines: usize) -> Self {
-        self.tail = Some(lines);
-        self
-    }
-
-    /// Also waits for new output.
-    #[must_use]
-    pub const fn follow(mut self) -> Self {
-        self.follow = true;
-        self
-    }
-
-    /// Selects output that was written at or after a time.
-    #[must_use]
-    pub const fn since(mut self, since: SystemTime) -> Self {
-        self.since = Some(since);
-        self
+    pub fn all() -> Self {
+        Self::default()
     }
 }
 
@@ -350,21 +298,13 @@ pub enum ExecOutput {
 }
 
 /// A running command. Dropping `input` closes its standard input, and dropping both channels kills it.
-#[derive(Debug)]
+#[derive(Debug, Constructor)]
 #[non_exhaustive]
 pub struct Exec {
     /// Sends input to the command. The channel is bounded, so a command that does not read blocks the sender.
     pub input: mpsc::Sender<ExecInput>,
     /// Receives output of the command. The channel is bounded, so a slow receiver blocks the command.
     pub output: mpsc::Receiver<ExecOutput>,
-}
-
-impl Exec {
-    /// Creates a value from both channels.
-    #[must_use]
-    pub const fn new(input: mpsc::Sender<ExecInput>, output: mpsc::Receiver<ExecOutput>) -> Self {
-        Self { input, output }
-    }
 }
 
 /// Manages the containers of this host.

@@ -3,10 +3,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use derive_more::Display;
+use derive_setters::Setters;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{Error, ErrorKind, Result};
@@ -19,7 +22,8 @@ use crate::{Error, ErrorKind, Result};
 /// assert!("sometimes".parse::<PullPolicy>().is_err());
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PullPolicy {
@@ -35,16 +39,6 @@ pub enum PullPolicy {
 impl PullPolicy {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
-    }
-}
-
-impl fmt::Display for PullPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Missing => "missing",
-            Self::Always => "always",
-            Self::Never => "never",
-        })
     }
 }
 
@@ -104,7 +98,8 @@ impl fmt::Debug for RegistryCredentials {
 }
 
 /// A request to pull an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct PullRequest {
@@ -112,9 +107,11 @@ pub struct PullRequest {
     pub image: String,
     /// When to pull the image.
     #[serde(default)]
+    #[setters(generate)]
     pub policy: PullPolicy,
     /// Credentials for the registry, if it needs any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
     pub credentials: Option<RegistryCredentials>,
 }
 
@@ -126,20 +123,6 @@ impl PullRequest {
             policy: PullPolicy::default(),
             credentials: None,
         }
-    }
-
-    /// Sets the policy.
-    #[must_use]
-    pub const fn policy(mut self, policy: PullPolicy) -> Self {
-        self.policy = policy;
-        self
-    }
-
-    /// Sets the credentials.
-    #[must_use]
-    pub fn credentials(mut self, credentials: Option<RegistryCredentials>) -> Self {
-        self.credentials = credentials;
-        self
     }
 
     /// Returns the registry in the image name, or `None` for the default registry. By Docker's rule, it is the part
@@ -265,7 +248,7 @@ impl PulledImage {
 pub struct Pull {
     layers: Watch<usize, PullProgress>,
     unread: VecDeque<PullProgress>,
-    work: JoinHandle<Result<PulledImage>>,
+    work: AbortOnDropHandle<Result<PulledImage>>,
 }
 
 impl Pull {
@@ -292,7 +275,7 @@ impl Pull {
         Self {
             layers,
             unread: VecDeque::new(),
-            work,
+            work: AbortOnDropHandle::new(work),
         }
     }
 
@@ -315,16 +298,10 @@ impl Pull {
     ///
     /// # Errors
     /// The errors of [`Runtime::pull`](super::Runtime::pull).
-    pub async fn finish(mut self) -> Result<PulledImage> {
-        (&mut self.work).await.unwrap_or_else(|error| {
+    pub async fn finish(self) -> Result<PulledImage> {
+        self.work.await.unwrap_or_else(|error| {
             Err(Error::new(ErrorKind::Internal, "the pull was aborted").with_source(error))
         })
-    }
-}
-
-impl Drop for Pull {
-    fn drop(&mut self) {
-        self.work.abort();
     }
 }
 
@@ -342,8 +319,7 @@ struct ProgressState {
 impl PullReporter {
     /// Reports the progress of a layer. Replaces an unread report of the same layer.
     pub fn report(&self, progress: PullProgress) {
-        // Ignores poisoning, because no code panics while it holds the lock.
-        let mut layers = self.0.layers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layers = self.0.layers.lock();
         let known = layers.iter().position(|layer| *layer == progress.layer);
         let index = known.unwrap_or_else(|| {
             layers.push(progress.layer.clone());

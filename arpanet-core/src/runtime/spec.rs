@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::{Check, PullPolicy};
@@ -46,7 +47,7 @@ pub enum RestartPolicy {
 /// assert!(matches!("shop".parse()?, NetRequest::Named(_)));
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(untagged)]
 #[non_exhaustive]
 pub enum NetRequest {
@@ -56,16 +57,6 @@ pub enum NetRequest {
     Net(AppNet),
     /// Any free address of a network with a name.
     Named(ServiceName),
-}
-
-impl fmt::Display for NetRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Addr(addr) => addr.fmt(f),
-            Self::Net(net) => net.fmt(f),
-            Self::Named(name) => name.fmt(f),
-        }
-    }
 }
 
 impl FromStr for NetRequest {

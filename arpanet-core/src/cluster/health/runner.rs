@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::scheduler::ProbeId;
 use crate::cluster::NodeInner;
@@ -19,21 +20,11 @@ const MAX_CONCURRENT_PROBES: usize = 64;
 /// Time that a starting node waits for the first results. Healthy containers stay in lookups if their checks pass within it.
 const FIRST_RESULTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A handle of the task that runs the checks. Dropping it stops the task.
-#[derive(Debug)]
-pub(crate) struct CheckRunner(AbortHandle);
-
-impl Drop for CheckRunner {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl NodeInner {
-    /// Starts the task that runs the checks.
-    pub(crate) fn spawn_check_runner(self: &Arc<Self>) -> CheckRunner {
+    /// Starts the task that runs the checks. Dropping the handle stops it.
+    pub(crate) fn spawn_check_runner(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let task = run_checks(Arc::downgrade(self), Arc::clone(&self.checks_changed));
-        CheckRunner(tokio::spawn(task).abort_handle())
+        AbortOnDropHandle::new(tokio::spawn(task))
     }
 
     /// Waits for the first result of each check, for a limited time.

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use ipnet::Ipv4Net;
+use rangemap::RangeInclusiveSet;
 
 use crate::addr::serde_through_string;
 use crate::{AppNet, Error, ErrorKind, Result};
@@ -38,89 +39,56 @@ pub(crate) fn address_at(block: AppNet, offset: u16) -> Ipv4Addr {
 ///
 /// The text form lists runs (`2-255,300`), or is a bitmap if that is shorter. It has at most 10,924 characters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AddressSet {
-    /// First and last offset of each run, sorted. Adjacent runs are merged.
-    runs: Vec<(u16, u16)>,
-}
+pub struct AddressSet(RangeInclusiveSet<u16>);
 
 impl AddressSet {
     pub(crate) fn full() -> Self {
-        Self {
-            runs: vec![(0, u16::MAX)],
-        }
+        Self::from_iter([(0, u16::MAX)])
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(crate) fn insert(&mut self, first: u16, last: u16) {
-        *self = self.runs.drain(..).chain([(first, last)]).collect();
+        self.0.insert(first..=last);
     }
 
     pub(crate) fn remove(&mut self, first: u16, last: u16) {
-        let cut = |(from, to): (u16, u16)| {
-            let before = (from < first).then(|| (from, to.min(first.saturating_sub(1))));
-            let after = (to > last).then(|| (from.max(last.saturating_add(1)), to));
-            before.into_iter().chain(after)
-        };
-        self.runs = self.runs.drain(..).flat_map(cut).collect();
+        self.0.remove(first..=last);
     }
 
     /// Iterates over the runs between two offsets, both inclusive.
     pub(crate) fn runs_within(&self, first: u16, last: u16) -> impl Iterator<Item = (u16, u16)> {
-        let start = self.runs.partition_point(|(_, to)| *to < first);
-        self.runs[start..]
-            .iter()
-            .take_while(move |(from, _)| *from <= last)
-            .map(move |(from, to)| ((*from).max(first), (*to).min(last)))
+        let runs = self.0.overlapping(first..=last);
+        runs.map(move |run| (first.max(*run.start()), last.min(*run.end())))
     }
 
     /// Iterates over the runs in ascending order.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (u16, u16)> {
-        self.runs.iter().copied()
+        self.0.iter().map(|run| (*run.start(), *run.end()))
     }
 
     /// Returns all addresses of the /16 that are not in this set.
     pub(crate) fn complement(&self) -> Self {
-        let mut rest = Vec::new();
-        let mut next = Some(0);
-        for (first, last) in &self.runs {
-            if let Some(from) = next.filter(|from| from < first) {
-                rest.push((from, first - 1));
-            }
-            next = last.checked_add(1);
-        }
-        rest.extend(next.map(|from| (from, u16::MAX)));
-        Self { runs: rest }
+        Self(self.0.gaps(&(0..=u16::MAX)).collect())
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        let outside = self.complement();
-        let outside = outside.runs().chain(other.complement().runs);
-        outside.collect::<Self>().complement()
+        Self(&self.0 & &other.0)
     }
 }
 
 /// Returns the union of the runs, which can be in any order.
 impl FromIterator<(u16, u16)> for AddressSet {
     fn from_iter<I: IntoIterator<Item = (u16, u16)>>(runs: I) -> Self {
-        let mut sorted: Vec<(u16, u16)> = runs.into_iter().collect();
-        sorted.sort_unstable();
-        let mut runs: Vec<(u16, u16)> = Vec::with_capacity(sorted.len());
-        for (first, last) in sorted {
-            match runs.last_mut() {
-                Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
-                _ => runs.push((first, last)),
-            }
-        }
-        Self { runs }
+        Self(runs.into_iter().map(|(first, last)| first..=last).collect())
     }
 }
 
 impl fmt::Display for AddressSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let runs = self.runs.iter().map(|(first, last)| match first == last {
+        let runs = self.runs().map(|(first, last)| match first == last {
             true => first.to_string(),
             false => format!("{first}-{last}"),
         });
@@ -129,7 +97,7 @@ impl fmt::Display for AddressSet {
             return f.write_str(&listed);
         }
         let mut bits = vec![0u8; 8_192];
-        for at in self.runs.iter().flat_map(|(first, last)| *first..=*last) {
+        for at in self.runs().flat_map(|(first, last)| first..=last) {
             bits[usize::from(at / 8)] |= 1 << (at % 8);
         }
         write!(f, "{BITMAP_PREFIX}{}", BASE64_STANDARD_NO_PAD.encode(bits))

@@ -1,8 +1,9 @@
 //! Keeps the membership of a running node, and writes changes to the store in the background.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -73,18 +74,14 @@ impl MembershipWriter {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, WriterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the membership, or `None` while the node is not in a cluster.
     pub(crate) fn current(&self) -> Option<Arc<Membership>> {
-        self.state().current.clone()
+        self.state.lock().current.clone()
     }
 
     /// Starts managing a membership. `is_stored` is whether the store has it already.
     pub(crate) fn open(&self, membership: Membership, is_stored: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let membership = Arc::new(membership);
         state.version += 1;
         state.stored = is_stored.then(|| (state.version, Arc::clone(&membership)));
@@ -94,7 +91,7 @@ impl MembershipWriter {
 
     /// Stops managing the membership. [`idle`](Self::idle) waits for a write in progress.
     pub(crate) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.current = None;
         state.failure = None;
     }
@@ -111,7 +108,7 @@ impl MembershipWriter {
         is_set: impl Fn(&Membership) -> bool,
         set: impl FnOnce(&mut Membership),
     ) -> Result<bool> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(current) = &mut state.current else {
             return Ok(false);
         };
@@ -168,7 +165,7 @@ impl MembershipWriter {
     pub(crate) async fn flush(&self) -> Result<()> {
         let mut writes = self.writes.subscribe();
         let version = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.is_stored() {
                 return Ok(());
             }
@@ -178,7 +175,7 @@ impl MembershipWriter {
         loop {
             // `self` keeps the sender alive.
             let _ = writes.changed().await;
-            let state = self.state();
+            let state = self.state.lock();
             if state.current.is_none() || state.has_stored(version) {
                 return Ok(());
             }
@@ -191,7 +188,7 @@ impl MembershipWriter {
     /// Waits until no write is in progress.
     pub(crate) async fn idle(&self) {
         let mut writes = self.writes.subscribe();
-        while self.state().is_writing {
+        while self.state.lock().is_writing {
             // `self` keeps the sender alive.
             let _ = writes.changed().await;
         }
@@ -217,7 +214,7 @@ impl MembershipWriter {
 
     /// Returns the version to write. Without one, the background task ends.
     fn next_write(&self) -> Option<(u64, Arc<Membership>)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let next = match &state.current {
             Some(current) if !state.is_stored() => Some((state.version, Arc::clone(current))),
             _ => None,
@@ -233,7 +230,7 @@ impl MembershipWriter {
         membership: Arc<Membership>,
         result: Result<()>,
     ) -> Option<(u64, Arc<Membership>)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let had_failed = state.failure.is_some();
         match result {
             Ok(()) => {

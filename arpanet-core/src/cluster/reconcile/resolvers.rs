@@ -4,8 +4,9 @@
 //! at a time, so that a slow engine does not delay attachments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::desired_state::DesiredContainer;
@@ -47,7 +48,7 @@ pub(crate) struct ContainerResolvers(Arc<Mutex<BTreeMap<ContainerName, ResolverE
 
 impl ContainerResolvers {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<ContainerName, ResolverEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn clear(&self) {

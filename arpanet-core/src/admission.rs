@@ -1,10 +1,12 @@
 //! Admission of nodes to a cluster.
 //!
-//! The start is [`Admission`], which creates or joins a cluster and returns a [`Membership`]. The cluster logic
+//! Start with [`Admission`], which creates or joins a cluster and returns a [`Membership`]. The cluster logic
 //! implements [`AdmissionPolicy`], which accepts or rejects joining nodes. The crate `arpanet-join` implements
 //! [`Admission`] over TCP.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod address_set;
+mod ipam_state;
+
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -13,9 +15,10 @@ use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::cluster::OwnedRanges;
+pub use self::address_set::AddressSet;
+pub use self::ipam_state::{IpamState, OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
 use crate::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
-use crate::{AppAddr, Error, ErrorKind, NodeAddr, NodeName, Result};
+use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
 /// Secret bytes. They are hidden in `Debug` output and overwritten when dropped.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
@@ -243,20 +246,6 @@ pub struct Seed {
     pub node: NodeAddr,
     /// The seed's endpoint on the underlay.
     pub endpoint: SocketAddr,
-}
-
-/// The container addresses that a node assigned or owns. They are stored with its membership, so that they survive a
-/// restart without other nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct IpamState {
-    /// Addresses that are reserved for containers without an attachment, with the logical time of each claim.
-    pub reserved: BTreeMap<AppAddr, u64>,
-    /// Addresses of this host's containers, including stopped ones that can start again.
-    pub container_addrs: BTreeSet<AppAddr>,
-    /// The address ranges that this node owns, and its unfinished transfers.
-    pub ranges: OwnedRanges,
 }
 
 /// A node's place in a cluster: all data that the node needs to participate, and to resume without the password.

@@ -26,11 +26,9 @@ use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
-
 use crate::addr::PluginBlock;
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};
-use crate::{AppAddr, AppNet, Error, ErrorKind, Result, ServiceName, Tag};
+use crate::{AppNet, Error, ErrorKind, Result, ServiceName, Tag};
 
 /// Networks with any free address.
 pub const NET: &str = "arpanet.net";
@@ -123,14 +121,14 @@ impl LabelConfig {
 /// ```
 #[must_use]
 pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> LabelConfig {
-    let mut reader = LabelParser {
+    let mut parser = LabelParser {
         labels,
         problems: Vec::new(),
     };
-    let nets = reader.nets(weave_cidr.unwrap_or_default());
-    let service = reader.service();
-    let checks = reader.check(service.as_ref()).into_iter().collect();
-    let plugin = reader.parse_one(PLUGIN, |text| {
+    let nets = parser.nets(weave_cidr.unwrap_or_default());
+    let service = parser.service();
+    let checks = parser.check(service.as_ref()).into_iter().collect();
+    let plugin = parser.parse_one(PLUGIN, |text| {
         let block = text.parse().ok().and_then(PluginBlock::new);
         block.ok_or_else(|| invalid("a plugin subnet is a number from 241 to 252"))
     });
@@ -139,7 +137,7 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         service,
         checks,
         plugin,
-        problems: reader.problems,
+        problems: parser.problems,
     }
 }
 
@@ -162,6 +160,16 @@ impl<'a> LabelParser<'a> {
         let hint = hint.unwrap_or_default();
         self.problems
             .push(format!("{name}={value} is invalid: {error}{hint}"));
+    }
+
+    /// Reports each of the `dependent` labels that is set without the `required` one.
+    fn require(&mut self, required: &str, dependent: &[&str]) {
+        for label in dependent {
+            if self.get(label).is_some() && self.get(required).is_none() {
+                self.problems
+                    .push(format!("{label} has no effect without {required}"));
+            }
+        }
     }
 
     /// Parses a label with a single value.
@@ -217,17 +225,8 @@ impl<'a> LabelParser<'a> {
         });
         let text = self.get(TAGS).unwrap_or_default();
         let tags: Vec<Tag> = self.parse_list(TAGS, text, ',', str::parse);
-        let Some(name) = self.parse_one::<ServiceName>(SERVICE, str::parse) else {
-            if self.get(SERVICE).is_none() {
-                for label in [PORT, TAGS] {
-                    if self.get(label).is_some() {
-                        self.problems
-                            .push(format!("{label} has no effect without {SERVICE}"));
-                    }
-                }
-            }
-            return None;
-        };
+        self.require(SERVICE, &[PORT, TAGS]);
+        let name = self.parse_one::<ServiceName>(SERVICE, str::parse)?;
         let mut service = ServiceRequest::new(name, port.unwrap_or(0));
         service.tags = tags;
         Some(service)
@@ -240,7 +239,17 @@ impl<'a> LabelParser<'a> {
         let start_period = self.parse_one(CHECK_START, parse_duration);
         let rise = self.parse_one(CHECK_RISE, parse_count);
         let fall = self.parse_one(CHECK_FALL, parse_count);
-        let Some(probe) = self.parse_one(CHECK, |text| {
+        self.require(
+            CHECK,
+            &[
+                CHECK_INTERVAL,
+                CHECK_TIMEOUT,
+                CHECK_RISE,
+                CHECK_FALL,
+                CHECK_START,
+            ],
+        );
+        let probe = self.parse_one(CHECK, |text| {
             let probe: Probe = text.parse()?;
             match probe {
                 Probe::Http { port: None, .. } | Probe::Tcp { port: None } if !has_port => {
@@ -249,31 +258,15 @@ impl<'a> LabelParser<'a> {
                 }
                 probe => Ok(probe),
             }
-        }) else {
-            if self.get(CHECK).is_none() {
-                let dependent_labels = [
-                    CHECK_INTERVAL,
-                    CHECK_TIMEOUT,
-                    CHECK_RISE,
-                    CHECK_FALL,
-                    CHECK_START,
-                ];
-                for label in dependent_labels {
-                    if self.get(label).is_some() {
-                        self.problems
-                            .push(format!("{label} has no effect without {CHECK}"));
-                    }
-                }
-            }
-            return None;
-        };
-        let mut check = Check::new(probe);
-        check.interval = interval;
-        check.timeout = timeout;
-        check.rise = rise;
-        check.fall = fall;
-        check.start_period = start_period;
-        Some(check)
+        })?;
+        Some(Check {
+            probe,
+            interval,
+            timeout,
+            rise,
+            fall,
+            start_period,
+        })
     }
 }
 
@@ -282,17 +275,15 @@ fn parse_addr(text: &str, nets: &[NetRequest]) -> Result<NetRequest> {
     let Ok(ip) = text.parse::<Ipv4Addr>() else {
         return text.parse().map(NetRequest::Addr);
     };
-    let other_prefix = nets.iter().find_map(|net| match net {
-        NetRequest::Net(net) if net.contains(ip) => Some(net.cidr().prefix_len()),
+    let net = nets.iter().find_map(|net| match net {
+        NetRequest::Net(net) if net.contains(ip) => Some(net),
         _ => None,
     });
-    let prefix = other_prefix.ok_or_else(|| {
+    let net = net.ok_or_else(|| {
         invalid("the address has no prefix")
             .with_hint(format!("write {ip}/16, or add its network to {NET}"))
     })?;
-    let addr =
-        Ipv4Net::new(ip, prefix).map_err(|_| invalid("the prefix length is out of range"))?;
-    AppAddr::new(addr).map(NetRequest::Addr)
+    net.addr(ip).map(NetRequest::Addr)
 }
 
 /// Parses an item of `WEAVE_CIDR`. Returns `None` for `none`.

@@ -212,8 +212,8 @@ impl Roster {
                 *current = entry;
                 MergeResult::Applied
             }
-            // The same admission with different details, such as a new endpoint: keeps the existing entry.
             Some(current) if current.supersedes(&entry) => MergeResult::Superseded,
+            // The same admission with different details, such as a new endpoint: keeps the existing entry.
             Some(_) => MergeResult::Unchanged,
             None => {
                 self.entries.insert(entry.node, entry);

@@ -25,6 +25,18 @@ pub enum Change<K, V> {
     Fresh,
 }
 
+impl<K: Ord, V> Change<K, V> {
+    /// Updates a copy of the watched set.
+    pub fn apply_to(self, set: &mut BTreeMap<K, V>) {
+        match self {
+            Self::Snapshot(snapshot) => *set = snapshot,
+            Self::Upsert(key, value) => drop(set.insert(key, value)),
+            Self::Removed(key) => drop(set.remove(&key)),
+            Self::Stale | Self::Fresh => {}
+        }
+    }
+}
+
 type Filter<K, V> = Box<dyn Fn(&K, &V) -> bool + Send + Sync>;
 
 struct Subscriber<K, V> {

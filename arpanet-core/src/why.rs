@@ -92,33 +92,33 @@ pub struct TraceStep {
 }
 
 impl TraceStep {
-    fn new(stage: TraceStage, outcome: StepOutcome, found: impl Into<String>) -> Self {
+    fn new(stage: TraceStage, outcome: StepOutcome, finding: impl Into<String>) -> Self {
         Self {
             stage,
             outcome,
-            finding: found.into(),
+            finding: finding.into(),
             hint: None,
         }
     }
 
     /// Creates a step that passed.
-    pub fn passes(stage: TraceStage, found: impl Into<String>) -> Self {
-        Self::new(stage, StepOutcome::Passes, found)
+    pub fn passes(stage: TraceStage, finding: impl Into<String>) -> Self {
+        Self::new(stage, StepOutcome::Passes, finding)
     }
 
     /// Creates a step at which the packet stops.
-    pub fn stops(stage: TraceStage, found: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn stops(stage: TraceStage, finding: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             hint: Some(hint.into()),
-            ..Self::new(stage, StepOutcome::Stops, found)
+            ..Self::new(stage, StepOutcome::Stops, finding)
         }
     }
 
     /// Creates a step without a known result.
-    pub fn unknown(stage: TraceStage, found: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn unknown(stage: TraceStage, finding: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             hint: Some(hint.into()),
-            ..Self::new(stage, StepOutcome::Unknown, found)
+            ..Self::new(stage, StepOutcome::Unknown, finding)
         }
     }
 }
@@ -246,11 +246,11 @@ pub fn trace_name(
         ));
         return (steps, None);
     }
-    let mut found = format!("DNS returns {}", list(&visible));
+    let mut finding = format!("DNS returns {}", list(&visible));
     if !unhealthy_list.is_empty() {
-        found = format!("{found}; excluded: {}", unhealthy_list.join(", "));
+        finding = format!("{finding}; excluded: {}", unhealthy_list.join(", "));
     }
-    steps.push(TraceStep::passes(TraceStage::Health, found));
+    steps.push(TraceStep::passes(TraceStage::Health, finding));
     let chosen = visible.first().map(|instance| instance.ip);
     (steps, chosen)
 }
@@ -449,7 +449,7 @@ fn check_isolation(
         AddressOwner::Container(claim) => claim.net(),
         _ => None,
     };
-    let rejected = |found: String, hint: &str| TraceStep::stops(TraceStage::Rule, found, hint);
+    let rejected = |finding: String, hint: &str| TraceStep::stops(TraceStage::Rule, finding, hint);
     match (net(source), net(target)) {
         (one, other) if !isolation => TraceStep::passes(
             TraceStage::Rule,
@@ -475,16 +475,15 @@ fn check_isolation(
             "use a container in that network: arpanet2 exec",
         ),
         (None, None) => {
-            let mut found =
+            let mut finding =
                 "hosts, system subnets and /8 addresses can reach each other".to_owned();
             if matches!(target, AddressOwner::System(_, SystemSubnet::Docker)) {
-                found.push_str("; only the host's root user can reach Docker APIs");
+                finding.push_str("; only the host's root user can reach Docker APIs");
             }
-            TraceStep::passes(TraceStage::Rule, found)
+            TraceStep::passes(TraceStage::Rule, finding)
         }
     }
 }
 
 #[cfg(test)]
-#[path = "why_tests.rs"]
 mod tests;

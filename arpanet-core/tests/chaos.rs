@@ -20,7 +20,6 @@ use arpanet_core::runtime::{ContainerSpec, ContainerState, RestartPolicy, Runtim
 use arpanet_core::{Cluster, ContainerName, NodeAddr, Result};
 use arpanet_testkit::random_tests::for_each_seed;
 use arpanet_testkit::simulation::World;
-use tracing_subscriber::fmt::MakeWriter;
 
 /// Number of seeds in CI. `just chaos` uses thousands.
 const SEEDS: u64 = 40;
@@ -45,7 +44,7 @@ fn recovers_from_random_faults() {
         let log = CapturedLog::default();
         let subscriber = tracing_subscriber::fmt()
             .with_max_level(tracing_subscriber::filter::LevelFilter::TRACE)
-            .with_writer(log.clone())
+            .with_writer(Mutex::new(log.clone()))
             .finish();
         let _logged = tracing::subscriber::set_default(subscriber);
         runtime.block_on(async {
@@ -75,14 +74,6 @@ impl Write for CapturedLog {
 
     fn flush(&mut self) -> std::io::Result<()> {
         Ok(())
-    }
-}
-
-impl MakeWriter<'_> for CapturedLog {
-    type Writer = Self;
-
-    fn make_writer(&self) -> Self {
-        self.clone()
     }
 }
 
@@ -134,10 +125,6 @@ impl ChaosTest {
         case
     }
 
-    fn hosts(&self) -> Vec<NodeAddr> {
-        (1..=NODES).filter_map(NodeAddr::from_index).collect()
-    }
-
     fn any_host(&mut self) -> NodeAddr {
         NodeAddr::from_index(1 + self.rng.below(NODES.into()) as u16).unwrap()
     }
@@ -151,7 +138,7 @@ impl ChaosTest {
         let mut admitting = Vec::new();
         for (node, agent) in &self.agents {
             let membership = agent.membership().await;
-            if membership.is_some_and(|is| is.local_node.role.admits()) {
+            if membership.is_some_and(|membership| membership.local_node.role.admits()) {
                 admitting.push(*node);
             }
         }
@@ -365,8 +352,7 @@ impl ChaosTest {
         self.world.set_loss(0.0);
         self.world.set_error_rate(0.0);
         self.world.set_delay(Duration::from_millis(1));
-        let mut stopped = self.hosts();
-        stopped.retain(|node| self.members.contains(node));
+        let mut stopped: Vec<NodeAddr> = self.members.iter().copied().collect();
         while let Some(node) = self.rng.choose(&stopped) {
             stopped.retain(|other| *other != node);
             self.world.start_engine(node);
@@ -390,7 +376,7 @@ impl ChaosTest {
 
     async fn check_recovered(&self) -> Result<(), String> {
         let mut holders: BTreeMap<Ipv4Addr, NodeAddr> = BTreeMap::new();
-        let mut running: BTreeMap<(NodeAddr, ContainerName), bool> = BTreeMap::new();
+        let (mut running, mut fixed_requests) = (0_usize, 0_usize);
         for node in &self.members {
             if !self.agents.contains_key(node) {
                 return Err(format!("{node} did not start"));
@@ -406,7 +392,8 @@ impl ChaosTest {
             let containers = self.world.runtime(*node).list().await;
             for one in containers.map_err(|error| format!("{node}: {error}"))? {
                 if matches!(one.state, ContainerState::Running) {
-                    running.insert((*node, one.name), false);
+                    running += 1;
+                    fixed_requests += usize::from(format!("{:?}", one.spec).contains("10.1.0.5"));
                 }
             }
         }
@@ -446,30 +433,14 @@ impl ChaosTest {
             }
         }
         let with_address = holders.len();
-        let without_address = running.len().checked_sub(with_address);
+        let without_address = running.checked_sub(with_address);
         // Only containers that requested the same fixed address can be without one.
-        let requests = self.count_requests_for_fixed_address().await;
-        if without_address.is_none_or(|without| without > requests.saturating_sub(1)) {
+        if without_address.is_none_or(|without| without > fixed_requests.saturating_sub(1)) {
             return Err(format!(
-                "{} containers run, but {with_address} have an address",
-                running.len()
+                "{running} containers run, but {with_address} have an address"
             ));
         }
         Ok(())
-    }
-
-    async fn count_requests_for_fixed_address(&self) -> usize {
-        let mut requests = 0;
-        for node in &self.members {
-            let containers = self.world.runtime(*node).list().await.unwrap_or_default();
-            let running = containers
-                .iter()
-                .filter(|one| matches!(one.state, ContainerState::Running));
-            requests += running
-                .filter(|one| format!("{:?}", one.spec).contains("10.1.0.5"))
-                .count();
-        }
-        requests
     }
 
     async fn assert_no_secret(&self, log: &CapturedLog) {

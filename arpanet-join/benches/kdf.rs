@@ -7,25 +7,17 @@
 #[path = "../tests/test_seed/mod.rs"]
 mod test_seed;
 
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arpanet_core::admission::{Admission, Seed};
 use arpanet_core::roster::Role;
 use arpanet_join::{JoinAdmission, JoinConfig, KdfParams, NodeIdentity};
-use test_seed::{PASSWORD, TestPolicy, info, password};
+use test_seed::{PASSWORD, info, join, password, serve};
 
 const ROUNDS: u8 = 20;
 
-fn main() {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(measure());
-}
-
-async fn measure() {
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
     let secret = password(PASSWORD);
     let node_info = info("0.1", "one", Role::Boot);
     let mut create_times = Vec::new();
@@ -35,16 +27,12 @@ async fn measure() {
         let started = Instant::now();
         let membership = seed.create_cluster(&secret, &node_info).await.unwrap();
         create_times.push(started.elapsed());
-        let policy = Arc::new(TestPolicy(Mutex::new(membership.roster.clone())));
-        seed.serve(&membership, policy).await.unwrap();
+        serve(&seed, &membership).await.unwrap();
         let seed_address = Seed::new(node_info.node, seed.local_addr().unwrap());
         let joining_node = info(&format!("0.{}", round + 2), "two", Role::Server);
         let joiner = admission();
         let started = Instant::now();
-        joiner
-            .join(&secret, &joining_node, seed_address, false)
-            .await
-            .unwrap();
+        join(&joiner, &joining_node, seed_address).await.unwrap();
         join_times.push(started.elapsed());
     }
     println!("{:?}, median (worst) of {ROUNDS}", KdfParams::default());

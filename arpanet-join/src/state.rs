@@ -3,7 +3,7 @@
 use arpanet_core::admission::{Membership, Secret};
 use serde::{Deserialize, Serialize};
 
-use crate::{JoinAdmission, NodeIdentity, PasswordHash};
+use crate::{NodeIdentity, PasswordHash};
 
 /// Everything that a node needs to return to its cluster without the password. It contains secrets, so only root should
 /// be able to read it.
@@ -27,16 +27,6 @@ impl JoinState {
             identity: identity.secret(),
             password_hash: None,
             membership: None,
-        }
-    }
-
-    /// Returns the current state of an admission, with this membership.
-    #[must_use]
-    pub fn from_admission(admission: &JoinAdmission, membership: Option<Membership>) -> Self {
-        Self {
-            identity: admission.identity().secret(),
-            password_hash: admission.password_hash(),
-            membership,
         }
     }
 }

@@ -3,19 +3,20 @@
 
 mod test_seed;
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use arpanet_core::admission::{Admission, Seed};
+use arpanet_core::admission::Seed;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind};
-use arpanet_join::{JoinAdmission, NodeIdentity};
+use arpanet_join::JoinAdmission;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_oneof};
 use proptest::test_runner::TestRunner;
 use test_seed::proxy::{ByteChange, TamperingProxy};
-use test_seed::{PASSWORD, TestSeed, admission, config, info, password};
+use test_seed::{PASSWORD, TestSeed, admission, admission_with, config, info, join};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -110,10 +111,7 @@ fn a_joining_node_reports_any_invalid_response() {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let endpoint = listener.local_addr().unwrap();
     let time_limit = Duration::from_secs(5);
-    let joining_node = JoinAdmission::new(
-        config().timeout(time_limit),
-        NodeIdentity::generate().unwrap(),
-    );
+    let joining_node = admission_with(config().timeout(time_limit));
     let mut runner = TestRunner::new(ProptestConfig::with_cases(96));
     runner
         .run(&arbitrary_peer_bytes(), |bytes| {
@@ -139,9 +137,7 @@ fn a_joining_node_reports_any_invalid_response() {
 async fn join_error(joining_node: &JoinAdmission, endpoint: SocketAddr) -> Error {
     let seed = Seed::new("0.1".parse().unwrap(), endpoint);
     let info = info("0.2", "two", Role::Server);
-    let result = joining_node
-        .join(&password(PASSWORD), &info, seed, false)
-        .await;
+    let result = join(joining_node, &info, seed).await;
     assert!(joining_node.password_hash().is_none());
     result.unwrap_err()
 }
@@ -245,12 +241,8 @@ async fn a_passive_observer_sees_no_secrets() {
     let proxy = TamperingProxy::new(test_seed.endpoint(), None).await;
     let joining_node = admission();
     let seed = Seed::new("0.1".parse().unwrap(), proxy.address);
-    let secret = password(PASSWORD);
     let info = info("0.2", "second-node", Role::Server);
-    let membership = joining_node
-        .join(&secret, &info, seed, false)
-        .await
-        .unwrap();
+    let membership = join(&joining_node, &info, seed).await.unwrap();
     let recorded = proxy.recorded();
     assert!(recorded.iter().all(|recorded| recorded.len() > 500));
     let verifier = serde_json::to_value(joining_node.password_hash().unwrap()).unwrap();
@@ -304,10 +296,7 @@ fn fails_when_any_byte_is_changed_in_transit() {
         let seed = Seed::new("0.1".parse().unwrap(), proxy.address);
         let info = info("0.2", "two", Role::Server);
         let joining_node = admission();
-        joining_node
-            .join(&password(PASSWORD), &info, seed, false)
-            .await
-            .unwrap();
+        join(&joining_node, &info, seed).await.unwrap();
         proxy.recorded().map(|recorded| recorded.len())
     });
     let mut runner = TestRunner::new(ProptestConfig::with_cases(32));
@@ -324,8 +313,7 @@ fn fails_when_any_byte_is_changed_in_transit() {
             runtime.block_on(async {
                 let test_seed = TestSeed::new().await;
                 let proxy = TamperingProxy::new(test_seed.endpoint(), Some(change)).await;
-                let identity = NodeIdentity::generate().unwrap();
-                let joining_node = JoinAdmission::new(config().timeout(time_limit), identity);
+                let joining_node = admission_with(config().timeout(time_limit));
                 let error = timeout(TEST_TIMEOUT, join_error(&joining_node, proxy.address))
                     .await
                     .unwrap();
@@ -338,26 +326,17 @@ fn fails_when_any_byte_is_changed_in_transit() {
         .unwrap();
 }
 
-/// Polls a future up to a limit, and then returns `None`.
-struct PollLimit<F> {
-    inner: Pin<Box<F>>,
-    remaining_polls: usize,
-}
-
-impl<F: Future> Future for PollLimit<F> {
-    type Output = Option<F::Output>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.remaining_polls == 0 {
-            return Poll::Ready(None);
+/// Polls a future at most `limit` times. Returns `None` if it has not finished by then.
+async fn poll_times<T>(future: impl Future<Output = T>, mut limit: usize) -> Option<T> {
+    let mut future = pin!(future);
+    poll_fn(|context| {
+        limit -= 1;
+        match future.as_mut().poll(context) {
+            Poll::Pending if limit == 0 => Poll::Ready(None),
+            poll => poll.map(Some),
         }
-        self.remaining_polls -= 1;
-        match self.inner.as_mut().poll(cx) {
-            Poll::Ready(done) => Poll::Ready(Some(done)),
-            Poll::Pending if self.remaining_polls == 0 => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
-    }
+    })
+    .await
 }
 
 #[tokio::test]
@@ -365,13 +344,9 @@ async fn can_be_repeated_after_cancellation_at_any_await() {
     let test_seed = TestSeed::new().await;
     let joining_node = admission();
     let info = info("0.2", "two", Role::Server);
-    let secret = password(PASSWORD);
     let mut cancelled = 0;
     loop {
-        let limited = PollLimit {
-            inner: Box::pin(joining_node.join(&secret, &info, test_seed.seed(), false)),
-            remaining_polls: cancelled + 1,
-        };
+        let limited = poll_times(join(&joining_node, &info, test_seed.seed()), cancelled + 1);
         match timeout(TEST_TIMEOUT, limited).await.unwrap() {
             None => {
                 assert!(joining_node.password_hash().is_none());
@@ -406,10 +381,7 @@ async fn join_error_from(bytes: &'static [u8], time_limit: Duration) -> Error {
         let mut received = Vec::new();
         let _ = stream.read_to_end(&mut received).await;
     });
-    let joining_node = JoinAdmission::new(
-        config().timeout(time_limit),
-        NodeIdentity::generate().unwrap(),
-    );
+    let joining_node = admission_with(config().timeout(time_limit));
     let error = timeout(TEST_TIMEOUT, join_error(&joining_node, endpoint))
         .await
         .unwrap();
@@ -451,10 +423,7 @@ async fn reports_a_closed_port_at_once_and_dropped_packets_in_time() {
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = closed.local_addr().unwrap();
     drop(closed);
-    let joining_node = JoinAdmission::new(
-        config().timeout(Duration::from_secs(15)),
-        NodeIdentity::generate().unwrap(),
-    );
+    let joining_node = admission_with(config().timeout(Duration::from_secs(15)));
     let started = Instant::now();
     let refused = join_error(&joining_node, endpoint).await;
     assert!(started.elapsed() < Duration::from_secs(5));
@@ -473,10 +442,7 @@ async fn reports_a_closed_port_at_once_and_dropped_packets_in_time() {
         assert!(queued.len() < 10);
     }
     let time_limit = Duration::from_secs(1);
-    let joining_node = JoinAdmission::new(
-        config().timeout(time_limit),
-        NodeIdentity::generate().unwrap(),
-    );
+    let joining_node = admission_with(config().timeout(time_limit));
     let started = Instant::now();
     let dropped = join_error(&joining_node, endpoint).await;
     let elapsed = started.elapsed();

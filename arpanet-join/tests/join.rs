@@ -3,24 +3,23 @@
 
 mod test_seed;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arpanet_core::ErrorKind;
 use arpanet_core::admission::{Admission, Seed};
 use arpanet_core::roster::Role;
 use arpanet_join::{JoinAdmission, JoinState, NodeIdentity};
-use test_seed::{PASSWORD, TestPolicy, TestSeed, admission, config, info, password};
+use test_seed::{
+    PASSWORD, TestSeed, admission, admission_with, config, info, join, password, serve,
+};
 
 #[tokio::test]
 async fn joins_with_the_correct_password() {
     let test_seed = TestSeed::new().await;
     let second = admission();
     let node = info("0.2", "two", Role::Server);
-    let membership = second
-        .join(&password(PASSWORD), &node, test_seed.seed(), false)
-        .await
-        .unwrap();
+    let membership = join(&second, &node, test_seed.seed()).await.unwrap();
     assert_eq!(membership.cluster, test_seed.membership.cluster);
     assert_eq!(membership.key, test_seed.membership.key);
     assert_eq!(membership.public_key, second.identity().public());
@@ -32,10 +31,7 @@ async fn joins_with_the_correct_password() {
     assert_eq!(entry.public_key, second.identity().public());
     assert_eq!(entry.endpoint, Some("127.0.0.1:40000".parse().unwrap()));
     // A second call returns the same membership.
-    let repeated = second
-        .join(&password(PASSWORD), &node, test_seed.seed(), false)
-        .await
-        .unwrap();
+    let repeated = join(&second, &node, test_seed.seed()).await.unwrap();
     assert_eq!(repeated, membership);
 }
 
@@ -44,10 +40,7 @@ async fn publishes_an_advertised_endpoint() {
     let test_seed = TestSeed::new().await;
     let endpoint = Some("203.0.113.9:7000".parse().unwrap());
     let node = info("0.2", "two", Role::Client).advertise(endpoint);
-    let membership = admission()
-        .join(&password(PASSWORD), &node, test_seed.seed(), false)
-        .await
-        .unwrap();
+    let membership = join(&admission(), &node, test_seed.seed()).await.unwrap();
     assert_eq!(
         membership.roster.holder(node.node).unwrap().endpoint,
         endpoint
@@ -59,12 +52,11 @@ async fn a_server_admits_others_after_a_restart() {
     let test_seed = TestSeed::new().await;
     let second = admission();
     let node = info("0.2", "two", Role::Server);
-    let membership = second
-        .join(&password(PASSWORD), &node, test_seed.seed(), false)
-        .await
-        .unwrap();
-    let stored =
-        serde_json::to_string(&JoinState::from_admission(&second, Some(membership))).unwrap();
+    let membership = join(&second, &node, test_seed.seed()).await.unwrap();
+    let mut state = JoinState::new(second.identity());
+    state.password_hash = second.password_hash();
+    state.membership = Some(membership);
+    let stored = serde_json::to_string(&state).unwrap();
     drop(second);
     test_seed.admission.stop().await.unwrap();
 
@@ -72,18 +64,10 @@ async fn a_server_admits_others_after_a_restart() {
     let membership = state.membership.unwrap();
     let second = JoinAdmission::new(config(), NodeIdentity::from_secret(&state.identity))
         .with_password_hash(state.password_hash);
-    let policy = Arc::new(TestPolicy(Mutex::new(membership.roster.clone())));
-    second.serve(&membership, policy).await.unwrap();
+    serve(&second, &membership).await.unwrap();
     let seed = Seed::new(node.node, second.local_addr().unwrap());
-    let third = admission()
-        .join(
-            &password(PASSWORD),
-            &info("0.3", "three", Role::Client),
-            seed,
-            false,
-        )
-        .await
-        .unwrap();
+    let node = info("0.3", "three", Role::Client);
+    let third = join(&admission(), &node, seed).await.unwrap();
     assert_eq!(third.key, test_seed.membership.key);
     assert_eq!(third.roster.holders().count(), 3);
 }
@@ -124,9 +108,7 @@ async fn rejects_all_guesses_after_five_wrong_ones() {
         );
     }
     // A new policy does not reset the limit.
-    test_seed
-        .admission
-        .serve(&test_seed.membership, Arc::clone(&test_seed.policy) as _)
+    serve(&test_seed.admission, &test_seed.membership)
         .await
         .unwrap();
     assert!(test_seed.join("0.2", "two", PASSWORD).await.is_err());
@@ -180,13 +162,9 @@ async fn replaces_a_node_on_request() {
     let test_seed = TestSeed::new().await;
     test_seed.join("0.2", "two", PASSWORD).await.unwrap();
     let reinstalled = admission();
+    let node = info("0.2", "two", Role::Client);
     let membership = reinstalled
-        .join(
-            &password(PASSWORD),
-            &info("0.2", "two", Role::Client),
-            test_seed.seed(),
-            true,
-        )
+        .join(&password(PASSWORD), &node, test_seed.seed(), true)
         .await
         .unwrap();
     let entry = membership.roster.holder("0.2".parse().unwrap()).unwrap();
@@ -198,32 +176,19 @@ async fn a_client_stores_no_password_hash_and_suggests_servers() {
     let test_seed = TestSeed::new().await;
     let client = admission();
     let node = info("0.14", "client", Role::Client);
-    let mut membership = client
-        .join(&password(PASSWORD), &node, test_seed.seed(), false)
-        .await
-        .unwrap();
+    let mut membership = join(&client, &node, test_seed.seed()).await.unwrap();
     assert!(client.password_hash().is_none());
     let boot = membership
         .roster
-        .holder("0.1".parse().unwrap())
+        .holder(test_seed.seed().node)
         .unwrap()
         .clone();
     let endpoint = "192.168.8.120:51820".parse().unwrap();
     membership.roster = [boot.with_endpoint(Some(endpoint))].into_iter().collect();
-    client
-        .serve(&membership, Arc::clone(&test_seed.policy) as _)
-        .await
-        .unwrap();
+    serve(&client, &membership).await.unwrap();
     let seed = Seed::new(node.node, client.local_addr().unwrap());
-    let error = admission()
-        .join(
-            &password(PASSWORD),
-            &info("0.3", "three", Role::Client),
-            seed,
-            false,
-        )
-        .await
-        .unwrap_err();
+    let node = info("0.3", "three", Role::Client);
+    let error = join(&admission(), &node, seed).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied);
     assert!(error.to_string().contains("0.14"), "{error}");
     assert!(
@@ -236,27 +201,13 @@ async fn a_client_stores_no_password_hash_and_suggests_servers() {
 async fn names_the_node_that_answers_instead_of_the_seed() {
     let test_seed = TestSeed::new().await;
     let seed = Seed::new("0.9".parse().unwrap(), test_seed.endpoint());
-    let error = admission()
-        .join(
-            &password(PASSWORD),
-            &info("0.2", "two", Role::Client),
-            seed,
-            false,
-        )
-        .await
-        .unwrap_err();
+    let node = info("0.2", "two", Role::Client);
+    let error = join(&admission(), &node, seed).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert!(error.to_string().contains("node 0.1 answers"), "{error}");
     let self_as_seed = Seed::new("0.2".parse().unwrap(), test_seed.endpoint());
-    let error = admission()
-        .join(
-            &password(PASSWORD),
-            &info("0.2", "two", Role::Client),
-            self_as_seed,
-            false,
-        )
-        .await
-        .unwrap_err();
+    let node = info("0.2", "two", Role::Client);
+    let error = join(&admission(), &node, self_as_seed).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
 }
 
@@ -264,10 +215,7 @@ async fn names_the_node_that_answers_instead_of_the_seed() {
 async fn stop_frees_the_port_and_serve_replaces_the_policy() {
     let test_seed = TestSeed::new().await;
     let endpoint = test_seed.endpoint();
-    let new_policy = Arc::new(TestPolicy(Mutex::new(test_seed.membership.roster.clone())));
-    test_seed
-        .admission
-        .serve(&test_seed.membership, Arc::clone(&new_policy) as _)
+    let new_policy = serve(&test_seed.admission, &test_seed.membership)
         .await
         .unwrap();
     assert_eq!(test_seed.endpoint(), endpoint);
@@ -283,30 +231,17 @@ async fn stop_frees_the_port_and_serve_replaces_the_policy() {
 #[tokio::test]
 async fn reports_a_port_in_use_and_a_missing_password_hash() {
     let test_seed = TestSeed::new().await;
-    let other = JoinAdmission::new(
-        config().listen(test_seed.endpoint()),
-        NodeIdentity::generate().unwrap(),
-    );
+    let other = admission_with(config().listen(test_seed.endpoint()));
     let node = info("0.1", "one", Role::Boot);
-    let error = other
-        .serve(&test_seed.membership, Arc::clone(&test_seed.policy) as _)
-        .await
-        .unwrap_err();
+    let error = serve(&other, &test_seed.membership).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     let membership = other
         .create_cluster(&password(PASSWORD), &node)
         .await
         .unwrap();
-    let error = other
-        .serve(&membership, Arc::clone(&test_seed.policy) as _)
-        .await
-        .unwrap_err();
+    let error = serve(&other, &membership).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(
-        error
-            .to_string()
-            .contains(&test_seed.endpoint().port().to_string()),
-        "{error}"
-    );
+    let port = test_seed.endpoint().port().to_string();
+    assert!(error.to_string().contains(&port), "{error}");
     assert_ne!(membership.cluster, test_seed.membership.cluster);
 }

@@ -181,11 +181,8 @@ impl Paas {
             let Some(worker) = self.workers.get(&node) else {
                 continue;
             };
-            let running = worker.runtime()?.list().await?;
-            let running: Vec<_> = running
-                .into_iter()
-                .filter(|container| container.state == ContainerState::Running)
-                .collect();
+            let mut running = worker.runtime()?.list().await?;
+            running.retain(|container| container.state == ContainerState::Running);
             let own = running.iter().filter(|container| {
                 container.spec.labels.get(SERVICE_LABEL).map(String::as_str)
                     == Some(service.as_str())

@@ -1,12 +1,11 @@
 //! Rolling restart of a service's containers.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arpanet_core::discovery::{Discovery, Health, Instance, Selector};
+use arpanet_core::discovery::{Discovery, Health, Selector};
 use arpanet_core::runtime::Runtime;
-use arpanet_core::watch::{Change, Watch};
-use arpanet_core::{ContainerName, Error, ErrorKind, InstanceId, Result, ServiceName};
+use arpanet_core::{ContainerName, Error, ErrorKind, Result, ServiceName};
 
 /// Restarts the containers of a service on this host one by one.
 ///
@@ -22,87 +21,52 @@ pub async fn restart(
     service: &ServiceName,
     limit: Duration,
 ) -> Result<Vec<ContainerName>> {
-    let mut steps = Vec::new();
+    let mut restarted = Vec::new();
     for container in runtime.list().await? {
         let provided = container.spec.service.as_ref();
         if provided.is_none_or(|provided| provided.name != *service) {
             continue;
         }
-        let name = container.name.as_str();
-        let mut instance = ContainerInstances::new(discovery, service, name).await?;
-        runtime.stop(&container.name).await?;
+        let name = container.name;
+        runtime.stop(&name).await?;
         // Clients must stop using the container before it starts again.
-        instance.wait_until(false, limit).await?;
-        runtime.start(&container.name).await?;
-        instance.wait_until(true, limit).await?;
-        steps.push(container.name);
+        wait_for_health(discovery, service, &name, false, limit).await?;
+        runtime.start(&name).await?;
+        wait_for_health(discovery, service, &name, true, limit).await?;
+        restarted.push(name);
     }
-    Ok(steps)
+    Ok(restarted)
 }
 
-/// The healthy instances of one container.
-struct ContainerInstances<'a> {
-    container: &'a str,
-    changes: Watch<InstanceId, Instance>,
-    passing: BTreeSet<InstanceId>,
-}
-
-impl<'a> ContainerInstances<'a> {
-    async fn new(
-        discovery: &dyn Discovery,
-        service: &ServiceName,
-        container: &'a str,
-    ) -> Result<Self> {
-        let selector = Selector::Service(service.clone());
-        Ok(Self {
-            container,
-            changes: discovery.watch(selector).await?,
-            passing: BTreeSet::new(),
-        })
-    }
-
-    /// Waits until the container has healthy instances, or none.
-    async fn wait_until(&mut self, passing: bool, limit: Duration) -> Result<()> {
-        let name = self.container;
-        let waited = tokio::time::timeout(limit, async {
-            // The first change is a snapshot.
-            while let Some(change) = self.changes.next().await {
-                self.apply(change);
-                if self.passing.is_empty() != passing {
-                    return Ok(());
-                }
+/// Waits until the container has healthy instances, or none.
+async fn wait_for_health(
+    discovery: &dyn Discovery,
+    service: &ServiceName,
+    name: &ContainerName,
+    passing: bool,
+    limit: Duration,
+) -> Result<()> {
+    let mut changes = discovery.watch(Selector::Service(service.clone())).await?;
+    let mut instances = BTreeMap::new();
+    let wait = tokio::time::timeout(limit, async {
+        // The first change is a snapshot.
+        while let Some(change) = changes.next().await {
+            change.apply_to(&mut instances);
+            let is_passing = instances.iter().any(|(id, instance)| {
+                // The ids have the format NODE:CONTAINER:IP.
+                let container = id.as_str().split(':').nth(1);
+                container == Some(name.as_str()) && instance.health == Health::Passing
+            });
+            if is_passing == passing {
+                return Ok(());
             }
-            Err(Error::new(ErrorKind::Unavailable, "discovery was stopped"))
-        });
-        let is = if passing { "in" } else { "out of" };
-        waited.await.unwrap_or_else(|_| {
-            let message = format!("{name} was not {is} service discovery within {limit:?}");
-            Err(Error::new(ErrorKind::Timeout, message)
-                .with_hint("the remaining containers were not restarted"))
-        })
-    }
-
-    fn apply(&mut self, change: Change<InstanceId, Instance>) {
-        match change {
-            Change::Snapshot(all) => {
-                self.passing.clear();
-                all.into_values().for_each(|instance| self.update(instance));
-            }
-            Change::Upsert(_, instance) => self.update(instance),
-            Change::Removed(id) => {
-                self.passing.remove(&id);
-            }
-            _ => {}
         }
-    }
-
-    fn update(&mut self, instance: Instance) {
-        // The ids have the format NODE:CONTAINER:IP.
-        let is_own = instance.id.as_str().split(':').nth(1) == Some(self.container);
-        if is_own && instance.health == Health::Passing {
-            self.passing.insert(instance.id);
-        } else {
-            self.passing.remove(&instance.id);
-        }
-    }
+        Err(Error::new(ErrorKind::Unavailable, "discovery was stopped"))
+    });
+    wait.await.unwrap_or_else(|_| {
+        let action = if passing { "enter" } else { "leave" };
+        let message = format!("{name} did not {action} service discovery within {limit:?}");
+        Err(Error::new(ErrorKind::Timeout, message)
+            .with_hint("the remaining containers were not restarted"))
+    })
 }

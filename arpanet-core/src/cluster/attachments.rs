@@ -101,21 +101,30 @@ impl Cluster {
 }
 
 impl NodeInner {
+    /// Stores the overrides in the container's label, and updates the view.
+    pub(super) async fn store_overrides(
+        &self,
+        mut container: Container,
+        overrides: &AddressOverrides,
+    ) -> Result<()> {
+        let (runtime, name) = (self.runtime()?, container.name.clone());
+        if AddressOverrides::from_spec(&container.spec) != *overrides {
+            let label = overrides.to_label();
+            runtime.set_label(&name, ADDRESSES_LABEL, label).await?;
+            container = runtime.inspect(&name).await?;
+        }
+        self.view().containers.insert(name, container);
+        Ok(())
+    }
+
     /// Stores the overrides in the container's label, and applies them.
     async fn set_overrides(
         &self,
         name: &ContainerName,
         overrides: &AddressOverrides,
     ) -> Result<()> {
-        let runtime = self.runtime()?;
-        let mut container = runtime.inspect(name).await?;
-        if AddressOverrides::from_spec(&container.spec) != *overrides {
-            runtime
-                .set_label(name, ADDRESSES_LABEL, overrides.to_label())
-                .await?;
-            container = runtime.inspect(name).await?;
-        }
-        self.view().containers.insert(name.clone(), container);
+        let container = self.runtime()?.inspect(name).await?;
+        self.store_overrides(container, overrides).await?;
         let mut report = self.reconcile().await;
         if !report.is_ok() {
             self.wake_reconciler.notify_one();

@@ -51,6 +51,14 @@ pub struct ClusterBuilder {
     subsystems: Vec<Arc<dyn Subsystem>>,
 }
 
+impl Cluster {
+    /// Returns a builder for a node.
+    #[must_use]
+    pub fn builder() -> ClusterBuilder {
+        ClusterBuilder::default()
+    }
+}
+
 impl ClusterBuilder {
     /// Adds a service that runs while the node is in a cluster. Subsystems start in the order in which they are added.
     #[must_use]

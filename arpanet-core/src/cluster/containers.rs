@@ -30,7 +30,9 @@ impl Cluster {
         let name = pending.name.clone();
         let mut spec = spec.clone();
         spec.name = Some(name.clone());
-        node.view().resolve_nets(&mut spec)?;
+        for request in &mut spec.nets {
+            *request = node.view().resolve_net(request)?;
+        }
         node.remove_if_failed(&name).await?;
         match runtime.inspect(&name).await {
             Ok(existing) if !is_made_from(&existing.spec, &spec) => {
@@ -150,22 +152,14 @@ impl NodeView {
                 && !self.starting.contains(name)
                 && !self.failed_containers.contains(name)
         };
-        (1u64..)
-            .map(|number| format!("c{number}").parse::<ContainerName>())
-            .find(|name| name.as_ref().is_ok_and(is_free))
-            .unwrap_or_else(|| {
-                Err(Error::new(
-                    ErrorKind::Exhausted,
-                    "no container name is available",
-                ))
-            })
-    }
-
-    fn resolve_nets(&self, spec: &mut ContainerSpec) -> Result<()> {
-        for request in &mut spec.nets {
-            *request = self.resolve_net(request)?;
+        let mut number = 1u64;
+        loop {
+            let name = format!("c{number}").parse()?;
+            if is_free(&name) {
+                return Ok(name);
+            }
+            number += 1;
         }
-        Ok(())
     }
 }
 

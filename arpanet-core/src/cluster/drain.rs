@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::node_view::NodeView;
 use super::{Cluster, record};
-use crate::discovery::Record;
 use crate::runtime::Container;
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
@@ -24,38 +23,24 @@ fn drain_key(node: NodeAddr) -> String {
 }
 
 impl NodeView {
-    fn drain_versions(&self) -> BTreeMap<NodeAddr, (DrainVersion, &Bytes)> {
-        let mut latest: BTreeMap<NodeAddr, (DrainVersion, &Bytes)> = BTreeMap::new();
-        for (node, value) in self.shared_values(record::DRAIN_PREFIX) {
-            let version = record::decode::<DrainVersion>(value);
-            let (Ok(node), Some(version)) = (node.parse(), version) else {
-                continue;
-            };
-            if latest
-                .get(&node)
-                .is_none_or(|(current, _)| *current < version)
-            {
-                latest.insert(node, (version, value));
-            }
-        }
-        latest
+    fn drain_version(&self, node: NodeAddr) -> Option<DrainVersion> {
+        // Only the exact key has an empty remainder.
+        Some(self.latest_shared(&drain_key(node)).get("")?.0)
     }
 
     /// Returns the latest drain record of each member.
     pub(super) fn drain_records(&self) -> BTreeMap<String, Bytes> {
-        self.drain_versions()
+        self.latest_shared::<DrainVersion>(record::DRAIN_PREFIX)
             .into_iter()
+            .filter_map(|(node, (_, value))| Some((node.parse().ok()?, value)))
             .filter(|(node, _)| self.roster.holder(*node).is_some())
-            .map(|(node, (_, value))| (drain_key(node), value.clone()))
+            .map(|(node, value)| (drain_key(node), value.clone()))
             .collect()
     }
 
     pub(super) fn is_drained(&self, node: NodeAddr) -> bool {
-        let key = drain_key(node);
-        let versions = self.shared_values(&key);
-        let versions = versions.filter(|(suffix, _)| suffix.is_empty());
-        let latest = versions.filter_map(|(_, value)| record::decode::<DrainVersion>(value));
-        latest.max().is_some_and(|version| version.drained)
+        self.drain_version(node)
+            .is_some_and(|version| version.drained)
     }
 
     /// Whether a container of this node should receive traffic.
@@ -98,8 +83,7 @@ impl Cluster {
                 let message = format!("there is no node {node} in the cluster");
                 return Err(Error::new(ErrorKind::NotFound, message));
             }
-            let current = view.drain_versions();
-            let current = current.get(&node).map(|(version, _)| *version);
+            let current = view.drain_version(node);
             if current.is_some_and(|current| current.drained) == drained {
                 return Ok(());
             }
@@ -110,14 +94,7 @@ impl Cluster {
                 drained,
             }
         };
-        let key = drain_key(node);
-        let value = record::encode(&version)?;
-        self.node.discovery.publish(&key, value.clone()).await?;
-        // Updates the local copy without waiting for the watch.
-        self.node
-            .view()
-            .records
-            .insert(self.node.addr, key, Record::new(value));
+        self.node.publish_shared(drain_key(node), &version).await?;
         self.node.wake_reconciler.notify_one();
         Ok(())
     }

@@ -12,11 +12,11 @@ use std::net::Ipv4Addr;
 
 use serde_json::json;
 
-use super::ipam::{AddressSet, offset};
 use super::node_view::NodeView;
 use super::record;
 use super::record_index::RecordIndex;
 use crate::NodeAddr;
+use crate::admission::address_set::{AddressSet, offset};
 use crate::discovery::Record;
 use crate::roster::{NodePublicKey, Role, RosterEntry};
 use crate::unstructured::Unstructured;

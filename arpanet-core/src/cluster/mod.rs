@@ -62,9 +62,7 @@ use tokio::sync::{Notify, broadcast, watch};
 
 pub use self::builder::ClusterBuilder;
 pub use self::event::ClusterEvent;
-pub use self::ipam::{
-    AddressSet, NamedNetwork, OwnedRanges, RangeGrant, RangeRequest, RangeRequests,
-};
+pub use self::ipam::NamedNetwork;
 pub use self::status::{CatalogSnapshot, NodeStatus};
 #[cfg(feature = "mock")]
 pub use self::subsystem::MockSubsystem;
@@ -74,6 +72,7 @@ use self::lifecycle::{Lifecycle, MembershipWriter};
 use self::node_view::NodeView;
 use self::reconcile::{AppliedState, ContainerResolvers};
 use crate::admission::{Admission, MembershipStore};
+use crate::discovery::Record;
 use crate::{
     Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result, Runtime,
 };
@@ -158,6 +157,15 @@ impl NodeInner {
         });
     }
 
+    /// Publishes a new version of a shared record, and updates the local copy without waiting for the watch.
+    async fn publish_shared(&self, key: String, version: &impl serde::Serialize) -> Result<()> {
+        let value = record::encode(version)?;
+        self.discovery.publish(&key, value.clone()).await?;
+        let record = Record::new(value);
+        self.view().records.insert(self.addr, key, record);
+        Ok(())
+    }
+
     fn runtime(&self) -> Result<&Arc<dyn Runtime>> {
         self.runtime.as_ref().ok_or_else(|| {
             Error::new(
@@ -169,12 +177,6 @@ impl NodeInner {
 }
 
 impl Cluster {
-    /// Returns a builder for a node.
-    #[must_use]
-    pub fn builder() -> ClusterBuilder {
-        ClusterBuilder::default()
-    }
-
     /// Returns this node's address.
     #[must_use]
     pub fn local_node(&self) -> NodeAddr {

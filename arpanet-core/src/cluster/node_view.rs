@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 
 use super::health::CheckScheduler;
 use super::ipam::AllocatorState;
@@ -10,9 +11,10 @@ use super::record;
 use super::record_index::RecordIndex;
 use crate::admission::{ClusterKeys, IpamState};
 use crate::discovery::{Instance, Member, MemberState};
+use crate::health::ContainerHealth;
 use crate::overlay::{Announcement, PeerSpec};
 use crate::roster::Roster;
-use crate::runtime::Container;
+use crate::runtime::{Container, ContainerState};
 use crate::watch::Change;
 use crate::{ContainerName, InstanceId, NodeAddr};
 
@@ -51,21 +53,6 @@ pub(super) struct NodeView {
     changed_members: BTreeSet<NodeAddr>,
 }
 
-/// Applies a change of a watch to a map.
-fn apply_change<K: Ord, V>(map: &mut BTreeMap<K, V>, change: Change<K, V>) {
-    match change {
-        Change::Snapshot(set) => *map = set,
-        Change::Upsert(key, value) => {
-            map.insert(key, value);
-        }
-        Change::Removed(key) => {
-            map.remove(&key);
-        }
-        // The last known state stays valid.
-        Change::Stale | Change::Fresh => {}
-    }
-}
-
 impl NodeView {
     pub(super) fn apply_container_change(&mut self, change: Change<ContainerName, Container>) {
         match &change {
@@ -73,7 +60,7 @@ impl NodeView {
             Change::Fresh => self.containers_stale = false,
             _ => {}
         }
-        apply_change(&mut self.containers, change);
+        change.apply_to(&mut self.containers);
     }
 
     /// Must be called after all pending changes of the runtime have been applied.
@@ -92,7 +79,7 @@ impl NodeView {
             }
             Change::Stale | Change::Fresh => {}
         }
-        apply_change(&mut self.members, change);
+        change.apply_to(&mut self.members);
     }
 
     /// Returns the members that have changed since the last call.
@@ -117,12 +104,17 @@ impl NodeView {
         Some(peer.with_allowed_ips(self.records.addresses_of(node)))
     }
 
-    /// Returns the members that are not known to be down.
-    pub(super) fn live_nodes(&self) -> BTreeSet<NodeAddr> {
-        self.members
+    /// Returns a container's health, or `None` if it does not run or has no checks.
+    pub(crate) fn health(&self, container: &Container) -> Option<ContainerHealth> {
+        let running = container.state == ContainerState::Running;
+        self.checks.health(container).filter(|_| running)
+    }
+
+    /// Returns the health of all running containers with checks.
+    pub(super) fn health_by_container(&self) -> BTreeMap<ContainerName, ContainerHealth> {
+        self.containers
             .values()
-            .filter(|member| member.state != MemberState::Down)
-            .map(|member| member.node)
+            .filter_map(|container| Some((container.name.clone(), self.health(container)?)))
             .collect()
     }
 
@@ -144,19 +136,26 @@ impl NodeView {
         replicas.any(|member| member.node == node)
     }
 
-    /// Iterates over the shared records with this key prefix, both published and stored ones.
+    /// Returns the latest version of each shared record with this key prefix, among the published and stored ones.
     ///
-    /// Returns the remainder of each key, and the value.
-    pub(super) fn shared_values<'a>(
+    /// The result maps the remainder of each key to the decoded and the encoded value.
+    pub(super) fn latest_shared<'a, V: DeserializeOwned + Ord>(
         &'a self,
         prefix: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a Bytes)> {
+    ) -> BTreeMap<&'a str, (V, &'a Bytes)> {
         let published = self.records.shared_with_prefix(prefix);
         let published = published.map(|(key, record)| (key, &record.value));
         let stored = self.shared_records.iter();
-        let stored =
-            stored.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value)));
-        published.chain(stored)
+        let stored = stored.filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
+        let mut latest: BTreeMap<&str, (V, &Bytes)> = BTreeMap::new();
+        for (key, value) in published.chain(stored) {
+            if let Some(version) = record::decode::<V>(value)
+                && latest.get(key).is_none_or(|(other, _)| *other < version)
+            {
+                latest.insert(key, (version, value));
+            }
+        }
+        latest
     }
 
     /// Stores the latest version of each shared record: networks and drained nodes.

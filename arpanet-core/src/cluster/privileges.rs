@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 
 use super::Cluster;
 use super::ipam::effective_addresses;
-use crate::NodeAddr;
 use crate::overlay::AttachAddr;
 use crate::runtime::Container;
 
@@ -15,14 +14,6 @@ pub(super) fn is_privileged(addr: AttachAddr) -> bool {
     match addr {
         AttachAddr::Application(addr) => addr.net().is_none(),
         AttachAddr::Plugin(_) => true,
-    }
-}
-
-/// Returns the IP address of an attachment on `node`.
-pub(super) fn attachment_ip(node: NodeAddr, addr: AttachAddr) -> Ipv4Addr {
-    match addr {
-        AttachAddr::Application(addr) => addr.ip(),
-        AttachAddr::Plugin(block) => node.plugin(block),
     }
 }
 
@@ -38,7 +29,7 @@ impl Cluster {
         application
             .chain(spec.plugin.map(AttachAddr::Plugin))
             .filter(|addr| is_privileged(*addr))
-            .map(|addr| attachment_ip(self.node.addr, addr))
+            .map(|addr| addr.ip(self.node.addr))
             .collect()
     }
 }

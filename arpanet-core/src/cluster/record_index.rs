@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use super::ipam::{AddressSet, RangeGrant, RangeRequests};
 use super::record;
+use crate::admission::{AddressSet, RangeGrant, RangeRequests};
 use crate::discovery::{Record, RecordKey};
 use crate::watch::Change;
 use crate::{AppAddr, AppNet, Claim, NodeAddr};
@@ -54,18 +54,27 @@ impl RecordContent {
     }
 }
 
+/// Changes of the records. The reconciler resets each field when it handles the change.
+#[derive(Debug, Default)]
+pub(super) struct RecordChanges {
+    /// Nodes whose announcement or addresses have changed.
+    pub(super) nodes: BTreeSet<NodeAddr>,
+    pub(super) claims: bool,
+    /// Networks or drained nodes.
+    pub(super) shared_records: bool,
+    /// Address ranges, requests or grants.
+    pub(super) ranges: bool,
+    /// The set of networks, by name or by claim.
+    pub(super) nets: bool,
+}
+
 /// The records of all nodes, with indexes of their contents.
 #[derive(Debug, Default)]
 pub(super) struct RecordIndex {
     by_owner: BTreeMap<NodeAddr, BTreeMap<RecordKey, DecodedRecord>>,
     /// Claims by address, and whether their node is suspended. Most addresses have one claim.
     claims: BTreeMap<Ipv4Addr, Vec<(Claim, bool)>>,
-    /// Nodes whose announcement or addresses have changed.
-    changed_nodes: BTreeSet<NodeAddr>,
-    claims_changed: bool,
-    shared_records_changed: bool,
-    ranges_changed: bool,
-    nets_changed: bool,
+    pub(super) changes: RecordChanges,
     /// Number of claims in each network.
     claims_per_net: BTreeMap<AppNet, usize>,
     /// Nodes that publish a shared key, for lookups by key.
@@ -100,11 +109,7 @@ impl RecordIndex {
     }
 
     pub(super) fn insert(&mut self, owner: NodeAddr, key: RecordKey, record: Record) {
-        let records_of_owner = self.by_owner.entry(owner).or_default();
-        if records_of_owner
-            .get(&key)
-            .is_some_and(|decoded| decoded.record == record)
-        {
+        if self.get(owner, &key) == Some(&record) {
             return;
         }
         self.remove(owner, &key);
@@ -115,11 +120,11 @@ impl RecordIndex {
             claims_of_ip.push((claim.clone(), record.suspended));
             if let Some(net) = claim.net() {
                 let claims = self.claims_per_net.entry(net).or_default();
-                self.nets_changed |= *claims == 0;
+                self.changes.nets |= *claims == 0;
                 *claims += 1;
             }
-            self.changed_nodes
-                .extend(claims_of_ip.iter().map(|(other, _)| other.node));
+            let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
+            self.changes.nodes.extend(claimants);
         }
         if let RecordContent::RangeRequests(requests) = &content {
             for requested_owner in requests.open.keys() {
@@ -162,8 +167,8 @@ impl RecordIndex {
             }
         }
         if let Some(claims_of_ip) = self.claims.get_mut(&claim.addr.ip()) {
-            self.changed_nodes
-                .extend(claims_of_ip.iter().map(|(other, _)| other.node));
+            let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
+            self.changes.nodes.extend(claimants);
             if let Some(position) = claims_of_ip.iter().position(|(other, _)| *other == claim) {
                 claims_of_ip.swap_remove(position);
             }
@@ -175,43 +180,18 @@ impl RecordIndex {
 
     fn mark_changed(&mut self, owner: NodeAddr, key: &str) {
         if key.starts_with(record::CLAIM_PREFIX) {
-            self.claims_changed = true;
+            self.changes.claims = true;
         } else if key.starts_with(record::NETWORK_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
-            self.shared_records_changed = true;
-            self.nets_changed = true;
+            self.changes.shared_records = true;
+            self.changes.nets = true;
         } else if key.starts_with(record::RANGE_PREFIX)
             || key.starts_with(record::RANGE_GRANTS_PREFIX)
             || key == record::RANGE_REQUESTS_KEY
         {
-            self.ranges_changed = true;
+            self.changes.ranges = true;
         } else if key == record::ANNOUNCEMENT_KEY {
-            self.changed_nodes.insert(owner);
+            self.changes.nodes.insert(owner);
         }
-    }
-
-    /// Returns the nodes whose announcement or addresses have changed since the last call.
-    pub(super) fn take_changed_nodes(&mut self) -> BTreeSet<NodeAddr> {
-        std::mem::take(&mut self.changed_nodes)
-    }
-
-    /// Whether claims have changed since the last call.
-    pub(super) fn take_claims_changed(&mut self) -> bool {
-        std::mem::take(&mut self.claims_changed)
-    }
-
-    /// Whether networks or drained nodes have changed since the last call.
-    pub(super) fn take_shared_records_changed(&mut self) -> bool {
-        std::mem::take(&mut self.shared_records_changed)
-    }
-
-    /// Whether address ranges, requests or grants have changed since the last call.
-    pub(super) fn take_ranges_changed(&mut self) -> bool {
-        std::mem::take(&mut self.ranges_changed)
-    }
-
-    /// Whether the set of networks has changed since the last call, by name or by claim.
-    pub(super) fn take_nets_changed(&mut self) -> bool {
-        std::mem::take(&mut self.nets_changed)
     }
 
     /// Returns the addresses that a node owns in a /16. The node can be unreachable.
@@ -258,16 +238,16 @@ impl RecordIndex {
 
     /// Iterates over all grants of a node.
     pub(super) fn grants_of(&self, owner: NodeAddr) -> impl Iterator<Item = &RangeGrant> {
-        let decoded = self.by_owner.get(&owner).into_iter();
-        let records =
-            decoded.flat_map(|decoded| decoded.range(record::RANGE_GRANTS_PREFIX.to_owned()..));
-        records
-            .take_while(|(key, _)| key.starts_with(record::RANGE_GRANTS_PREFIX))
-            .filter_map(|(_, decoded)| match &decoded.content {
+        self.keys_of(owner, record::RANGE_GRANTS_PREFIX)
+            .filter_map(move |key| match self.content(owner, key)? {
                 RecordContent::RangeGrants(grants) => Some(grants.values()),
                 _ => None,
             })
             .flatten()
+    }
+
+    pub(super) fn node_record(&self, owner: NodeAddr) -> Option<record::NodeRecord> {
+        record::decode(&self.get(owner, record::NODE_KEY)?.value)
     }
 
     /// Whether the record exists and its node is reachable.
@@ -374,12 +354,12 @@ impl RecordIndex {
 
     /// Returns the flat (/8) addresses in use.
     pub(super) fn flat_addresses(&self) -> Vec<AppAddr> {
-        let is_wide = |claim: &Claim| claim.net().is_none();
+        let is_flat = |claim: &Claim| claim.net().is_none();
         self.claims
             .iter()
-            .filter(|(_, claims_of_ip)| claims_of_ip.iter().any(|(claim, _)| is_wide(claim)))
+            .filter(|(_, claims_of_ip)| claims_of_ip.iter().any(|(claim, _)| is_flat(claim)))
             .filter_map(|(ip, _)| self.holder(*ip))
-            .filter(|claim| is_wide(claim))
+            .filter(|claim| is_flat(claim))
             .map(|claim| claim.addr)
             .collect()
     }

@@ -1,17 +1,19 @@
 //! The status of the cluster as seen by one node.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
-use super::record::{self, NodeRecord};
+use crate::admission::Membership;
 use crate::discovery::{Instance, MemberState, Selector};
+use crate::health::ContainerHealth;
 use crate::overlay::PeerState;
 use crate::roster::Role;
 use crate::watch::Change;
-use crate::{NodeAddr, NodeName, Result};
+use crate::{AppAddr, ContainerName, NodeAddr, NodeName, Result};
 
 /// The status of a node, from discovery and the overlay.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -62,10 +64,7 @@ impl Cluster {
             .into_iter()
             .map(|member| {
                 let peer = peers.iter().find(|peer| peer.node == member.node);
-                let node_record: Option<NodeRecord> = view
-                    .records
-                    .get(member.node, record::NODE_KEY)
-                    .and_then(|record| record::decode(&record.value));
+                let node_record = view.records.node_record(member.node);
                 NodeStatus {
                     address: member.node,
                     name: member.name,
@@ -109,9 +108,44 @@ impl Cluster {
         Ok(self.catalog().await?.instances)
     }
 
+    /// Returns the membership, or `None` while this node is not in a cluster. The store may receive the latest change a
+    /// moment later.
+    pub async fn membership(&self) -> Option<Membership> {
+        let current = self.node.membership.current();
+        current.map(|membership| (*membership).clone())
+    }
+
+    /// Returns the health of this node's running containers. Containers without checks are not included.
+    #[must_use]
+    pub fn health(&self) -> BTreeMap<ContainerName, ContainerHealth> {
+        self.node.view().health_by_container()
+    }
+
+    /// Returns the unhealthy containers' addresses on this node. Their instances receive no traffic.
+    #[must_use]
+    pub fn unhealthy(&self) -> BTreeMap<Ipv4Addr, ContainerHealth> {
+        let local_node = self.node.addr;
+        let view = self.node.view();
+        let mut unhealthy = BTreeMap::new();
+        for container in view.containers.values() {
+            let Some(health) = view.health(container).filter(|health| !health.is_passing()) else {
+                continue;
+            };
+            let addresses = Self::container_addresses(container)
+                .into_iter()
+                .map(AppAddr::ip);
+            let plugin = container.spec.plugin.map(|block| local_node.plugin(block));
+            unhealthy.extend(addresses.chain(plugin).map(|ip| (ip, health.clone())));
+        }
+        unhealthy
+    }
+
     /// Returns the members that are not known to be down.
     #[must_use]
     pub fn live_nodes(&self) -> Vec<NodeAddr> {
-        self.node.view().live_nodes().into_iter().collect()
+        let view = self.node.view();
+        let members = view.members.values();
+        let live = members.filter(|member| member.state != MemberState::Down);
+        live.map(|member| member.node).collect()
     }
 }

@@ -10,7 +10,7 @@ use super::ClusterEvent;
 use crate::admission::Membership;
 use crate::{Discovery, Result};
 
-/// What a subsystem can use.
+/// The parts of a node that a subsystem can use.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct SubsystemContext {
@@ -18,26 +18,14 @@ pub struct SubsystemContext {
     pub membership: Membership,
     /// The discovery layer.
     pub discovery: Arc<dyn Discovery>,
-    events: broadcast::Sender<ClusterEvent>,
+    pub(super) events: broadcast::Sender<ClusterEvent>,
 }
 
 impl SubsystemContext {
-    pub(super) const fn new(
-        membership: Membership,
-        discovery: Arc<dyn Discovery>,
-        events: broadcast::Sender<ClusterEvent>,
-    ) -> Self {
-        Self {
-            membership,
-            discovery,
-            events,
-        }
-    }
-
     /// Emits a warning about a failure that the subsystem will retry.
-    pub fn warn(&self, what: impl Into<String>) {
+    pub fn warn(&self, message: impl Into<String>) {
         let event = ClusterEvent::Warning {
-            message: what.into(),
+            message: message.into(),
         };
         tracing::warn!(?event);
         // An error means that there are no subscribers.

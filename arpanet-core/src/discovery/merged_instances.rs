@@ -20,23 +20,14 @@ impl MergedInstances {
         &mut self,
         change: Change<InstanceId, Instance>,
     ) -> (BTreeSet<InstanceId>, Option<bool>) {
-        match change {
-            Change::Snapshot(set) => {
-                let before = std::mem::replace(&mut self.instances, set);
-                let all = before.into_keys().chain(self.instances.keys().cloned());
-                (all.collect(), None)
-            }
-            Change::Upsert(id, instance) => {
-                self.instances.insert(id.clone(), instance);
-                (BTreeSet::from([id]), None)
-            }
-            Change::Removed(id) => {
-                self.instances.remove(&id);
-                (BTreeSet::from([id]), None)
-            }
+        let effect = match &change {
+            Change::Snapshot(set) => (set.keys().cloned().chain(self.ids()).collect(), None),
+            Change::Upsert(id, _) | Change::Removed(id) => (BTreeSet::from([id.clone()]), None),
             Change::Stale => (BTreeSet::new(), Some(true)),
             Change::Fresh => (BTreeSet::new(), Some(false)),
-        }
+        };
+        change.apply_to(&mut self.instances);
+        effect
     }
 
     /// Applies a change of a member. Returns the ids of the instances that it affects.
@@ -104,13 +95,8 @@ mod tests {
         let node: NodeAddr = node.parse().unwrap();
         let id = format!("{node}:web").parse().unwrap();
         let [a, b] = node.octets();
-        Instance::new(
-            id,
-            "web".parse().unwrap(),
-            Ipv4Addr::new(10, 1, a, b),
-            80,
-            node,
-        )
+        let ip = Ipv4Addr::new(10, 1, a, b);
+        Instance::new(id, "web".parse().unwrap(), ip, 80, node)
     }
 
     fn member(node: &str, state: MemberState) -> Change<NodeAddr, Member> {
@@ -121,45 +107,45 @@ mod tests {
 
     #[test]
     fn suspends_instances_unless_their_node_is_alive() {
-        let mut merging = MergedInstances::default();
+        let mut merged = MergedInstances::default();
         let web = web("0.2");
         let (changed, stale) =
-            merging.apply_instance_change(Change::Upsert(web.id.clone(), web.clone()));
+            merged.apply_instance_change(Change::Upsert(web.id.clone(), web.clone()));
         assert_eq!((changed.len(), stale), (1, None));
-        let health = |merging: &MergedInstances| merging.instance(&web.id).map(|web| web.health);
-        assert_eq!(health(&merging), Some(Health::Suspended));
+        let health = |merged: &MergedInstances| merged.instance(&web.id).map(|web| web.health);
+        assert_eq!(health(&merged), Some(Health::Suspended));
         for (state, seen) in [
             (MemberState::Alive, Health::Passing),
             (MemberState::Suspect, Health::Passing),
             (MemberState::Down, Health::Suspended),
             (MemberState::Alive, Health::Passing),
         ] {
-            let changed = merging.apply_member_change(member("0.2", state));
+            let changed = merged.apply_member_change(member("0.2", state));
             assert_eq!(changed, BTreeSet::from([web.id.clone()]));
-            assert_eq!(health(&merging), Some(seen), "{state}");
+            assert_eq!(health(&merged), Some(seen), "{state}");
         }
         // An unchanged state and a node without instances affect nothing.
-        let again = merging.apply_member_change(member("0.2", MemberState::Alive));
+        let again = merged.apply_member_change(member("0.2", MemberState::Alive));
         assert_eq!(again, BTreeSet::new());
-        let other = merging.apply_member_change(member("0.3", MemberState::Down));
+        let other = merged.apply_member_change(member("0.3", MemberState::Down));
         assert_eq!(other, BTreeSet::new());
-        merging.apply_member_change(Change::Removed("0.2".parse().unwrap()));
-        assert_eq!(health(&merging), Some(Health::Suspended));
+        merged.apply_member_change(Change::Removed("0.2".parse().unwrap()));
+        assert_eq!(health(&merged), Some(Health::Suspended));
     }
 
     #[test]
     fn keeps_failures_reported_by_the_catalog() {
-        let mut merging = MergedInstances::default();
-        merging.apply_member_change(member("0.2", MemberState::Alive));
-        let sick = web("0.2").health(Health::Critical);
-        let set = BTreeMap::from([(sick.id.clone(), sick.clone())]);
-        merging.apply_instance_change(Change::Snapshot(set));
-        assert_eq!(merging.instance(&sick.id), Some(sick.clone()));
-        let (changed, _) = merging.apply_instance_change(Change::Snapshot(BTreeMap::new()));
-        assert_eq!(changed, BTreeSet::from([sick.id.clone()]));
-        assert_eq!(merging.instance(&sick.id), None);
+        let mut merged = MergedInstances::default();
+        merged.apply_member_change(member("0.2", MemberState::Alive));
+        let critical = web("0.2").health(Health::Critical);
+        let set = BTreeMap::from([(critical.id.clone(), critical.clone())]);
+        merged.apply_instance_change(Change::Snapshot(set));
+        assert_eq!(merged.instance(&critical.id), Some(critical.clone()));
+        let (changed, _) = merged.apply_instance_change(Change::Snapshot(BTreeMap::new()));
+        assert_eq!(changed, BTreeSet::from([critical.id.clone()]));
+        assert_eq!(merged.instance(&critical.id), None);
         assert_eq!(
-            merging.apply_instance_change(Change::Stale),
+            merged.apply_instance_change(Change::Stale),
             (BTreeSet::new(), Some(true))
         );
     }

@@ -85,12 +85,10 @@ fn check_status(response: &HttpResponse) -> Result<()> {
     if (200..300).contains(&response.status) {
         return Ok(());
     }
-    let output = first_line(&response.body);
-    let message = match output.as_str() {
-        "" => format!("status {}", response.status),
-        output => format!("status {}: {output}", response.status),
-    };
-    Err(Error::new(ErrorKind::Unavailable, message))
+    Err(failure(
+        format!("status {}", response.status),
+        &response.body,
+    ))
 }
 
 /// Waits for a command to exit. Reads all of its output, because a full channel would block the command.
@@ -107,11 +105,7 @@ async fn wait_for_command(exec: Exec) -> Result<()> {
             }
             ExecOutput::Exited(0) => return Ok(()),
             ExecOutput::Exited(code) => {
-                let message = match first_line(&output_start).as_str() {
-                    "" => format!("exit code {code}"),
-                    output => format!("exit code {code}: {output}"),
-                };
-                return Err(Error::new(ErrorKind::Unavailable, message));
+                return Err(failure(format!("exit code {code}"), &output_start));
             }
         }
     }
@@ -119,11 +113,14 @@ async fn wait_for_command(exec: Exec) -> Result<()> {
     Err(Error::new(ErrorKind::Unavailable, message))
 }
 
-/// Returns the first non-empty line, without control characters.
-fn first_line(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let line = text.lines().map(str::trim).find(|line| !line.is_empty());
-    truncate(line.unwrap_or_default(), MAX_REASON_CHARS)
+/// Describes a failed probe by its status and the first non-empty line of its output.
+fn failure(status: String, output: &[u8]) -> Error {
+    let text = String::from_utf8_lossy(output);
+    let message = match text.lines().map(str::trim).find(|line| !line.is_empty()) {
+        Some(line) => format!("{status}: {}", truncate(line, MAX_REASON_CHARS)),
+        None => status,
+    };
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// Replaces control characters and limits the length.

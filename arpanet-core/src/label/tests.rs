@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::AppAddr;
 
 fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs
@@ -25,6 +26,13 @@ fn single_problem(pairs: &[(&str, &str)]) -> String {
     config.problems[0].clone()
 }
 
+/// Expects a single problem, which names the last label and its value.
+fn assert_last_is_invalid(pairs: &[(&str, &str)]) {
+    let (name, value) = pairs.last().unwrap();
+    let (problem, start) = (single_problem(pairs), format!("{name}={value} "));
+    assert!(problem.starts_with(&start), "{problem}");
+}
+
 #[test]
 fn ignores_other_labels() {
     assert!(parsed(&[("com.docker.compose.service", "web")]).is_empty());
@@ -43,8 +51,8 @@ fn parses_networks_and_addresses() {
 
 #[test]
 fn addresses_imply_their_network_and_can_omit_the_prefix() {
-    let other_prefix = [(NET, "10.1.0.0/24"), (IP, "10.1.0.5")];
-    assert_eq!(nets(&parsed(&other_prefix)), ["10.1.0.5/24"]);
+    let without_prefix = [(NET, "10.1.0.0/24"), (IP, "10.1.0.5")];
+    assert_eq!(nets(&parsed(&without_prefix)), ["10.1.0.5/24"]);
     let same = [(NET, "10.1.0.0/16,10.1.0.0/16"), (IP, "10.1.0.5/16")];
     assert_eq!(nets(&parsed(&same)), ["10.1.0.5/16"]);
     assert!(single_problem(&[(IP, "10.1.0.5")]).contains("10.1.0.5/16"));
@@ -111,18 +119,10 @@ fn reports_each_invalid_label_by_name() {
         (PLUGIN, "253"),
         (PLUGIN, "me"),
     ] {
-        let problem = single_problem(&[(name, value)]);
-        assert!(
-            problem.starts_with(&format!("{name}={value} ")),
-            "{problem}"
-        );
+        assert_last_is_invalid(&[(name, value)]);
     }
     for (name, value) in [(PORT, "0"), (PORT, "http"), (TAGS, "a b")] {
-        let problem = single_problem(&[(SERVICE, "web"), (name, value)]);
-        assert!(
-            problem.starts_with(&format!("{name}={value} ")),
-            "{problem}"
-        );
+        assert_last_is_invalid(&[(SERVICE, "web"), (name, value)]);
     }
     for (name, value) in [
         (CHECK_INTERVAL, "0s"),
@@ -131,11 +131,7 @@ fn reports_each_invalid_label_by_name() {
         (CHECK_RISE, "0"),
         (CHECK_FALL, "101"),
     ] {
-        let problem = single_problem(&[(CHECK, "tcp:80"), (name, value)]);
-        assert!(
-            problem.starts_with(&format!("{name}={value} ")),
-            "{problem}"
-        );
+        assert_last_is_invalid(&[(CHECK, "tcp:80"), (name, value)]);
     }
     assert!(single_problem(&[(PORT, "80")]).contains(SERVICE));
     for (name, value) in [(CHECK_INTERVAL, "5s"), (CHECK_FALL, "2")] {

@@ -1,12 +1,12 @@
 //! Records calls, and lets selected ones fail.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use arpanet_core::{Error, ErrorKind, Result};
 
-#[derive(Debug, Clone, Default)]
-pub(crate) struct CallLog(Arc<Mutex<CallLogState>>);
+#[derive(Debug, Default)]
+pub(crate) struct CallLog(Mutex<CallLogState>);
 
 #[derive(Debug, Default)]
 struct CallLogState {

@@ -52,7 +52,7 @@ async fn join() {
         .unwrap();
     let (watched, served) = STARTUP_CALLS.split_at(10);
     let first: &[&str] = &["overlay.preflight", "admission.join"];
-    let (reconciled, facilities) = served.split_at(3);
+    let (reconciled, subsystems) = served.split_at(3);
     assert_eq!(
         node.log.calls(),
         [
@@ -61,7 +61,7 @@ async fn join() {
             &["overlay.connect 0.1"],
             reconciled,
             &["overlay.wait_reachable 0.1"],
-            facilities,
+            subsystems,
             &FINAL_CALLS
         ]
         .concat()

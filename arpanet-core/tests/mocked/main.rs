@@ -6,5 +6,4 @@ mod call_order;
 mod mocked_node;
 mod rollback;
 mod run_container;
-mod runtime_unavailable;
 mod shutdown;

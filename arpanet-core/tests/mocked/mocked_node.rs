@@ -1,6 +1,6 @@
 //! A node with mocked layers, which record their calls in one log.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Password, Secret, Seed};
@@ -10,70 +10,27 @@ use arpanet_core::mock::{
 };
 use arpanet_core::overlay::{Announcement, NetNamespace, OverlayCapabilities};
 use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
-use arpanet_core::runtime::{Container, ContainerSpec, ContainerState, RuntimeCapabilities};
+use arpanet_core::runtime::{Container, ContainerState, RuntimeCapabilities};
 use arpanet_core::watch::WatchHub;
-use arpanet_core::{Cluster, ContainerName, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Cluster, ContainerName, Error, ErrorKind, NodeAddr};
 
 use crate::call_log::CallLog;
 
 /// A node with mocked layers, and the state that the mocks report.
 pub(crate) struct MockedNode {
-    pub(crate) log: CallLog,
+    pub(crate) log: &'static CallLog,
     pub(crate) cluster: Cluster,
-    pub(crate) members: WatchHub<NodeAddr, Member>,
-    pub(crate) records: WatchHub<(NodeAddr, RecordKey), Record>,
-    pub(crate) engine: MockEngine,
+    pub(crate) members: &'static WatchHub<NodeAddr, Member>,
+    pub(crate) records: &'static WatchHub<(NodeAddr, RecordKey), Record>,
+    pub(crate) containers: &'static Containers,
 }
 
 /// The containers of the mocked runtime.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct MockEngine(Arc<Mutex<Vec<Container>>>);
+type Containers = WatchHub<ContainerName, Container>;
 
-impl MockEngine {
-    pub(crate) fn names(&self) -> Vec<String> {
-        let containers = self.0.lock().unwrap();
-        containers
-            .iter()
-            .map(|container| container.name.to_string())
-            .collect()
-    }
-
-    fn create(&self, spec: &ContainerSpec) -> Container {
-        let container = Container::new(
-            spec.name.clone().unwrap(),
-            "1",
-            spec.clone(),
-            SystemTime::UNIX_EPOCH,
-        )
-        .namespace(Some(NetNamespace::Simulated(1)));
-        self.0.lock().unwrap().push(container.clone());
-        container
-    }
-
-    fn get(&self, name: &ContainerName) -> Result<Container> {
-        let containers = self.0.lock().unwrap();
-        let found = containers.iter().find(|container| container.name == *name);
-        found
-            .cloned()
-            .ok_or_else(|| Error::new(ErrorKind::NotFound, "no such container"))
-    }
-
-    fn start(&self, name: &ContainerName) {
-        let mut containers = self.0.lock().unwrap();
-        for container in containers
-            .iter_mut()
-            .filter(|container| container.name == *name)
-        {
-            container.state = ContainerState::Running;
-        }
-    }
-
-    fn remove(&self, name: &ContainerName) {
-        self.0
-            .lock()
-            .unwrap()
-            .retain(|container| container.name != *name);
-    }
+/// Creates state that all mocks can borrow.
+fn leaked<T: Default>() -> &'static T {
+    Box::leak(Box::default())
 }
 
 pub(crate) fn local_node() -> NodeAddr {
@@ -90,37 +47,26 @@ pub(crate) fn password() -> Password {
 
 pub(crate) fn membership(local_node: &NodeInfo) -> Membership {
     let identity = NodePublicKey::from_bytes([2; 32]);
-    Membership::new(
-        local_node.clone(),
-        identity,
-        ClusterId::from_bytes([1; 16]),
-        ClusterKey::new(1, Secret::from_bytes([3; 32])),
-        [RosterEntry::new(
-            local_node.node,
-            local_node.name.clone(),
-            local_node.role,
-            identity,
-            0,
-        )]
-        .into_iter()
-        .collect(),
-    )
+    let info = local_node.clone();
+    let entry = RosterEntry::new(info.node, info.name.clone(), info.role, identity, 0);
+    let cluster = ClusterId::from_bytes([1; 16]);
+    let key = ClusterKey::new(1, Secret::from_bytes([3; 32]));
+    Membership::new(info, identity, cluster, key, Roster::from_iter([entry]))
 }
 
 impl MockedNode {
     pub(crate) fn new() -> Self {
-        let log = CallLog::default();
-        let (members, records, engine) = (WatchHub::new(), WatchHub::new(), MockEngine::default());
+        let (log, members, records, containers) = (leaked(), leaked(), leaked(), leaked());
         let cluster = Cluster::builder()
             .node(local_node())
             .name("n2".parse().unwrap())
-            .overlay(Arc::new(overlay(&log)))
-            .discovery(Arc::new(discovery(&log, &members, &records)))
-            .runtime(Arc::new(runtime(&log, &engine)))
-            .admission(Arc::new(admission(&log)))
-            .store(Arc::new(store(&log)))
-            .subsystem(Arc::new(subsystem(&log, "dns")))
-            .subsystem(Arc::new(subsystem(&log, "docker")))
+            .overlay(Arc::new(overlay(log)))
+            .discovery(Arc::new(discovery(log, members, records)))
+            .runtime(Arc::new(runtime(log, containers)))
+            .admission(Arc::new(admission(log)))
+            .store(Arc::new(store(log)))
+            .subsystem(Arc::new(subsystem(log, "dns")))
+            .subsystem(Arc::new(subsystem(log, "docker")))
             .build()
             .unwrap();
         Self {
@@ -128,7 +74,7 @@ impl MockedNode {
             cluster,
             members,
             records,
-            engine,
+            containers,
         }
     }
 
@@ -149,194 +95,150 @@ impl MockedNode {
     }
 }
 
-fn overlay(log: &CallLog) -> MockOverlay {
+fn overlay(log: &'static CallLog) -> MockOverlay {
     let mut mock = MockOverlay::new();
     mock.expect_name().return_const("mock");
     mock.expect_capabilities()
         .returning(OverlayCapabilities::all);
-    let calls = log.clone();
     mock.expect_preflight()
-        .returning(move |_| calls.record("overlay.preflight"));
-    let calls = log.clone();
-    mock.expect_launch().returning(move |_| {
-        calls
-            .record("overlay.launch")
+        .returning(|_| log.record("overlay.preflight"));
+    mock.expect_launch().returning(|_| {
+        log.record("overlay.launch")
             .map(|()| Announcement("mine".into()))
     });
-    let calls = log.clone();
     mock.expect_enable_address()
-        .returning(move |plane| calls.record(format!("overlay.enable_address {plane:?}")));
-    let calls = log.clone();
+        .returning(|subnet| log.record(format!("overlay.enable_address {subnet:?}")));
     mock.expect_connect()
-        .returning(move |peer| calls.record(format!("overlay.connect {}", peer.node)));
-    let calls = log.clone();
-    mock.expect_attach().returning(move |attachment| {
-        calls.record(format!("overlay.attach {}", attachment.container))
-    });
-    let calls = log.clone();
+        .returning(|peer| log.record(format!("overlay.connect {}", peer.node)));
+    mock.expect_attach()
+        .returning(|attachment| log.record(format!("overlay.attach {}", attachment.container)));
     mock.expect_detach()
-        .returning(move |container, _| calls.record(format!("overlay.detach {container}")));
-    let calls = log.clone();
+        .returning(|container, _| log.record(format!("overlay.detach {container}")));
     mock.expect_attached()
-        .returning(move || calls.record("overlay.attached").map(|()| Vec::new()));
-    let calls = log.clone();
+        .returning(|| log.record("overlay.attached").map(|()| Vec::new()));
     mock.expect_wait_reachable()
-        .returning(move |node, _| calls.record(format!("overlay.wait_reachable {node}")));
-    let calls = log.clone();
-    mock.expect_stop()
-        .returning(move || calls.record("overlay.stop"));
-    let calls = log.clone();
+        .returning(|node, _| log.record(format!("overlay.wait_reachable {node}")));
+    mock.expect_stop().returning(|| log.record("overlay.stop"));
     mock.expect_reset()
-        .returning(move || calls.record("overlay.reset"));
+        .returning(|| log.record("overlay.reset"));
     mock
 }
 
 fn discovery(
-    log: &CallLog,
-    members: &WatchHub<NodeAddr, Member>,
-    records: &WatchHub<(NodeAddr, RecordKey), Record>,
+    log: &'static CallLog,
+    members: &'static WatchHub<NodeAddr, Member>,
+    records: &'static WatchHub<(NodeAddr, RecordKey), Record>,
 ) -> MockDiscovery {
     let mut mock = MockDiscovery::new();
     mock.expect_name().return_const("mock");
     mock.expect_capabilities()
         .returning(DiscoveryCapabilities::all);
-    let calls = log.clone();
     mock.expect_start()
-        .returning(move |_| calls.record("discovery.start"));
-    let calls = log.clone();
+        .returning(|_| log.record("discovery.start"));
     mock.expect_start_after_overlay()
-        .returning(move |_| calls.record("discovery.start_after_overlay"));
-    let calls = log.clone();
-    mock.expect_publish().returning(move |key, _| {
-        calls
-            .record(format!("discovery.publish {key}"))
+        .returning(|_| log.record("discovery.start_after_overlay"));
+    mock.expect_publish().returning(|key, _| {
+        log.record(format!("discovery.publish {key}"))
             .map(|()| WriteResult::default())
     });
-    let calls = log.clone();
     mock.expect_retract()
-        .returning(move |key| calls.record(format!("discovery.retract {key}")));
-    let calls = log.clone();
-    mock.expect_register().returning(move |instance| {
-        calls
-            .record(format!("discovery.register {}", instance.id))
+        .returning(|key| log.record(format!("discovery.retract {key}")));
+    mock.expect_register().returning(|instance| {
+        log.record(format!("discovery.register {}", instance.id))
             .map(|()| WriteResult::default())
     });
-    let calls = log.clone();
     mock.expect_deregister()
-        .returning(move |id| calls.record(format!("discovery.deregister {id}")));
-    let (calls, hub) = (log.clone(), members.clone());
-    mock.expect_watch_members().returning(move || {
-        calls
-            .record("discovery.watch_members")
-            .map(|()| hub.watch())
+        .returning(|id| log.record(format!("discovery.deregister {id}")));
+    mock.expect_watch_members().returning(|| {
+        log.record("discovery.watch_members")
+            .map(|()| members.watch())
     });
-    let (calls, hub) = (log.clone(), records.clone());
-    mock.expect_watch_records().returning(move |_| {
-        calls
-            .record("discovery.watch_records")
-            .map(|()| hub.watch())
+    mock.expect_watch_records().returning(|_| {
+        log.record("discovery.watch_records")
+            .map(|()| records.watch())
     });
-    let calls = log.clone();
     mock.expect_roster()
-        .returning(move || calls.record("discovery.roster").map(|()| Roster::new()));
-    let calls = log.clone();
+        .returning(|| log.record("discovery.roster").map(|()| Roster::new()));
     mock.expect_remove_member()
-        .returning(move |node| calls.record(format!("discovery.remove_member {node}")));
-    let calls = log.clone();
+        .returning(|node| log.record(format!("discovery.remove_member {node}")));
     mock.expect_leave()
-        .returning(move |_| calls.record("discovery.leave"));
-    let calls = log.clone();
+        .returning(|_| log.record("discovery.leave"));
     mock.expect_stop()
-        .returning(move || calls.record("discovery.stop"));
+        .returning(|| log.record("discovery.stop"));
     mock
 }
 
-fn runtime(log: &CallLog, engine: &MockEngine) -> MockRuntime {
+fn runtime(log: &'static CallLog, containers: &'static Containers) -> MockRuntime {
     let mut mock = MockRuntime::new();
     mock.expect_capabilities()
         .returning(|| RuntimeCapabilities::all().without_resolver());
-    let calls = log.clone();
-    mock.expect_watch().returning(move || {
-        calls
-            .record("runtime.watch")
+    mock.expect_watch().returning(|| {
+        log.record("runtime.watch")
             .map(|()| WatchHub::new().watch())
     });
-    let (calls, containers) = (log.clone(), engine.clone());
-    mock.expect_inspect().returning(move |name| {
-        calls.record(format!("runtime.inspect {name}"))?;
-        containers.get(name)
+    mock.expect_inspect().returning(|name| {
+        log.record(format!("runtime.inspect {name}"))?;
+        let unknown = || Error::new(ErrorKind::NotFound, "no such container");
+        containers.get(name).ok_or_else(unknown)
     });
-    let (calls, containers) = (log.clone(), engine.clone());
     mock.expect_create().returning(move |spec| {
-        calls.record(format!("runtime.create {}", spec.name.clone().unwrap()))?;
-        Ok(containers.create(spec))
+        let name = spec.name.clone().unwrap();
+        log.record(format!("runtime.create {name}"))?;
+        let container = Container::new(name.clone(), "1", spec.clone(), SystemTime::UNIX_EPOCH)
+            .namespace(Some(NetNamespace::Simulated(1)));
+        containers.upsert(name, container.clone());
+        Ok(container)
     });
-    let (calls, containers) = (log.clone(), engine.clone());
-    mock.expect_start().returning(move |name| {
-        calls.record(format!("runtime.start {name}"))?;
-        containers.start(name);
+    mock.expect_start().returning(|name| {
+        log.record(format!("runtime.start {name}"))?;
+        let running = containers.get(name).unwrap().state(ContainerState::Running);
+        containers.upsert(name.clone(), running);
         Ok(())
     });
-    let (calls, containers) = (log.clone(), engine.clone());
-    mock.expect_remove().returning(move |name| {
-        calls.record(format!("runtime.remove {name}"))?;
+    mock.expect_remove().returning(|name| {
+        log.record(format!("runtime.remove {name}"))?;
         containers.remove(name);
         Ok(())
     });
-    let (calls, containers) = (log.clone(), engine.clone());
-    mock.expect_list().returning(move || {
-        calls.record("runtime.list")?;
-        Ok(containers.0.lock().unwrap().clone())
+    mock.expect_list().returning(|| {
+        log.record("runtime.list")?;
+        Ok(containers.snapshot().into_values().collect())
     });
     mock
 }
 
-fn admission(log: &CallLog) -> MockAdmission {
+fn admission(log: &'static CallLog) -> MockAdmission {
     let mut mock = MockAdmission::new();
-    let calls = log.clone();
-    mock.expect_create_cluster()
-        .returning(move |_, local_node| {
-            calls
-                .record("admission.create_cluster")
-                .map(|()| membership(local_node))
-        });
-    let calls = log.clone();
-    mock.expect_join().returning(move |_, local_node, _, _| {
-        calls
-            .record("admission.join")
+    mock.expect_create_cluster().returning(|_, local_node| {
+        log.record("admission.create_cluster")
             .map(|()| membership(local_node))
     });
-    let calls = log.clone();
+    mock.expect_join().returning(|_, local_node, _, _| {
+        log.record("admission.join")
+            .map(|()| membership(local_node))
+    });
     mock.expect_withdraw()
-        .returning(move |_, _, _| calls.record("admission.withdraw").map(|()| false));
-    let calls = log.clone();
+        .returning(|_, _, _| log.record("admission.withdraw").map(|()| false));
     mock.expect_serve()
-        .returning(move |_, _| calls.record("admission.serve"));
-    let calls = log.clone();
+        .returning(|_, _| log.record("admission.serve"));
     mock.expect_stop()
-        .returning(move || calls.record("admission.stop"));
+        .returning(|| log.record("admission.stop"));
     mock
 }
 
-fn store(log: &CallLog) -> MockMembershipStore {
+fn store(log: &'static CallLog) -> MockMembershipStore {
     let mut mock = MockMembershipStore::new();
-    let calls = log.clone();
-    mock.expect_save()
-        .returning(move |_| calls.record("store.save"));
-    let calls = log.clone();
-    mock.expect_clear()
-        .returning(move || calls.record("store.clear"));
+    mock.expect_save().returning(|_| log.record("store.save"));
+    mock.expect_clear().returning(|| log.record("store.clear"));
     mock
 }
 
-fn subsystem(log: &CallLog, name: &'static str) -> MockSubsystem {
+fn subsystem(log: &'static CallLog, name: &'static str) -> MockSubsystem {
     let mut mock = MockSubsystem::new();
     mock.expect_name().return_const(name);
-    let calls = log.clone();
     mock.expect_start()
-        .returning(move |_| calls.record(format!("{name}.start")));
-    let calls = log.clone();
+        .returning(move |_| log.record(format!("{name}.start")));
     mock.expect_stop()
-        .returning(move || calls.record(format!("{name}.stop")));
+        .returning(move || log.record(format!("{name}.stop")));
     mock
 }

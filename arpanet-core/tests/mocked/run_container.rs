@@ -62,7 +62,7 @@ async fn rolls_back_every_failed_call() {
             expected.extend(tried.iter().rev().filter_map(|call| rollback_call(call)));
         }
         assert_eq!(node.log.calls(), expected, "when {call} fails");
-        assert!(node.engine.names().is_empty());
+        assert!(node.containers.snapshot().is_empty());
 
         node.log.reset(0..0);
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;

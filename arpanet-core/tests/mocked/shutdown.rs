@@ -12,6 +12,8 @@ enum ShutdownCase {
 }
 
 impl ShutdownCase {
+    const ALL: [Self; 3] = [Self::Stop, Self::Leave, Self::Decommission];
+
     async fn shut_down(self, node: &MockedNode) -> Result<()> {
         match self {
             Self::Stop => node.cluster.stop().await,
@@ -63,11 +65,7 @@ async fn running_node() -> MockedNode {
 
 #[tokio::test(start_paused = true)]
 async fn shuts_down_in_order_and_can_be_repeated() {
-    for mode in [
-        ShutdownCase::Stop,
-        ShutdownCase::Leave,
-        ShutdownCase::Decommission,
-    ] {
+    for mode in ShutdownCase::ALL {
         let node = running_node().await;
         node.log.reset(0..0);
         mode.shut_down(&node).await.unwrap();
@@ -79,11 +77,7 @@ async fn shuts_down_in_order_and_can_be_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn continues_after_errors_and_returns_the_first() {
-    for mode in [
-        ShutdownCase::Stop,
-        ShutdownCase::Leave,
-        ShutdownCase::Decommission,
-    ] {
+    for mode in ShutdownCase::ALL {
         for (number, call) in mode.calls().iter().enumerate() {
             let node = running_node().await;
             node.log.reset(number..number + 1);

@@ -63,11 +63,27 @@ pub fn config() -> JoinConfig {
 }
 
 pub fn admission() -> JoinAdmission {
-    JoinAdmission::new(config(), NodeIdentity::generate().unwrap())
+    admission_with(config())
+}
+
+pub fn admission_with(config: JoinConfig) -> JoinAdmission {
+    JoinAdmission::new(config, NodeIdentity::generate().unwrap())
 }
 
 pub fn info(node: &str, name: &str, role: Role) -> NodeInfo {
     NodeInfo::new(node.parse().unwrap(), name.parse().unwrap(), role)
+}
+
+/// Joins with the correct password.
+pub async fn join(admission: &JoinAdmission, node: &NodeInfo, seed: Seed) -> Result<Membership> {
+    admission.join(&password(PASSWORD), node, seed, false).await
+}
+
+/// Admits other nodes with a new policy, and returns it.
+pub async fn serve(admission: &JoinAdmission, membership: &Membership) -> Result<Arc<TestPolicy>> {
+    let policy = Arc::new(TestPolicy(Mutex::new(membership.roster.clone())));
+    admission.serve(membership, policy.clone()).await?;
+    Ok(policy)
 }
 
 /// A node that has created a cluster and admits others.
@@ -85,11 +101,7 @@ impl TestSeed {
             .create_cluster(&password(PASSWORD), &node)
             .await
             .unwrap();
-        let policy = Arc::new(TestPolicy(Mutex::new(membership.roster.clone())));
-        admission
-            .serve(&membership, Arc::clone(&policy) as _)
-            .await
-            .unwrap();
+        let policy = serve(&admission, &membership).await.unwrap();
         Self {
             admission,
             membership,

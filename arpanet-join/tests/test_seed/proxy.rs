@@ -1,12 +1,12 @@
 //! A proxy between joining node and seed, which records all bytes and can change one.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Changes one byte of one direction.
 #[derive(Debug, Clone, Copy)]
@@ -21,13 +21,7 @@ pub struct TamperingProxy {
     pub address: SocketAddr,
     /// Recorded bytes of the joining node, and of the seed.
     recorded: [Arc<Mutex<Vec<u8>>>; 2],
-    task: JoinHandle<()>,
-}
-
-impl Drop for TamperingProxy {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 impl TamperingProxy {
@@ -43,29 +37,24 @@ impl TamperingProxy {
             let (from_seed, to_seed) = seed.into_split();
             let change_in = |from_seed| change.filter(|change| change.from_seed == from_seed);
             tokio::join!(
-                pass(from_joiner, to_seed, joiner_bytes, change_in(false)),
-                pass(from_seed, to_joiner, seed_bytes, change_in(true)),
+                forward(from_joiner, to_seed, joiner_bytes, change_in(false)),
+                forward(from_seed, to_joiner, seed_bytes, change_in(true)),
             );
         });
         Self {
             address,
             recorded,
-            task,
+            _task: AbortOnDropHandle::new(task),
         }
     }
 
     /// Returns the recorded bytes of the joining node, and of the seed.
     pub fn recorded(&self) -> [Vec<u8>; 2] {
-        [0, 1].map(|side| {
-            self.recorded[side]
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone()
-        })
+        [0, 1].map(|side| self.recorded[side].lock().unwrap().clone())
     }
 }
 
-async fn pass(
+async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     recorded: Arc<Mutex<Vec<u8>>>,

@@ -42,7 +42,7 @@ struct MonitoredContainer {
 }
 
 /// The state of one check.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct CheckState {
     thresholds: ThresholdCounter,
     due: Instant,
@@ -73,32 +73,20 @@ impl CheckScheduler {
             let port = service.map_or(0, |service| service.port);
             let run = ContainerRun::from_container(container);
             let existing = previous.remove(&container.name);
-            let monitored = match existing.filter(|existing| existing.run == run) {
-                Some(existing) => {
-                    changed |= (existing.ip, existing.port) != (ip, port);
-                    MonitoredContainer {
-                        ip,
-                        port,
-                        ..existing
-                    }
-                }
-                None => {
-                    changed = true;
-                    let checks = run.checks.iter();
-                    let states = checks.map(|_| CheckState {
-                        thresholds: ThresholdCounter::new(now),
-                        due: now,
-                        pending_probe: None,
-                        has_result: false,
-                    });
-                    let states = states.collect();
-                    MonitoredContainer {
-                        run,
-                        ip,
-                        port,
-                        checks: states,
-                    }
-                }
+            let existing = existing.filter(|existing| existing.run == run);
+            changed |= existing.as_ref().map(|old| (old.ip, old.port)) != Some((ip, port));
+            let initial = CheckState {
+                thresholds: ThresholdCounter::new(now),
+                due: now,
+                pending_probe: None,
+                has_result: false,
+            };
+            let checks = existing.map_or_else(|| vec![initial; run.checks.len()], |old| old.checks);
+            let monitored = MonitoredContainer {
+                run,
+                ip,
+                port,
+                checks,
             };
             self.containers.insert(container.name.clone(), monitored);
         }
@@ -113,37 +101,24 @@ impl CheckScheduler {
 
     /// Starts at most `limit` of the due probes, the most overdue first.
     pub(crate) fn take_due(&mut self, now: Instant, limit: usize) -> Vec<(ProbeId, ProbeRequest)> {
-        let mut due: Vec<(Instant, &ContainerName, usize)> = Vec::new();
-        for (name, monitored) in &self.containers {
-            let states = monitored.checks.iter().enumerate();
-            let idle =
-                states.filter(|(_, state)| state.pending_probe.is_none() && state.due <= now);
-            due.extend(idle.map(|(index, state)| (state.due, name, index)));
+        let mut due = Vec::new();
+        for (name, monitored) in &mut self.containers {
+            for (check, state) in monitored.run.checks.iter().zip(&mut monitored.checks) {
+                if state.pending_probe.is_none() && state.due <= now {
+                    due.push((state, check, name, monitored.ip, monitored.port));
+                }
+            }
         }
-        due.sort_unstable();
-        let due: Vec<(ContainerName, usize)> = due
-            .into_iter()
-            .take(limit)
-            .map(|(_, name, index)| (name.clone(), index))
-            .collect();
+        due.sort_by_key(|(state, ..)| state.due);
         let mut started = Vec::new();
-        for (name, index) in due {
-            let Some(monitored) = self.containers.get_mut(&name) else {
-                continue;
-            };
-            let (Some(check), Some(state)) = (
-                monitored.run.checks.get(index),
-                monitored.checks.get_mut(index),
-            ) else {
-                continue;
-            };
+        for (state, check, name, ip, port) in due.into_iter().take(limit) {
             self.last_probe_id += 1;
             let probe_id = ProbeId(self.last_probe_id);
             state.pending_probe = Some(probe_id);
             let request = ProbeRequest {
-                container: name,
-                ip: monitored.ip,
-                port: monitored.port,
+                container: name.clone(),
+                ip,
+                port,
                 probe: check.probe.clone(),
                 timeout: check.timeout(),
             };
@@ -247,10 +222,6 @@ mod tests {
             .namespace(Some(NetNamespace::Simulated(namespace)))
     }
 
-    fn no() -> Result<(), String> {
-        Err("no".to_owned())
-    }
-
     #[test]
     fn requires_all_checks_and_the_engine_check_to_pass() {
         let mut scheduler = CheckScheduler::default();
@@ -259,12 +230,12 @@ mod tests {
         assert!(scheduler.set_containers(now, [(&one, IP)]));
         assert!(!scheduler.set_containers(now, [(&one, IP)]));
         assert!(!scheduler.all_have_results());
-        let asked = scheduler.take_due(now, 9);
-        assert_eq!(asked.len(), 2);
+        let started = scheduler.take_due(now, 9);
+        assert_eq!(started.len(), 2);
         assert!(scheduler.take_due(now, 9).is_empty() && scheduler.next_due().is_none());
-        assert!(scheduler.record_result(asked[0].0, now, Ok(()), 0.5));
+        assert!(scheduler.record_result(started[0].0, now, Ok(()), 0.5));
         assert!(!scheduler.health(&one).unwrap().is_passing());
-        assert!(scheduler.record_result(asked[1].0, now, Ok(()), 0.5));
+        assert!(scheduler.record_result(started[1].0, now, Ok(()), 0.5));
         assert!(scheduler.health(&one).unwrap().is_passing() && scheduler.all_have_results());
         for (health, passes) in [
             (EngineHealth::Starting, false),
@@ -291,8 +262,8 @@ mod tests {
         assert!(!scheduler.is_pending(early));
         assert!(!scheduler.record_result(early, now, Ok(()), 0.5));
         assert!(!scheduler.health(&second).unwrap().is_passing());
-        let asked = scheduler.take_due(now, 1)[0].0;
-        assert!(scheduler.record_result(asked, now, Ok(()), 0.5));
+        let started = scheduler.take_due(now, 1)[0].0;
+        assert!(scheduler.record_result(started, now, Ok(()), 0.5));
         assert!(scheduler.health(&second).unwrap().is_passing());
         // The caller can still have the state of the earlier run.
         assert!(!scheduler.health(&first).unwrap().is_passing());
@@ -331,7 +302,7 @@ mod tests {
         let first = scheduler.take_due(later, 1);
         assert_eq!(first[0].1.container.as_str(), "a2");
         assert_eq!(scheduler.next_due(), Some(later));
-        scheduler.record_result(first[0].0, later, no(), 0.5);
+        scheduler.record_result(first[0].0, later, Err("no".to_owned()), 0.5);
         let why = Some("no".to_owned());
         assert_eq!(
             scheduler.health(&two),

@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::address;
-use super::address_set::{AddressSet, block_of, offset};
-use super::ranges::{
-    OwnedRanges, RangeGrant, RangeOwner, assignable_offsets, count_addresses, free_runs,
-};
+use super::ranges::{RangeOwner, assignable_offsets, count_addresses, free_runs};
+use crate::admission::address_set::{AddressSet, block_of, offset};
+use crate::admission::{OwnedRanges, RangeGrant};
 use crate::cluster::node_view::{NodeView, REPLICA_NODES};
 use crate::cluster::{NodeInner, record};
 use crate::roster::Role;
@@ -108,12 +106,10 @@ impl NodeView {
         net: AppNet,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Result<AppAddr> {
-        // Without a roster, addresses have no owners, and conflicts are resolved by claims.
-        let Some(owner) = self.range_owner(local_node) else {
-            return address::first_free_from_node_offset(net, local_node, |ip| {
-                in_use.contains(&ip)
-            });
-        };
+        let owner = self.range_owner(local_node).ok_or_else(|| {
+            let message = format!("node {local_node} is not in a cluster");
+            Error::new(ErrorKind::Unavailable, message)
+        })?;
         let ip = self.ipam.ranges.first_free(owner, net, in_use);
         let ip = ip.ok_or_else(|| self.no_free_address_error(local_node, net))?;
         self.allocator.recently_assigned.insert(ip, Instant::now());
@@ -134,7 +130,7 @@ impl NodeView {
         recent.map(|(ip, _)| *ip)
     }
 
-    /// Whether this node has a free address in the network.
+    /// Whether this node has a free address in the network. Also true outside of a cluster, where waiting cannot help.
     pub(crate) fn has_free_address(&self, local_node: NodeAddr, net: AppNet) -> bool {
         let Some(owner) = self.range_owner(local_node) else {
             return true;
@@ -161,22 +157,13 @@ impl NodeView {
             return Error::new(ErrorKind::Unavailable, failure.clone());
         }
         let in_use = self.addresses_in_use();
-        let declined_by = self
-            .allocator
-            .demands
-            .get(&net)
-            .map(|demand| &demand.declined_by);
+        let demand = self.allocator.demands.get(&net);
+        let has_declined = |node| demand.is_some_and(|demand| demand.declined_by.contains(&node));
         let owners = self.roster.holders().map(|holder| holder.node);
         let owner = owners
-            .filter(|node| {
-                *node != local_node && !declined_by.is_some_and(|nodes| nodes.contains(node))
-            })
-            .filter_map(|node| {
-                Some((
-                    self.count_free_of(self.range_owner(node)?, net, &in_use),
-                    node,
-                ))
-            })
+            .filter(|node| *node != local_node && !has_declined(*node))
+            .filter_map(|node| self.range_owner(node))
+            .map(|owner| (self.count_free_of(owner, net, &in_use), owner.node))
             .filter(|(free, _)| *free > 0)
             .max_by_key(|(free, node)| (!self.is_alive(*node), *free));
         if let Some((_, node)) = owner {
@@ -189,13 +176,8 @@ impl NodeView {
                 "request a specific IP of {net}, or wait for node {node}"
             ));
         }
-        if !free_runs(
-            &self.unowned_addresses(local_node, block_of(net)),
-            net,
-            &in_use,
-        )
-        .is_empty()
-        {
+        let unowned = self.unowned_addresses(local_node, block_of(net));
+        if !free_runs(&unowned, net, &in_use).is_empty() {
             let message = format!("the free addresses of {net} belonged to a removed node");
             return Error::new(ErrorKind::Unavailable, message).with_hint(
                 "they are reclaimed when all members are reachable; remove members that are lost: arpanet2 forget A.B",
@@ -360,12 +342,8 @@ impl NodeView {
     fn demand_shares(&mut self, local: RangeOwner) {
         let none = BTreeSet::new();
         for net in self.known_nets() {
-            if self
-                .ipam
-                .ranges
-                .free_addresses(local, net, &none)
-                .is_empty()
-            {
+            let owned = self.ipam.ranges.free_addresses(local, net, &none);
+            if owned.is_empty() {
                 self.allocator.add_demand(net);
             }
         }

@@ -5,16 +5,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::addr::application_range;
+use crate::addr::OVERLAY;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, record};
-use crate::discovery::Record;
 use crate::runtime::NetRequest;
-use crate::{AppNet, Error, ErrorKind, Result, ServiceName};
+use crate::{AppNet, Claim, Error, ErrorKind, Result, ServiceName};
 
 /// Removed networks to remember. If more are removed while a node is away, that node can restore an older one.
 const MAX_REMOVED: usize = 500;
@@ -69,19 +69,7 @@ impl NodeView {
 
     /// Returns the latest version of each network, including removed ones.
     fn network_versions(&self) -> BTreeMap<&str, (NetworkVersion, &Bytes)> {
-        let mut latest: BTreeMap<&str, (NetworkVersion, &Bytes)> = BTreeMap::new();
-        for (name, value) in self.shared_values(record::NETWORK_PREFIX) {
-            let Some(version) = record::decode::<NetworkVersion>(value) else {
-                continue;
-            };
-            if latest
-                .get(name)
-                .is_none_or(|(current, _)| *current < version)
-            {
-                latest.insert(name, (version, value));
-            }
-        }
-        latest
+        self.latest_shared(record::NETWORK_PREFIX)
     }
 
     /// Returns the latest records of all networks. The number of removed ones is limited.
@@ -146,40 +134,34 @@ impl NodeView {
         }
     }
 
+    /// Returns an error that names a container of `network`, if any claim matches `is_user`.
+    pub(super) fn check_unused(
+        &self,
+        network: impl Display,
+        is_user: impl Fn(&Claim) -> bool,
+    ) -> Result<()> {
+        let Some(claim) = self.records.claims().find(|claim| is_user(claim)) else {
+            return Ok(());
+        };
+        let (container, node) = (&claim.container, claim.node);
+        let message = format!("the network {network} is used by {container} on node {node}");
+        Err(Error::new(ErrorKind::Conflict, message).with_hint("remove that container first"))
+    }
+
     /// Returns a /16 that overlaps no network in use.
     pub(crate) fn find_free_network(&self) -> Result<AppNet> {
         let named = self.networks().into_iter().map(|network| network.net);
-        let used = self.records.claims().filter_map(|claim| claim.addr.net());
-        first_free_net(&named.chain(used).collect::<Vec<_>>())
-    }
-
-    fn next_network_time(&self) -> u64 {
-        let versions = self.network_versions();
-        record::next_logical_time(
-            versions
-                .values()
-                .map(|(version, _)| version.logical_time)
-                .max(),
-        )
-    }
-}
-
-/// Returns the first /16 of the application range that overlaps none of `used`.
-fn first_free_net(used: &[AppNet]) -> Result<AppNet> {
-    application_range()
-        .iter()
-        .filter_map(|range| range.subnets(16).ok())
-        .flatten()
-        .filter_map(|cidr| AppNet::new(cidr).ok())
+        let used: Vec<AppNet> = named.chain(self.records.claimed_nets()).collect();
         // Skips 10.0.0.0/16, which many hosts use for their own network.
-        .skip(1)
-        .find(|net| used.iter().all(|used| !used.overlaps(*net)))
-        .ok_or_else(|| {
-            Error::new(
-                ErrorKind::Exhausted,
-                "all /16 networks of the application range are in use",
-            )
-        })
+        let blocks = OVERLAY.subnets(16).into_iter().flatten().skip(1);
+        blocks
+            .filter_map(|cidr| AppNet::new(cidr).ok())
+            .find(|net| used.iter().all(|used| !used.overlaps(*net)))
+            .ok_or_else(|| {
+                let message = "all /16 networks of the application range are in use";
+                Error::new(ErrorKind::Exhausted, message)
+            })
+    }
 }
 
 impl Cluster {
@@ -199,7 +181,7 @@ impl Cluster {
         name: ServiceName,
         net: Option<AppNet>,
     ) -> Result<NamedNetwork> {
-        let (net, logical_time) = {
+        let net = {
             let view = self.node.view();
             let networks = view.networks();
             if let Some(existing) = networks.iter().find(|network| network.name == name) {
@@ -222,17 +204,9 @@ impl Cluster {
                 ));
             }
             view.check_no_overlap(net)?;
-            (net, view.next_network_time())
+            net
         };
-        self.publish_network(
-            &name,
-            NetworkVersion {
-                logical_time,
-                removed: false,
-                net,
-            },
-        )
-        .await?;
+        self.publish_network(&name, net, false).await?;
         Ok(NamedNetwork { name, net })
     }
 
@@ -241,48 +215,27 @@ impl Cluster {
     /// # Errors
     /// [`ErrorKind::Conflict`] while a container uses the network.
     pub async fn remove_network(&self, name: &ServiceName) -> Result<()> {
-        let (network, logical_time) = {
-            let view = self.node.view();
-            let Some(network) = view
-                .networks()
-                .into_iter()
-                .find(|network| network.name == *name)
-            else {
-                return Ok(());
-            };
-            if let Some(claim) = view
-                .records
-                .claims()
-                .find(|claim| network.net.contains(claim.addr.ip()))
-            {
-                return Err(Error::new(
-                    ErrorKind::Conflict,
-                    format!(
-                        "the network {name} is used by {} on node {}",
-                        claim.container, claim.node
-                    ),
-                ));
-            }
-            (network, view.next_network_time())
+        let Some(net) = self.node.view().find_network(name) else {
+            return Ok(());
         };
-        self.publish_network(
-            name,
-            NetworkVersion {
-                logical_time,
-                removed: true,
-                net: network.net,
-            },
-        )
-        .await
+        self.node
+            .view()
+            .check_unused(name, |claim| net.contains(claim.addr.ip()))?;
+        self.publish_network(name, net, true).await
     }
 
-    async fn publish_network(&self, name: &ServiceName, version: NetworkVersion) -> Result<()> {
+    async fn publish_network(&self, name: &ServiceName, net: AppNet, removed: bool) -> Result<()> {
+        let latest = {
+            let view = self.node.view();
+            let versions = view.network_versions().into_values();
+            versions.map(|(version, _)| version.logical_time).max()
+        };
+        let version = NetworkVersion {
+            logical_time: record::next_logical_time(latest),
+            removed,
+            net,
+        };
         let key = format!("{}{name}", record::NETWORK_PREFIX);
-        let value = record::encode(&version)?;
-        self.node.discovery.publish(&key, value.clone()).await?;
-        // Updates the local copy without waiting for the watch.
-        let mut view = self.node.view();
-        view.records.insert(self.node.addr, key, Record::new(value));
-        Ok(())
+        self.node.publish_shared(key, &version).await
     }
 }

@@ -116,57 +116,35 @@ mod tests {
             .collect()
     }
 
-    fn with(spec: &ContainerSpec, overrides: &AddressOverrides) -> ContainerSpec {
-        let mut spec = spec.clone();
-        spec.labels.remove(ADDRESSES_LABEL);
-        spec.labels.extend(
-            overrides
-                .to_label()
-                .map(|label| (ADDRESSES_LABEL.to_owned(), label)),
-        );
-        assert_eq!(AddressOverrides::from_spec(&spec), *overrides);
-        spec
+    /// Changes the overrides in the label of `spec`, and returns its addresses.
+    fn change(
+        spec: &mut ContainerSpec,
+        change: impl FnOnce(AddressOverrides, &ContainerSpec) -> AddressOverrides,
+    ) -> Vec<String> {
+        let overrides = change(AddressOverrides::from_spec(spec), spec);
+        *spec = spec
+            .clone()
+            .label(ADDRESSES_LABEL, overrides.to_label().unwrap());
+        assert_eq!(AddressOverrides::from_spec(spec), overrides);
+        addresses_of(spec)
     }
 
     #[test]
     fn label_records_all_changes() {
-        let addr = |text: &str| text.parse::<AppAddr>().unwrap();
-        let spec = ContainerSpec::command(["httpd"]).addr(addr("10.1.0.5/16"));
-        assert_eq!(AddressOverrides::from_spec(&spec).to_label(), None);
+        let [first, second] = ["10.1.0.5/16", "10.3.0.9/24"].map(|addr| addr.parse().unwrap());
+        let spec = &mut ContainerSpec::command(["httpd"]).addr(first);
+        assert_eq!(AddressOverrides::from_spec(spec).to_label(), None);
 
-        let spec = with(
-            &spec,
-            &AddressOverrides::from_spec(&spec).with_address(addr("10.3.0.9/24"), 7),
-        );
-        assert_eq!(
-            addresses_of(&spec),
-            ["10.1.0.5/16 None", "10.3.0.9/24 Some(7)"]
-        );
-
-        let spec = with(
-            &spec,
-            &AddressOverrides::from_spec(&spec).without_address(&spec, addr("10.1.0.5/16").ip()),
-        );
-        assert_eq!(addresses_of(&spec), ["10.3.0.9/24 Some(7)"]);
+        let addresses = change(spec, |old, _| old.with_address(second, 7));
+        assert_eq!(addresses, ["10.1.0.5/16 None", "10.3.0.9/24 Some(7)"]);
+        let addresses = change(spec, |old, spec| old.without_address(spec, first.ip()));
+        assert_eq!(addresses, ["10.3.0.9/24 Some(7)"]);
 
         // An address that is added again has the later logical time.
-        let spec = with(
-            &spec,
-            &AddressOverrides::from_spec(&spec).with_address(addr("10.1.0.5/16"), 9),
-        );
-        assert_eq!(
-            addresses_of(&spec),
-            ["10.1.0.5/16 Some(9)", "10.3.0.9/24 Some(7)"]
-        );
-        let spec = with(
-            &spec,
-            &AddressOverrides::from_spec(&spec).without_address(&spec, addr("10.3.0.9/24").ip()),
-        );
-        let spec = with(
-            &spec,
-            &AddressOverrides::from_spec(&spec).without_address(&spec, addr("10.1.0.5/16").ip()),
-        );
-        assert!(addresses_of(&spec).is_empty());
+        let addresses = change(spec, |old, _| old.with_address(first, 9));
+        assert_eq!(addresses, ["10.1.0.5/16 Some(9)", "10.3.0.9/24 Some(7)"]);
+        change(spec, |old, spec| old.without_address(spec, second.ip()));
+        assert!(change(spec, |old, spec| old.without_address(spec, first.ip())).is_empty());
     }
 
     #[test]

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
-use super::address_set::{AddressSet, address_at, block_of, offset};
+use crate::admission::address_set::{AddressSet, address_at, block_of, offset};
+use crate::admission::{OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
 use crate::cluster::record;
 use crate::{AppNet, NodeAddr, Result};
 
@@ -32,31 +32,6 @@ pub(crate) struct RangeOwner {
     pub(crate) generation: u32,
     /// Whether the node has created the cluster.
     pub(crate) is_founder: bool,
-}
-
-/// Requests addresses from their owner.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RangeRequest {
-    /// The generation of the requested owner. A node that replaces it owns other addresses.
-    pub generation: u32,
-    /// Unique among all requests of the sender.
-    pub request_id: u64,
-    /// The network of the requested addresses.
-    pub net: AppNet,
-    /// The number of requested addresses.
-    pub count: u32,
-}
-
-/// All requests of a node, published as one record.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct RangeRequests {
-    /// The highest id in use so far.
-    pub last_id: u64,
-    /// Open requests by the requested owner.
-    pub open: BTreeMap<NodeAddr, RangeRequest>,
 }
 
 impl RangeRequests {
@@ -85,31 +60,6 @@ impl RangeRequests {
         let open = self.open.get(&owner);
         request_id <= self.last_id && open.is_none_or(|request| request.request_id != request_id)
     }
-}
-
-/// The answer to a [`RangeRequest`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RangeGrant {
-    /// The generation of the receiver.
-    pub generation: u32,
-    /// The id of the request.
-    pub request_id: u64,
-    /// First and last granted address. `None` if the owner has no free address.
-    pub range: Option<(Ipv4Addr, Ipv4Addr)>,
-}
-
-/// The addresses that a node owns, and its transfers in progress.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct OwnedRanges {
-    /// Owned addresses by /16. A missing /16 belongs to the node that created the cluster.
-    pub owned: BTreeMap<AppNet, AddressSet>,
-    /// This node's requests to other nodes.
-    pub requests: RangeRequests,
-    /// This node's grants by receiver. They are deleted when the receiver has accepted them.
-    pub grants: BTreeMap<NodeAddr, RangeGrant>,
 }
 
 /// Returns the first and last assignable offset of a network.

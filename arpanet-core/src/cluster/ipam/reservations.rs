@@ -3,17 +3,18 @@
 //! A reservation is a claim with a reserved container name. The container that later uses the address claims it with the
 //! same logical time, and does not conflict with the reservation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use super::address::address_held_error;
 use super::overrides;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, NodeInner, record};
 use crate::runtime::NetRequest;
-use crate::{AppAddr, AppNet, Claim, ContainerName, Error, ErrorKind, NodeAddr, Result};
+use crate::{AppAddr, AppNet, Claim, ContainerName, Error, NodeAddr, Result};
 
 /// The container name in claims for reserved addresses.
-pub(crate) const RESERVATION_NAME: &str = "reserved";
+const RESERVATION_NAME: &str = "reserved";
 
 /// Whether a claim is a reservation of the local node.
 fn is_reservation(local_node: NodeAddr, claim: &Claim) -> bool {
@@ -37,15 +38,19 @@ impl NodeView {
         self.ipam.reserved.extend(reservations);
     }
 
-    /// Returns the record keys of all reservations.
-    pub(crate) fn reservation_keys(&self) -> BTreeSet<String> {
-        let name: Option<ContainerName> = RESERVATION_NAME.parse().ok();
-        self.ipam
-            .reserved
-            .keys()
-            .zip(name.iter().cycle())
-            .map(|(addr, name)| record::claim_key(addr.ip(), name))
+    /// Returns the claims of all reservations, by record key.
+    pub(crate) fn reservation_claims(&self, local_node: NodeAddr) -> BTreeMap<String, Claim> {
+        let reserved = self.ipam.reserved.keys();
+        reserved
+            .filter_map(|addr| self.reservation_claim(local_node, *addr))
+            .map(|claim| (record::claim_key(claim.addr.ip(), &claim.container), claim))
             .collect()
+    }
+
+    fn reservation_claim(&self, local_node: NodeAddr, addr: AppAddr) -> Option<Claim> {
+        let logical_time = *self.ipam.reserved.get(&addr)?;
+        let name = RESERVATION_NAME.parse().ok()?;
+        Some(Claim::new(addr, local_node, name, logical_time))
     }
 
     /// Returns the claim that takes precedence over `claim`, ignoring this node's reservation of the address.
@@ -89,8 +94,8 @@ impl Cluster {
     /// it over. If this node has reserved the address already, nothing changes.
     ///
     /// # Errors
-    /// - [`ErrorKind::Conflict`] if a container has the address, or the network overlaps another one
-    /// - [`ErrorKind::Exhausted`] if the network has no free address
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if a container has the address, or the network overlaps another one
+    /// - [`Exhausted`](crate::ErrorKind::Exhausted) if the network has no free address
     /// - errors of discovery and of the store
     ///
     /// After an error, nothing is reserved.
@@ -153,7 +158,7 @@ impl Cluster {
     /// Returns a /16 that overlaps no network in use.
     ///
     /// # Errors
-    /// [`ErrorKind::Exhausted`] if there is none.
+    /// [`Exhausted`](crate::ErrorKind::Exhausted) if there is none.
     pub fn find_free_network(&self) -> Result<AppNet> {
         self.node.view().find_free_network()
     }
@@ -161,30 +166,16 @@ impl Cluster {
     /// Checks that no other node has a container in the network.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] with the name of such a container.
+    /// [`Conflict`](crate::ErrorKind::Conflict) with the name of such a container.
     pub fn check_unused_by_other_nodes(&self, net: AppNet) -> Result<()> {
-        let view = self.node.view();
-        let conflict = view
-            .records
-            .claims()
-            .find(|claim| claim.node != self.node.addr && net.contains(claim.addr.ip()));
-        match conflict {
-            None => Ok(()),
-            Some(claim) => Err(Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "the network {net} is used by {} on node {}",
-                    claim.container, claim.node
-                ),
-            )
-            .with_hint("remove that container first")),
-        }
+        let is_user = |claim: &Claim| claim.node != self.node.addr && net.contains(claim.addr.ip());
+        self.node.view().check_unused(net, is_user)
     }
 
     /// Checks that a network does not overlap a different one that has a name or a container.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] with the other network.
+    /// [`Conflict`](crate::ErrorKind::Conflict) with the other network.
     pub fn check_no_overlap(&self, net: AppNet) -> Result<()> {
         self.node.view().check_no_overlap(net)
     }
@@ -232,25 +223,9 @@ impl NodeView {
     }
 
     fn reservation_conflict(&self, local_node: NodeAddr, addr: AppAddr) -> Option<Error> {
-        let claim = Claim::new(
-            addr,
-            local_node,
-            RESERVATION_NAME.parse().ok()?,
-            self.ipam.reserved.get(&addr).copied()?,
-        );
+        let claim = self.reservation_claim(local_node, addr)?;
         let winner = self.records.superseded_by(&claim)?;
-        (winner.node != local_node).then(|| {
-            Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "the address {} is held by {} on node {}",
-                    addr.ip(),
-                    winner.container,
-                    winner.node
-                ),
-            )
-            .with_hint("choose another address, or specify only the network")
-        })
+        (winner.node != local_node).then(|| address_held_error(winner))
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::admission::AdmissionPolicy;
+use crate::admission::{AdmissionPolicy, Membership};
 use crate::cluster::{NodeInner, record};
 use crate::discovery::MemberState;
 use crate::roster::{NodePublicKey, Role, Roster, RosterEntry};
@@ -13,27 +13,34 @@ use crate::{Discovery, Error, ErrorKind, NodeAddr, Result};
 
 /// Admits nodes by the roster. Other members can reject an admission.
 #[derive(Debug)]
-pub(crate) struct RosterAdmissionPolicy {
+struct RosterAdmissionPolicy {
     role: Role,
     local_node: NodeAddr,
     discovery: Arc<dyn Discovery>,
 }
 
 impl RosterAdmissionPolicy {
-    pub(crate) fn new(role: Role, local_node: NodeAddr, discovery: Arc<dyn Discovery>) -> Self {
-        Self {
-            role,
-            local_node,
-            discovery,
-        }
-    }
-
     async fn is_down(&self, node: NodeAddr) -> Result<bool> {
         let members = self.discovery.members().await?;
         Ok(members
             .iter()
             .find(|member| member.node == node)
             .is_none_or(|member| member.state == MemberState::Down))
+    }
+
+    /// Checks that another node may take the address of `holder`: only on request, and only if the holder is down.
+    async fn check_replaceable(&self, holder: &RosterEntry, replace: bool) -> Result<()> {
+        let (state, hint) = match self.is_down(holder.node).await? {
+            true if replace => return Ok(()),
+            true => (
+                "down",
+                "replace the node, which is down, with --replace, or choose another address",
+            ),
+            false => ("alive", "choose another address"),
+        };
+        let RosterEntry { node, name, .. } = holder;
+        let message = format!("the address {node} is held by {name}, which is {state}");
+        Err(Error::new(ErrorKind::AlreadyExists, message).with_hint(hint))
     }
 
     /// Whether a record of the node has arrived here.
@@ -43,49 +50,6 @@ impl RosterAdmissionPolicy {
             Some(Change::Snapshot(records)) => records.keys().any(|(owner, _)| *owner == node),
             _ => false,
         })
-    }
-}
-
-/// The result of comparing a joining node with the roster.
-enum AdmissionDecision {
-    /// The node is in the roster already, with the same key, name and role.
-    AlreadyMember,
-    /// The node can join with this entry.
-    Admit(RosterEntry),
-    /// Another node has the address. The address of a dead node can be taken over.
-    AddressTaken(RosterEntry),
-    /// Another node has the name.
-    NameTaken(RosterEntry),
-}
-
-fn decide(roster: &Roster, mut joining_node: RosterEntry) -> AdmissionDecision {
-    let logical_time =
-        record::next_logical_time(roster.entries().map(|entry| entry.logical_time).max());
-    if let Some(other) = roster
-        .by_name(&joining_node.name)
-        .filter(|entry| entry.node != joining_node.node)
-    {
-        return AdmissionDecision::NameTaken(other.clone());
-    }
-    joining_node.logical_time = logical_time;
-    joining_node.removed = false;
-    match roster.entry(joining_node.node) {
-        None => {
-            joining_node.generation = 1;
-            AdmissionDecision::Admit(joining_node)
-        }
-        Some(holder) if holder.removed => {
-            joining_node.generation = holder.generation.saturating_add(1);
-            AdmissionDecision::Admit(joining_node)
-        }
-        Some(holder) if holder.public_key == joining_node.public_key => {
-            if holder.name == joining_node.name && holder.role == joining_node.role {
-                return AdmissionDecision::AlreadyMember;
-            }
-            joining_node.generation = holder.generation.saturating_add(1);
-            AdmissionDecision::Admit(joining_node)
-        }
-        Some(holder) => AdmissionDecision::AddressTaken(holder.clone()),
     }
 }
 
@@ -105,41 +69,27 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
             ));
         }
         let roster = self.discovery.roster().await?;
-        let entry = match decide(&roster, joining_node.clone()) {
-            AdmissionDecision::AlreadyMember => return Ok(roster),
-            AdmissionDecision::Admit(entry) => entry,
-            AdmissionDecision::NameTaken(other) => {
-                return Err(Error::new(
-                    ErrorKind::AlreadyExists,
-                    format!("the name {} is held by node {}", other.name, other.node),
-                )
+        if let Some(other) = roster.by_name(&joining_node.name)
+            && other.node != joining_node.node
+        {
+            let message = format!("the name {} is held by node {}", other.name, other.node);
+            return Err(Error::new(ErrorKind::AlreadyExists, message)
                 .with_hint("choose another name with --name"));
+        }
+        if let Some(holder) = roster.holder(joining_node.node) {
+            if holder.public_key != joining_node.public_key {
+                self.check_replaceable(holder, replace).await?;
+            } else if holder.name == joining_node.name && holder.role == joining_node.role {
+                return Ok(roster);
             }
-            AdmissionDecision::AddressTaken(holder) => {
-                let is_down = self.is_down(holder.node).await?;
-                if !(replace && is_down) {
-                    return Err(Error::new(
-                        ErrorKind::AlreadyExists,
-                        format!(
-                            "the address {} is held by {}, which is {}",
-                            holder.node,
-                            holder.name,
-                            if is_down { "down" } else { "alive" }
-                        ),
-                    )
-                    .with_hint(if is_down {
-                        "replace the node, which is down, with --replace, or choose another address"
-                    } else {
-                        "choose another address"
-                    }));
-                }
-                let mut entry = joining_node;
-                entry.generation = holder.generation.saturating_add(1);
-                entry.logical_time = record::next_logical_time(
-                    roster.entries().map(|entry| entry.logical_time).max(),
-                );
-                entry
-            }
+        }
+        let previous = roster.entry(joining_node.node);
+        let latest = roster.entries().map(|entry| entry.logical_time).max();
+        let entry = RosterEntry {
+            generation: previous.map_or(1, |previous| previous.generation.saturating_add(1)),
+            logical_time: record::next_logical_time(latest),
+            removed: false,
+            ..joining_node
         };
         self.discovery.admit(entry).await?;
         self.discovery.roster().await
@@ -166,7 +116,13 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
 }
 
 impl NodeInner {
-    pub(crate) fn admission_policy(&self, role: Role) -> RosterAdmissionPolicy {
-        RosterAdmissionPolicy::new(role, self.addr, Arc::clone(&self.discovery))
+    /// Starts to admit other nodes, or replaces the keys that they receive.
+    pub(super) async fn serve_admission(&self, membership: &Membership) -> Result<()> {
+        let policy = RosterAdmissionPolicy {
+            role: membership.local_node.role,
+            local_node: self.addr,
+            discovery: Arc::clone(&self.discovery),
+        };
+        self.admission.serve(membership, Arc::new(policy)).await
     }
 }

@@ -1,7 +1,5 @@
 //! Rotation of the cluster key and the cluster password.
 
-use std::sync::Arc;
-
 use tokio::sync::MutexGuard;
 
 use super::Lifecycle;
@@ -118,24 +116,15 @@ impl NodeInner {
         keys: &ClusterKeys,
         mut lifecycle: MutexGuard<'_, Lifecycle>,
     ) -> Result<bool> {
-        let Lifecycle::Up {
-            served_keys: served,
-            ..
-        } = &mut *lifecycle
-        else {
+        let Lifecycle::Up { served_keys, .. } = &mut *lifecycle else {
             return Ok(false);
         };
         let Some(membership) = self.membership.current() else {
             return Ok(false);
         };
-        if served != keys {
-            self.admission
-                .serve(
-                    &membership,
-                    Arc::new(self.admission_policy(membership.local_node.role)),
-                )
-                .await?;
-            *served = keys.clone();
+        if served_keys != keys {
+            self.serve_admission(&membership).await?;
+            *served_keys = keys.clone();
             tracing::info!(id = keys.key.id, "the cluster key was rotated");
         }
         Ok(true)

@@ -10,8 +10,7 @@ mod startup;
 use tokio::task::AbortHandle;
 
 pub(super) use self::membership_writer::MembershipWriter;
-use super::Cluster;
-use crate::admission::{ClusterKeys, Membership};
+use crate::admission::ClusterKeys;
 
 /// Whether the node is in a cluster.
 #[derive(Debug, Default)]
@@ -23,13 +22,4 @@ pub(crate) enum Lifecycle {
         /// The keys that the admission layer uses.
         served_keys: ClusterKeys,
     },
-}
-
-impl Cluster {
-    /// Returns the membership, or `None` while this node is not in a cluster. The store may receive the latest change a
-    /// moment later.
-    pub async fn membership(&self) -> Option<Membership> {
-        let current = self.node.membership.current();
-        current.map(|membership| (*membership).clone())
-    }
 }

@@ -2,15 +2,24 @@
 
 use std::time::Duration;
 
-use super::startup::StartMode;
+use crate::admission::{NodeInfo, Password, Seed};
 use crate::cluster::NodeInner;
 use crate::{ErrorKind, Result};
 
+/// The arguments of [`Cluster::join`](crate::Cluster::join).
+#[derive(Debug)]
+pub(super) struct JoinParams<'a> {
+    pub(super) password: &'a Password,
+    pub(super) info: NodeInfo,
+    pub(super) seed: Seed,
+    pub(super) replace: bool,
+}
+
 /// The rollback of one startup step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RollbackStep {
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RollbackStep<'a> {
     /// Asks the seed to withdraw the admission, while other nodes do not know this node yet.
-    WithdrawAdmission,
+    WithdrawAdmission(&'a JoinParams<'a>),
     ClearStore,
     ResetOverlay,
     StopOverlay,
@@ -23,17 +32,17 @@ pub(crate) enum RollbackStep {
 
 impl NodeInner {
     /// Runs the rollback steps in reverse order, and continues after errors.
-    pub(crate) async fn roll_back(&self, mode: &StartMode<'_>, steps: Vec<RollbackStep>) {
+    pub(super) async fn roll_back(&self, steps: Vec<RollbackStep<'_>>) {
         for step in steps.into_iter().rev() {
-            if let Err(error) = self.run_step(mode, step).await {
+            if let Err(error) = self.run_step(step).await {
                 tracing::warn!(?step, %error, "could not undo a step of a failed startup");
             }
         }
     }
 
-    async fn run_step(&self, mode: &StartMode<'_>, step: RollbackStep) -> Result<()> {
+    async fn run_step(&self, step: RollbackStep<'_>) -> Result<()> {
         match step {
-            RollbackStep::WithdrawAdmission => self.withdraw_admission(mode).await,
+            RollbackStep::WithdrawAdmission(join) => self.withdraw_admission(join).await,
             RollbackStep::ClearStore => self.store.clear().await,
             RollbackStep::ResetOverlay => self.overlay.reset().await,
             RollbackStep::StopOverlay => self.overlay.stop().await,
@@ -58,18 +67,9 @@ impl NodeInner {
     }
 
     /// Withdraws an admission that this node cannot use, so that its address is free for the next attempt.
-    async fn withdraw_admission(&self, mode: &StartMode<'_>) -> Result<()> {
-        let StartMode::Join {
-            password,
-            role,
-            seed,
-            ..
-        } = mode
-        else {
-            return Ok(());
-        };
-        let info = self.node_info(*role);
-        match self.admission.withdraw(password, &info, *seed).await {
+    async fn withdraw_admission(&self, join: &JoinParams<'_>) -> Result<()> {
+        let (password, seed) = (join.password, join.seed);
+        match self.admission.withdraw(password, &join.info, seed).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
             result => result.map(drop),
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
-use super::rollback::RollbackStep;
+use super::rollback::{JoinParams, RollbackStep};
 use crate::admission::{Membership, NodeInfo, Password, Seed};
 use crate::cluster::record::{self, NodeRecord};
 use crate::cluster::{Cluster, NodeInner, SubsystemContext};
@@ -18,23 +18,10 @@ use crate::{Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 const SEED_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How a node starts.
-pub(crate) enum StartMode<'a> {
+enum StartMode<'a> {
     Boot(&'a Password),
-    Join {
-        password: &'a Password,
-        role: Role,
-        seed: Seed,
-        replace: bool,
-    },
+    Join(JoinParams<'a>),
     Resume(Box<Membership>),
-}
-
-impl StartMode<'_> {
-    /// Whether the node resumes. If that fails, its state is kept for another attempt. A new member removes all state
-    /// instead.
-    const fn is_resume(&self) -> bool {
-        matches!(self, Self::Resume(_))
-    }
 }
 
 /// Adds the failed step to an error. Kind and hint stay the same.
@@ -79,13 +66,13 @@ impl Cluster {
                 "a node can join only as a server or client",
             ));
         }
-        self.start(StartMode::Join {
+        let join = JoinParams {
             password,
-            role,
+            info: self.node.node_info(role),
             seed,
             replace,
-        })
-        .await
+        };
+        self.start(StartMode::Join(join)).await
     }
 
     /// Starts with a stored membership. This needs no password, and no other node has to be reachable.
@@ -114,7 +101,7 @@ impl Cluster {
                 Ok(())
             }
             Err(error) => {
-                self.node.roll_back(&mode, rollback).await;
+                self.node.roll_back(rollback).await;
                 Err(error)
             }
         }
@@ -122,41 +109,18 @@ impl Cluster {
 }
 
 impl NodeInner {
-    pub(super) fn node_info(&self, role: Role) -> NodeInfo {
+    fn node_info(&self, role: Role) -> NodeInfo {
         NodeInfo::new(self.addr, self.name.clone(), role).advertise(self.advertise)
     }
 
-    async fn obtain_membership(&self, mode: &StartMode<'_>) -> Result<Membership> {
-        match mode {
-            StartMode::Boot(password) => {
-                self.admission
-                    .create_cluster(password, &self.node_info(Role::Boot))
-                    .await
-            }
-            StartMode::Join {
-                password,
-                role,
-                seed,
-                replace,
-            } => {
-                self.admission
-                    .join(password, &self.node_info(*role), *seed, *replace)
-                    .await
-            }
-            StartMode::Resume(membership) => Ok((**membership).clone()),
-        }
-    }
-
     /// Waits until the seed is reachable: its records must have arrived, and its overlay must respond.
-    async fn wait_for_seed(&self, password: &Password, role: Role, seed: Seed) -> Result<()> {
+    async fn wait_for_seed(&self, join: &JoinParams<'_>) -> Result<()> {
+        let (password, seed) = (join.password, join.seed);
         let result = tokio::time::timeout(SEED_TIMEOUT, self.wait_for_seed_record(seed.node));
         if let Ok(result) = result.await {
             result?;
         } else {
-            let seen_by_seed = self
-                .admission
-                .withdraw(password, &self.node_info(role), seed)
-                .await;
+            let seen_by_seed = self.admission.withdraw(password, &join.info, seed).await;
             return Err(udp_unreachable_error(seed, seen_by_seed));
         }
         self.overlay.wait_reachable(seed.node, SEED_TIMEOUT).await
@@ -189,12 +153,7 @@ impl NodeInner {
         if !self.discovery.capabilities().records {
             return Ok(true);
         }
-        let node_record: Option<NodeRecord> = self
-            .view()
-            .records
-            .get(seed, record::NODE_KEY)
-            .and_then(|node_record| record::decode(&node_record.value));
-        let Some(node_record) = node_record else {
+        let Some(node_record) = self.view().records.node_record(seed) else {
             return Ok(false);
         };
         for (layer, local, remote) in [
@@ -215,67 +174,65 @@ impl NodeInner {
 /// Describes a seed that is reachable over TCP but not over UDP. `seen_by_seed` is whether the seed has received packets of
 /// this node.
 fn udp_unreachable_error(seed: Seed, seen_by_seed: Result<bool>) -> Error {
-    let (ip, port) = (seed.endpoint.ip(), seed.endpoint.port());
-    let admitted = format!("the seed {} admitted this node over tcp, but", seed.node);
-    let (message, hint) = match seen_by_seed {
+    let (node, ip, port) = (seed.node, seed.endpoint.ip(), seed.endpoint.port());
+    let silence = format!("nothing from {ip} port {port}/udp arrives here");
+    let seconds = SEED_TIMEOUT.as_secs();
+    let problem = match seen_by_seed {
         // UDP is blocked in both directions, or this node stopped sending because it received no answer.
-        Ok(false) => (
-            format!(
-                "{admitted} nothing from {ip} port {port}/udp arrives here, and the seed does not see this node"
-            ),
-            format!("allow UDP in both directions between this host and {ip} port {port}"),
-        ),
-        Ok(true) => (
-            format!(
-                "{admitted} nothing from {ip} port {port}/udp arrives here, while the seed sees this node"
-            ),
-            format!("allow UDP from {ip} port {port} to this host"),
-        ),
-        Err(_) => (
-            format!(
-                "{admitted} no UDP packets from {ip} port {port} arrived within {} s",
-                SEED_TIMEOUT.as_secs()
-            ),
-            format!("allow UDP in both directions between this host and {ip} port {port}"),
-        ),
+        Ok(false) => format!("{silence}, and the seed does not see this node"),
+        Ok(true) => format!("{silence}, while the seed sees this node"),
+        Err(_) => format!("no UDP packets from {ip} port {port} arrived within {seconds} s"),
     };
+    let hint = match seen_by_seed {
+        Ok(true) => format!("allow UDP from {ip} port {port} to this host"),
+        _ => format!("allow UDP in both directions between this host and {ip} port {port}"),
+    };
+    let message = format!("the seed {node} admitted this node over tcp, but {problem}");
     Error::new(ErrorKind::Timeout, message).with_hint(format!(
         "{hint}; to find where packets are dropped, run on both hosts: tcpdump -ni any udp port {port}"
     ))
 }
 
 /// Runs the startup steps. Adds the rollback of each step to `rollback` before the step begins.
-async fn run_startup_steps(
+async fn run_startup_steps<'a>(
     node: &Arc<NodeInner>,
-    mode: &StartMode<'_>,
-    rollback: &mut Vec<RollbackStep>,
+    mode: &'a StartMode<'a>,
+    rollback: &mut Vec<RollbackStep<'a>>,
 ) -> Result<Lifecycle> {
-    let is_resuming = mode.is_resume();
+    // After a failure, a resuming node keeps its state for another attempt. A new member removes it.
+    let is_resuming = matches!(mode, StartMode::Resume(_));
     node.progress("checking this host");
     node.overlay
         .preflight(node.addr)
         .await
         .step_context("prepare this host")?;
-    node.progress(match mode {
-        StartMode::Boot(_) => "creating the cluster",
-        StartMode::Join { .. } => "authenticating with the seed",
-        StartMode::Resume(_) => "resuming the cluster membership",
-    });
-    let membership = node
-        .obtain_membership(mode)
-        .await
-        .step_context(match mode {
-            StartMode::Boot(_) => "create a cluster",
-            StartMode::Join { .. } => "join the cluster",
-            StartMode::Resume(_) => "resume the cluster membership",
-        })?;
+    let membership = match mode {
+        StartMode::Boot(password) => {
+            node.progress("creating the cluster");
+            node.admission
+                .create_cluster(password, &node.node_info(Role::Boot))
+                .await
+                .step_context("create a cluster")?
+        }
+        StartMode::Join(join) => {
+            node.progress("authenticating with the seed");
+            node.admission
+                .join(join.password, &join.info, join.seed, join.replace)
+                .await
+                .step_context("join the cluster")?
+        }
+        StartMode::Resume(membership) => {
+            node.progress("resuming the cluster membership");
+            (**membership).clone()
+        }
+    };
 
     if !is_resuming {
         rollback.push(RollbackStep::ClearStore);
     }
-    if matches!(mode, StartMode::Join { .. }) {
+    if let StartMode::Join(join) = mode {
         // A withdrawal needs the identity from the store, so it must run before the store is cleared.
-        rollback.push(RollbackStep::WithdrawAdmission);
+        rollback.push(RollbackStep::WithdrawAdmission(join));
     }
     // Waits for a write of the previous session.
     node.membership.idle().await;
@@ -320,7 +277,7 @@ async fn run_startup_steps(
         .await
         .step_context("start discovery")?;
     // From now on, the node can remove itself from the cluster.
-    rollback.retain(|step| *step != RollbackStep::WithdrawAdmission);
+    rollback.retain(|step| !matches!(step, RollbackStep::WithdrawAdmission(_)));
     if node.discovery.capabilities().records {
         let node_record = record::encode(&NodeRecord {
             version: node.version.clone(),
@@ -351,15 +308,9 @@ async fn run_startup_steps(
         .await
         .step_context("watch the cluster")?;
     let remaining_steps = async {
-        if let StartMode::Join {
-            password,
-            role,
-            seed,
-            ..
-        } = mode
-        {
+        if let StartMode::Join(join) = mode {
             node.progress("connecting to the seed over the overlay");
-            node.wait_for_seed(password, *role, *seed)
+            node.wait_for_seed(join)
                 .await
                 .step_context("connect to the seed over the overlay")?;
         }
@@ -367,11 +318,11 @@ async fn run_startup_steps(
             .start_after_overlay(is_resuming)
             .await
             .step_context("start discovery over the overlay")?;
-        let context = SubsystemContext::new(
-            membership.clone(),
-            Arc::clone(&node.discovery),
-            node.events.clone(),
-        );
+        let context = SubsystemContext {
+            membership: membership.clone(),
+            discovery: Arc::clone(&node.discovery),
+            events: node.events.clone(),
+        };
         for (index, subsystem) in node.subsystems.iter().enumerate() {
             rollback.push(RollbackStep::StopSubsystem(index));
             node.progress(format!("starting {}", subsystem.name()));
@@ -393,11 +344,7 @@ async fn run_startup_steps(
             .await
             .step_context("register the node")?;
         rollback.push(RollbackStep::StopAdmission);
-        node.admission
-            .serve(
-                &membership,
-                Arc::new(node.admission_policy(membership.local_node.role)),
-            )
+        node.serve_admission(&membership)
             .await
             .step_context("serve admission requests")
     };

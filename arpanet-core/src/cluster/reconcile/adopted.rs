@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{AppliedState, desired_state};
 use crate::cluster::node_view::NodeView;
-use crate::cluster::privileges::attachment_ip;
 use crate::cluster::{NodeInner, record};
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::AttachAddr;
@@ -28,15 +27,12 @@ fn adopted_claims(
             return None;
         };
         let key = record::claim_key(addr.ip(), container);
-        let known_time = view
-            .records
-            .claim(local_node, &key)
-            .map(|claim| claim.logical_time);
-        let logical_time = known_time.unwrap_or_else(|| view.records.next_logical_time());
-        Some((
-            key,
-            Claim::new(*addr, local_node, container.clone(), logical_time),
-        ))
+        let logical_time = match view.records.claim(local_node, &key) {
+            Some(known) => known.logical_time,
+            None => view.records.next_logical_time(),
+        };
+        let claim = Claim::new(*addr, local_node, container.clone(), logical_time);
+        Some((key, claim))
     });
     claims.collect()
 }
@@ -53,12 +49,7 @@ fn adopted_instances(
         .filter(|instance| {
             let mut attached = attached.iter();
             attached.any(|(container, addr)| {
-                desired_state::is_instance_of(
-                    local_node,
-                    container,
-                    attachment_ip(local_node, *addr),
-                    instance,
-                )
+                desired_state::is_instance_of(local_node, container, addr.ip(local_node), instance)
             })
         })
         .collect()
@@ -110,7 +101,7 @@ impl NodeInner {
 impl AppliedState {
     /// Returns the addresses that an earlier process has attached, and this one has not attached again.
     fn adopted_attachments(&self) -> Attachments {
-        let attached = self.attached.iter().flatten();
+        let attached = self.attached.iter();
         let remaining = attached.filter(|(_, namespace)| namespace.is_none());
         remaining.map(|(key, _)| key.clone()).collect()
     }
@@ -118,8 +109,6 @@ impl AppliedState {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::discovery::Record;
 
@@ -133,24 +122,13 @@ mod tests {
         let local_node: NodeAddr = "0.2".parse().unwrap();
         let mut view = NodeView::default();
         let w1 = attached("w1", "10.1.0.5/16");
-        let made = adopted_claims(&view, local_node, &w1);
-        assert_eq!(
-            made["claim/10.1.0.5/w1"].logical_time,
-            view.records.next_logical_time()
-        );
-        let claim = Claim::new(
-            "10.1.0.5/16".parse().unwrap(),
-            local_node,
-            "w1".parse().unwrap(),
-            4,
-        );
-        let value: Bytes = record::encode(&claim).unwrap();
-        let key = "claim/10.1.0.5/w1".to_owned();
-        view.records.insert(local_node, key, Record::new(value));
-        assert_eq!(
-            adopted_claims(&view, local_node, &w1)["claim/10.1.0.5/w1"].logical_time,
-            4
-        );
+        let key = "claim/10.1.0.5/w1";
+        let mut claim = adopted_claims(&view, local_node, &w1)[key].clone();
+        assert_eq!(claim.logical_time, view.records.next_logical_time());
+        claim.logical_time = 4;
+        let record = Record::new(record::encode(&claim).unwrap());
+        view.records.insert(local_node, key.to_owned(), record);
+        assert_eq!(adopted_claims(&view, local_node, &w1)[key].logical_time, 4);
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! Reconciles the containers of this host: claims, attached addresses, DNS servers and registered instances.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::desired_state::{self, DesiredContainer};
 use super::{AppliedState, ReconcileReport};
-use crate::cluster::ipam::{RESERVATION_NAME, is_reservation_key};
-use crate::cluster::privileges::{attachment_ip, is_privileged};
+use crate::cluster::ipam::is_reservation_key;
+use crate::cluster::privileges::is_privileged;
 use crate::cluster::{ClusterEvent, NodeInner, record};
 use crate::discovery::Instance;
 use crate::overlay::{AttachAddr, Attachment};
 use crate::runtime::ContainerState;
-use crate::{AppAddr, Claim, ContainerName, InstanceId, Result};
+use crate::{Claim, ContainerName, InstanceId, Result};
 
 impl NodeInner {
     pub(crate) async fn reconcile_containers(
@@ -24,27 +24,13 @@ impl NodeInner {
         }
         let containers_known = self.runtime.is_none() || self.view().containers_known;
         if !containers_known {
-            report
-                .other_errors
-                .extend(self.republish_adopted(applied).await.err());
+            report.add_result(self.republish_adopted(applied).await);
         } else if !std::mem::replace(&mut applied.containers_were_known, true) {
             self.update_monitored_containers(applied);
             self.wait_for_first_results().await;
         }
         self.remove_failed_containers(report).await;
-        let desired = {
-            let view = self.view();
-            desired_state::desired_containers(
-                self.addr,
-                view.containers.values(),
-                |container| view.should_receive_traffic(self.addr, container),
-                || view.records.next_logical_time(),
-                |addr, key| {
-                    let reserved = view.ipam.reserved.get(&addr).copied();
-                    reserved.or_else(|| Some(view.records.claim(self.addr, key)?.logical_time))
-                },
-            )
-        };
+        let desired = desired_state::desired_containers(&self.view(), self.addr);
         self.release_stale(applied, &desired, containers_known, report)
             .await;
         self.claim_reservations(applied, report).await;
@@ -63,12 +49,10 @@ impl NodeInner {
     }
 
     async fn load_attachments(&self, applied: &mut AppliedState) -> Result<()> {
-        if applied.attached.is_none() {
-            let attached = match self.overlay.capabilities().attach {
-                true => self.overlay.attached().await?,
-                false => Vec::new(),
-            };
-            applied.attached = Some(attached.into_iter().map(|key| (key, None)).collect());
+        if !applied.attachments_loaded && self.overlay.capabilities().attach {
+            let attached = self.overlay.attached().await?;
+            applied.attached = attached.into_iter().map(|key| (key, None)).collect();
+            applied.attachments_loaded = true;
         }
         Ok(())
     }
@@ -89,11 +73,11 @@ impl NodeInner {
                 .await;
             self.detach_stale_addresses(applied, desired, report).await;
         }
-        let mut claims: BTreeSet<String> = self.view().reservation_keys();
+        let mut claims = self.view().reservation_claims(self.addr);
         claims.extend(
             desired
                 .iter()
-                .flat_map(|container| container.claims.keys().cloned()),
+                .flat_map(|container| container.claims.clone()),
         );
         let mut stale: BTreeSet<String> = applied.claims.keys().cloned().collect();
         stale.extend(
@@ -103,7 +87,7 @@ impl NodeInner {
                 .cloned(),
         );
         stale.retain(|key| containers_known || is_reservation_key(key));
-        for key in stale.into_iter().filter(|key| !claims.contains(key)) {
+        for key in stale.into_iter().filter(|key| !claims.contains_key(key)) {
             match self.discovery.retract(&key).await {
                 Ok(()) => {
                     applied.claims.remove(&key);
@@ -124,13 +108,8 @@ impl NodeInner {
             .flat_map(|container| container.instances.keys().cloned())
             .collect();
         instances.extend(self.view().registrations.keys().cloned());
-        let stale: Vec<InstanceId> = applied
-            .instances
-            .keys()
-            .filter(|id| !instances.contains(*id))
-            .cloned()
-            .collect();
-        for id in stale {
+        let registered: BTreeSet<_> = applied.instances.keys().cloned().collect();
+        for id in &registered - &instances {
             match self.discovery.deregister(&id).await {
                 Ok(()) => {
                     applied.instances.remove(&id);
@@ -153,14 +132,8 @@ impl NodeInner {
                 addrs.map(|addr| (container.name.clone(), addr))
             })
             .collect();
-        let attached: Vec<(ContainerName, AttachAddr)> = applied
-            .attached
-            .iter()
-            .flat_map(BTreeMap::keys)
-            .filter(|key| !addrs.contains(key))
-            .cloned()
-            .collect();
-        for key in attached {
+        let attached: BTreeSet<_> = applied.attached.keys().cloned().collect();
+        for key in &attached - &addrs {
             if let Err(error) = self.detach_address(applied, &key).await {
                 report.release_errors.insert(key.0, error);
             }
@@ -176,9 +149,7 @@ impl NodeInner {
         key: &(ContainerName, AttachAddr),
     ) -> Result<()> {
         self.overlay.detach(&key.0, key.1).await?;
-        if let Some(attached) = &mut applied.attached {
-            attached.remove(key);
-        }
+        applied.attached.remove(key);
         self.resolvers.mark_unknown(&key.0);
         Ok(())
     }
@@ -269,9 +240,7 @@ impl NodeInner {
         container: &DesiredContainer,
         addr: AttachAddr,
     ) -> Result<()> {
-        let Some(attached) = &mut applied.attached else {
-            return Ok(());
-        };
+        let attached = &mut applied.attached;
         let key = (container.name.clone(), addr);
         let namespace = Some(container.namespace.clone());
         if attached.get(&key) == Some(&namespace) {
@@ -284,7 +253,7 @@ impl NodeInner {
         if is_privileged(addr) {
             self.emit(ClusterEvent::Privileged {
                 container: container.name.clone(),
-                ip: attachment_ip(self.addr, addr),
+                ip: addr.ip(self.addr),
             });
         }
         Ok(())
@@ -336,26 +305,11 @@ impl NodeInner {
     }
 
     /// Publishes a claim for each reserved address.
-    pub(crate) async fn claim_reservations(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
-        let Ok(name) = RESERVATION_NAME.parse::<ContainerName>() else {
-            return;
-        };
-        let reserved: Vec<(AppAddr, u64)> = {
-            let view = self.view();
-            let reserved = view.ipam.reserved.iter();
-            reserved
-                .map(|(addr, logical_time)| (*addr, *logical_time))
-                .collect()
-        };
-        for (addr, logical_time) in reserved {
-            let key = record::claim_key(addr.ip(), &name);
-            let claim = Claim::new(addr, self.addr, name.clone(), logical_time);
+    async fn claim_reservations(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
+        let claims = self.view().reservation_claims(self.addr);
+        for (key, claim) in claims {
             if let Err(error) = self.publish_claim(applied, &key, &claim).await {
-                report.reservation_errors.insert(addr, error);
+                report.reservation_errors.insert(claim.addr, error);
             }
         }
     }

@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 
 use crate::addr::PluginBlock;
 use crate::cluster::ipam::{ADDRESSES_LABEL, effective_addresses};
+use crate::cluster::node_view::NodeView;
 use crate::cluster::record;
 use crate::discovery::{Health, Instance};
 use crate::overlay::{AttachAddr, NetNamespace};
 use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest, PullPolicy};
-use crate::{AppAddr, Claim, ContainerName, InstanceId, NodeAddr};
+use crate::{Claim, ContainerName, InstanceId, NodeAddr};
 
 /// The label that stores the logical time of a container's claims.
 pub(crate) const LOGICAL_TIME_LABEL: &str = "arpanet.logical-time";
@@ -95,17 +96,10 @@ pub(crate) fn is_instance_of(
 
 /// Returns the desired state of all containers that have not exited.
 ///
-/// `receives_traffic` decides whether the instances are healthy. `known_time` returns the logical time of an existing claim,
-/// which the claim keeps.
-pub(crate) fn desired_containers<'a>(
-    local_node: NodeAddr,
-    containers: impl IntoIterator<Item = &'a Container>,
-    receives_traffic: impl Fn(&Container) -> bool,
-    next_logical_time: impl Fn() -> u64,
-    known_time: impl Fn(AppAddr, &str) -> Option<u64>,
-) -> Vec<DesiredContainer> {
-    containers
-        .into_iter()
+/// Existing claims and reservations keep their logical time.
+pub(crate) fn desired_containers(view: &NodeView, local_node: NodeAddr) -> Vec<DesiredContainer> {
+    view.containers
+        .values()
         .filter(|container| !matches!(container.state, ContainerState::Exited { .. }))
         .filter_map(|container| {
             let mut desired = DesiredContainer {
@@ -116,7 +110,7 @@ pub(crate) fn desired_containers<'a>(
                 plugin: container.spec.plugin,
                 instances: BTreeMap::new(),
             };
-            let health = match receives_traffic(container) {
+            let health = match view.should_receive_traffic(local_node, container) {
                 true => Health::Passing,
                 false => Health::Critical,
             };
@@ -129,8 +123,9 @@ pub(crate) fn desired_containers<'a>(
                 let key = record::claim_key(addr.ip(), &container.name);
                 let logical_time = added_time
                     .or(label_time)
-                    .or_else(|| known_time(addr, &key))
-                    .unwrap_or_else(&next_logical_time);
+                    .or_else(|| view.ipam.reserved.get(&addr).copied())
+                    .or_else(|| Some(view.records.claim(local_node, &key)?.logical_time))
+                    .unwrap_or_else(|| view.records.next_logical_time());
                 desired.claims.insert(
                     key,
                     Claim::new(addr, local_node, container.name.clone(), logical_time),
@@ -183,17 +178,10 @@ mod tests {
             .addr("10.1.0.5/16".parse().unwrap())
             .label(LOGICAL_TIME_LABEL, "7");
         assert!(is_made_from(&created, &requested));
-        assert!(is_made_from(
-            &created,
-            &requested.clone().pull(PullPolicy::Always)
-        ));
-        assert!(!is_made_from(
-            &created,
-            &ContainerSpec::command(["httpd"]).net("10.2.0.0/16".parse().unwrap())
-        ));
-        assert!(!is_made_from(
-            &created,
-            &ContainerSpec::command(["nginx"]).net("10.1.0.0/16".parse().unwrap())
-        ));
+        assert!(is_made_from(&created, &requested.pull(PullPolicy::Always)));
+        for (command, net) in [("httpd", "10.2.0.0/16"), ("nginx", "10.1.0.0/16")] {
+            let other = ContainerSpec::command([command]).net(net.parse().unwrap());
+            assert!(!is_made_from(&created, &other));
+        }
     }
 }

@@ -72,17 +72,9 @@ async fn ready<K: Ord + Clone, V: Clone>(watch: Option<&Watch<K, V>>) {
     }
 }
 
-/// Waits until the keys change.
-async fn keys_changed(keys: Option<&mut watch::Receiver<ClusterKeys>>) {
-    match keys {
-        Some(keys) => {
-            if keys.changed().await.is_err() {
-                // Discovery has stopped, so its other watches end, too.
-                std::future::pending().await
-            }
-        }
-        None => std::future::pending().await,
-    }
+/// Waits until the keys change. Returns `None` if they cannot change any more.
+async fn keys_changed(keys: Option<&mut watch::Receiver<ClusterKeys>>) -> Option<()> {
+    keys?.changed().await.ok()
 }
 
 /// Applies all available changes. Returns `false` if the watch is closed.
@@ -105,7 +97,7 @@ impl WatchedSources {
             () = self.members.ready() => Ok(()),
             () = ready(self.records.as_ref()) => Ok(()),
             watch = self.containers.ready() => watch,
-            () = keys_changed(self.keys.as_mut()) => Ok(()),
+            Some(()) = keys_changed(self.keys.as_mut()) => Ok(()),
             () = self.wake_reconciler.notified() => Ok(()),
         }
     }
@@ -192,9 +184,7 @@ impl NodeInner {
         let (assignment_errors, waiting) = self.assign_requested_addresses().await;
         let mut report = self.reconcile().await;
         self.view().record_container_addresses();
-        report
-            .other_errors
-            .extend(self.save_current_ipam_state().err());
+        report.add_result(self.save_current_ipam_state());
         let describe = |(name, error): (&ContainerName, &Error)| match error.hint() {
             None => format!("container {name}: {error}"),
             Some(hint) => format!("container {name}: {error} ({hint})"),

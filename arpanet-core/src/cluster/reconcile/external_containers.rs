@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::NodeInner;
-use crate::cluster::ipam::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
+use crate::cluster::ipam::{AddressOverrides, effective_addresses};
 use crate::cluster::node_view::NodeView;
 use crate::runtime::{Container, ContainerState, NetRequest};
 use crate::{AppNet, ContainerName, Error, ErrorKind, Result};
@@ -101,7 +101,7 @@ impl NodeInner {
     async fn assign_requested_addresses_of(&self, name: &ContainerName) -> Result<bool> {
         let runtime = self.runtime()?;
         // The known state can be older than the container's label.
-        let mut container = runtime.inspect(name).await?;
+        let container = runtime.inspect(name).await?;
         let nets = self.view().unassigned_nets(&container)?;
         for net in &nets {
             self.view().check_no_overlap(*net)?;
@@ -122,15 +122,8 @@ impl NodeInner {
             }
             overrides
         };
-        if AddressOverrides::from_spec(&container.spec) != overrides {
-            runtime
-                .set_label(name, ADDRESSES_LABEL, overrides.to_label())
-                .await?;
-            container = runtime.inspect(name).await?;
-        }
-        let mut view = self.view();
-        view.containers.insert(name.clone(), container);
-        view.finish_assignment(new_ips);
+        self.store_overrides(container, &overrides).await?;
+        self.view().finish_assignment(new_ips);
         Ok(true)
     }
 }

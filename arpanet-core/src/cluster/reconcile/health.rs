@@ -1,12 +1,10 @@
 //! Selects the containers whose health is checked, and reports changes of their health.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use tokio::time::Instant;
 
 use super::AppliedState;
-use crate::cluster::node_view::NodeView;
 use crate::cluster::{ClusterEvent, NodeInner};
 use crate::health::ContainerHealth;
 use crate::overlay::AttachAddr;
@@ -16,7 +14,7 @@ use crate::{ContainerName, NodeAddr};
 impl AppliedState {
     /// Returns the lowest address that a container is attached to.
     fn lowest_address(&self, local_node: NodeAddr, name: &ContainerName) -> Option<Ipv4Addr> {
-        let attached = self.attached.iter().flat_map(BTreeMap::keys);
+        let attached = self.attached.keys();
         let addrs = attached.filter(|(container, _)| container == name);
         let ips = addrs.filter_map(|(_, addr)| match addr {
             AttachAddr::Application(addr) => (!self.has_lost(name, *addr)).then(|| addr.ip()),
@@ -29,32 +27,21 @@ impl AppliedState {
 impl NodeInner {
     /// Selects the containers to check: those that run and have an address.
     pub(crate) fn update_monitored_containers(&self, applied: &AppliedState) {
-        let mut view = self.view();
-        let NodeView {
-            containers,
-            checks: scheduler,
-            ..
-        } = &mut *view;
-        let monitored = containers.values().filter_map(|container| {
+        let view = &mut *self.view();
+        let monitored = view.containers.values().filter_map(|container| {
             let running = container.state == ContainerState::Running;
             let is_monitored = running && !container.spec.checks.is_empty();
             let ip = is_monitored.then(|| applied.lowest_address(self.addr, &container.name));
             Some((container, ip.flatten()?))
         });
-        if scheduler.set_containers(Instant::now(), monitored) {
+        if view.checks.set_containers(Instant::now(), monitored) {
             self.checks_changed.notify_one();
         }
     }
 
     /// Emits an event for each container whose health has changed.
     pub(crate) fn report_health_changes(&self, applied: &mut AppliedState) {
-        let current = {
-            let view = self.view();
-            let running = view.containers.values();
-            running
-                .filter_map(|container| Some((container.name.clone(), view.health(container)?)))
-                .collect::<BTreeMap<_, _>>()
-        };
+        let current = self.view().health_by_container();
         for (container, health) in &current {
             let is_changed = match applied.reported_health.get(container) {
                 Some(previous) => !previous.has_same_state(health),

@@ -10,14 +10,14 @@ mod ranges;
 mod resolvers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 
 use bytes::Bytes;
 
 pub(super) use self::desired_state::{LOGICAL_TIME_LABEL, is_made_from};
 pub(super) use self::resolvers::ContainerResolvers;
-use super::ipam::OwnedRanges;
 use super::{ClusterEvent, NodeInner, record};
-use crate::admission::ClusterKeys;
+use crate::admission::{ClusterKeys, OwnedRanges};
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace, PeerSpec};
@@ -40,8 +40,9 @@ pub(crate) struct AppliedState {
     pub(crate) containers_were_known: bool,
     /// Whether the instances of adopted containers have been registered again.
     pub(crate) adopted_instances_registered: bool,
-    /// `None` until the overlay has returned the attachments of an earlier process.
-    pub(crate) attached: Option<BTreeMap<(ContainerName, AttachAddr), Option<NetNamespace>>>,
+    /// Whether the overlay has returned the attachments of an earlier process.
+    attachments_loaded: bool,
+    pub(crate) attached: BTreeMap<(ContainerName, AttachAddr), Option<NetNamespace>>,
     pub(crate) claims: BTreeMap<String, Option<Bytes>>,
     pub(crate) instances: BTreeMap<InstanceId, Option<Instance>>,
     pub(crate) lost_addresses: BTreeSet<(ContainerName, AppAddr)>,
@@ -73,8 +74,8 @@ pub(crate) struct ReconcileReport {
 }
 
 impl ReconcileReport {
-    fn add_result(&mut self, report: Result<()>) {
-        self.other_errors.extend(report.err());
+    fn add_result(&mut self, result: Result<()>) {
+        self.other_errors.extend(result.err());
     }
 
     pub(crate) fn is_ok(&self) -> bool {
@@ -117,52 +118,29 @@ impl NodeInner {
         view.allocator.may_need_share |= !members.is_empty();
         applied.shared_records_current &= members.is_empty();
         applied.pending_nodes.extend(members);
-        applied
-            .pending_nodes
-            .extend(view.records.take_changed_nodes());
-        applied.flat_addresses_current &= !view.records.take_claims_changed();
-        applied.shared_records_current &= !view.records.take_shared_records_changed();
+        let changes = &mut view.records.changes;
+        applied.pending_nodes.append(&mut changes.nodes);
+        applied.flat_addresses_current &= !take(&mut changes.claims);
+        applied.shared_records_current &= !take(&mut changes.shared_records);
     }
 
     async fn reconcile_peers(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
         let pending: Vec<NodeAddr> = applied.pending_nodes.iter().copied().collect();
         let needs_announcement = self.overlay.capabilities().announcements;
-        let (desired_peers, removed_peers): (BTreeMap<NodeAddr, _>, BTreeMap<NodeAddr, _>) = {
+        let mut peers: Vec<(NodeAddr, Option<PeerSpec>)> = {
             let view = self.view();
-            pending
-                .iter()
-                .filter(|node| **node != self.addr)
+            let others = pending.iter().filter(|node| **node != self.addr);
+            others
                 .map(|node| (*node, view.peer_spec(*node, needs_announcement)))
-                .partition(|(_, peer)| peer.is_some())
+                .collect()
         };
+        // Removals come last, so that an address which moves to another peer keeps a route.
+        peers.sort_by_key(|(_, peer)| peer.is_none());
         let mut failed = BTreeSet::new();
-        for (node, peer) in desired_peers {
-            let Some(peer) = peer.filter(|peer| applied.peers.get(&node) != Some(peer)) else {
-                continue;
-            };
-            match self.overlay.connect(peer.clone()).await {
-                Ok(()) => {
-                    applied.peers.insert(node, peer);
-                }
-                Err(error) => {
-                    failed.insert(node);
-                    let error = error.context(format!("could not connect to node {node}"));
-                    report.other_errors.push(error);
-                }
-            }
-        }
-        for node in removed_peers.into_keys() {
-            if !applied.peers.contains_key(&node) {
-                continue;
-            }
-            match self.overlay.remove_peer(node).await {
-                Ok(()) => {
-                    applied.peers.remove(&node);
-                }
-                Err(error) => {
-                    failed.insert(node);
-                    report.other_errors.push(error);
-                }
+        for (node, peer) in peers {
+            if let Err(error) = self.apply_peer(applied, node, peer).await {
+                failed.insert(node);
+                report.other_errors.push(error);
             }
         }
         self.connected_peers.send_if_modified(|connected| {
@@ -179,9 +157,31 @@ impl NodeInner {
             self.report_member_state(applied, *node, report).await;
         }
         applied.pending_nodes = failed;
-        self.reconcile_flat_addresses(applied, report).await;
-        self.reconcile_roster(applied, report).await;
+        report.add_result(self.reconcile_flat_addresses(applied).await);
+        report.add_result(self.reconcile_roster(applied).await);
         self.reconcile_keys(applied, report).await;
+    }
+
+    async fn apply_peer(
+        &self,
+        applied: &mut AppliedState,
+        node: NodeAddr,
+        peer: Option<PeerSpec>,
+    ) -> Result<()> {
+        match peer {
+            _ if applied.peers.get(&node) == peer.as_ref() => {}
+            Some(peer) => {
+                let result = self.overlay.connect(peer.clone()).await;
+                result
+                    .map_err(|error| error.context(format!("could not connect to node {node}")))?;
+                applied.peers.insert(node, peer);
+            }
+            None => {
+                self.overlay.remove_peer(node).await?;
+                applied.peers.remove(&node);
+            }
+        }
+        Ok(())
     }
 
     /// Emits an event if a member's state has changed, and reconnects a member that has returned.
@@ -205,34 +205,26 @@ impl NodeInner {
         }
     }
 
-    async fn reconcile_flat_addresses(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
+    async fn reconcile_flat_addresses(&self, applied: &mut AppliedState) -> Result<()> {
         if applied.flat_addresses_current {
-            return;
+            return Ok(());
         }
         let flat_addresses = self.view().records.flat_addresses();
         if applied.flat_addresses != flat_addresses {
-            match self.overlay.allow_flat(&flat_addresses).await {
-                Ok(()) => applied.flat_addresses = flat_addresses,
-                Err(error) => {
-                    report.other_errors.push(error);
-                    return;
-                }
-            }
+            self.overlay.allow_flat(&flat_addresses).await?;
+            applied.flat_addresses = flat_addresses;
         }
         applied.flat_addresses_current = true;
+        Ok(())
     }
 
     /// Stores a changed roster immediately, because the node needs it to resume.
-    async fn reconcile_roster(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
+    async fn reconcile_roster(&self, applied: &mut AppliedState) -> Result<()> {
         if applied.roster_current {
-            return;
+            return Ok(());
         }
         let Ok(roster) = self.discovery.roster().await else {
-            return;
+            return Ok(());
         };
         {
             let mut view = self.view();
@@ -241,20 +233,12 @@ impl NodeInner {
                 view.allocator.needs_update = true;
             }
         }
-        if roster == applied.roster {
+        let context = |error: Error| error.context("could not store the roster");
+        if roster == applied.roster || self.membership.save_roster(&roster).map_err(context)? {
+            applied.roster = roster;
             applied.roster_current = true;
-            return;
         }
-        match self.membership.save_roster(&roster) {
-            Ok(true) => {
-                applied.roster = roster;
-                applied.roster_current = true;
-            }
-            Ok(false) => {}
-            Err(error) => report
-                .other_errors
-                .push(error.context("could not store the roster")),
-        }
+        Ok(())
     }
 
     /// Publishes records that do not belong to a single node. Replica nodes publish all of them, and other nodes update

@@ -1,5 +1,7 @@
 //! Stores this node's ranges, requests and grants, and then publishes them.
 
+use std::mem::take;
+
 use super::{AppliedState, ReconcileReport};
 use crate::Result;
 use crate::cluster::NodeInner;
@@ -17,8 +19,8 @@ impl NodeInner {
         let changed = {
             let mut view = self.view();
             let view = &mut *view;
-            view.allocator.may_need_share |= view.records.take_nets_changed();
-            if view.records.take_ranges_changed()
+            view.allocator.may_need_share |= take(&mut view.records.changes.nets);
+            if take(&mut view.records.changes.ranges)
                 || view.allocator.needs_update
                 || view.allocator.may_need_share
             {
@@ -68,12 +70,8 @@ impl NodeInner {
                 applied.range_records.insert(key.clone(), value.clone());
             }
         }
-        let stale: Vec<String> = applied
-            .range_records
-            .keys()
-            .filter(|key| records.iter().all(|(current, _)| current != *key))
-            .cloned()
-            .collect();
+        let mut stale: Vec<String> = applied.range_records.keys().cloned().collect();
+        stale.retain(|key| records.iter().all(|(current, _)| current != key));
         for key in stale {
             self.discovery.retract(&key).await?;
             applied.range_records.remove(&key);

@@ -146,18 +146,15 @@ impl NodeInner {
             return Ok(());
         }
         let is_attached = |addr: &AttachAddr| {
-            let attached = applied.attached.as_ref();
-            let namespace = attached.and_then(|attached| attached.get(&(name.clone(), *addr)));
+            let namespace = applied.attached.get(&(name.clone(), *addr));
             namespace.is_some_and(|namespace| namespace.as_ref() == Some(&container.namespace))
         };
         let addrs: BTreeSet<AttachAddr> = container.attach_addrs().filter(is_attached).collect();
-        match addrs.is_empty() {
-            true => self.set_resolver_target(name, ResolverTarget::EngineDefault),
-            false => self.set_resolver_target(
-                name,
-                ResolverTarget::Router(container.namespace.clone(), addrs),
-            ),
-        }
+        let target = match addrs.is_empty() {
+            true => ResolverTarget::EngineDefault,
+            false => ResolverTarget::Router(container.namespace.clone(), addrs),
+        };
+        self.set_resolver_target(name, target)
     }
 
     fn set_resolver_target(&self, name: &ContainerName, target: ResolverTarget) -> Result<()> {
@@ -209,14 +206,8 @@ impl NodeInner {
     ) {
         let desired: BTreeSet<&ContainerName> =
             desired.iter().map(|container| &container.name).collect();
-        let stale: Vec<ContainerName> = {
-            let entries = self.resolvers.entries();
-            let names = entries.keys();
-            names
-                .filter(|name| !desired.contains(name))
-                .cloned()
-                .collect()
-        };
+        let mut stale: Vec<ContainerName> = self.resolvers.entries().keys().cloned().collect();
+        stale.retain(|name| !desired.contains(name));
         for name in stale {
             if let Err(error) = self.set_resolver_target(&name, ResolverTarget::EngineDefault) {
                 report.release_errors.insert(name, error);

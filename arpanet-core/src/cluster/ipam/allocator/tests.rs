@@ -12,8 +12,8 @@ const MAX_RECORD_BYTES: usize = 16 * 1024;
 /// The private state of a node.
 #[derive(Default)]
 struct TestNodeState {
-    holdings: IpamState,
-    ranges: AllocatorState,
+    ipam: IpamState,
+    allocator: AllocatorState,
 }
 
 /// A cluster in which records arrive everywhere at once, so that all nodes share one view.
@@ -51,11 +51,11 @@ impl TestCluster {
     /// Runs `action` with the state of one node.
     fn run_on<R>(&mut self, index: usize, action: impl FnOnce(&mut NodeView, NodeAddr) -> R) -> R {
         let (node, state) = &mut self.nodes[index];
-        swap(&mut self.view.ipam, &mut state.holdings);
-        swap(&mut self.view.allocator, &mut state.ranges);
+        swap(&mut self.view.ipam, &mut state.ipam);
+        swap(&mut self.view.allocator, &mut state.allocator);
         let result = action(&mut self.view, *node);
-        swap(&mut self.view.ipam, &mut state.holdings);
-        swap(&mut self.view.allocator, &mut state.ranges);
+        swap(&mut self.view.ipam, &mut state.ipam);
+        swap(&mut self.view.allocator, &mut state.allocator);
         result
     }
 
@@ -64,7 +64,7 @@ impl TestCluster {
         for index in 0..self.nodes.len() {
             self.run_on(index, NodeView::update_ranges);
             let (node, state) = &self.nodes[index];
-            let records = state.holdings.ranges.to_records().unwrap();
+            let records = state.ipam.ranges.to_records().unwrap();
             let stale: Vec<String> = self
                 .view
                 .records
@@ -138,7 +138,7 @@ async fn a_thousand_nodes_share_a_network_with_small_records() {
         cluster.longest_record
     );
     for (node, state) in &cluster.nodes {
-        let records = state.holdings.ranges.to_records().unwrap();
+        let records = state.ipam.ranges.to_records().unwrap();
         assert!(records.len() <= 2, "{node} has {} records", records.len());
         assert!(records.iter().all(|(_, value)| value.len() < 100), "{node}");
     }

@@ -1,37 +1,13 @@
 //! Reserving container addresses.
-#![allow(clippy::unwrap_used)]
 
-use std::sync::Arc;
-
-use arpanet_core::admission::{Password, Seed};
-use arpanet_core::roster::Role;
 use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::{AppAddr, Cluster, ErrorKind, NodeAddr};
-use arpanet_testkit::simulation::World;
+use arpanet_core::{AppAddr, ErrorKind};
 
-fn node(world: &World, addr: &str) -> Cluster {
-    let addr: NodeAddr = addr.parse().unwrap();
-    Cluster::builder()
-        .node(addr)
-        .overlay(Arc::new(world.overlay(addr)))
-        .discovery(Arc::new(world.discovery(addr)))
-        .runtime(Arc::new(world.runtime(addr)))
-        .admission(Arc::new(world.admission(addr)))
-        .build()
-        .unwrap()
-}
+use crate::fixtures::three_nodes;
 
 #[tokio::test(start_paused = true)]
 async fn reserves_only_free_addresses() {
-    let world = World::new(1);
-    let (one, two) = (node(&world, "0.1"), node(&world, "0.2"));
-    let password = Password::new("Apples").unwrap();
-    one.boot(&password).await.unwrap();
-    let seed = Seed::new(one.local_node(), world.endpoint("0.1"));
-    two.join(&password, Role::Server, seed, false)
-        .await
-        .unwrap();
-    world.settle().await;
+    let (world, [one, two, _client]) = three_nodes().await;
     let held: AppAddr = "10.1.0.5/16".parse().unwrap();
     two.run(&ContainerSpec::command(["httpd"]).addr(held))
         .await
@@ -42,7 +18,7 @@ async fn reserves_only_free_addresses() {
     let refused = one.reserve(net, Some(held.ip())).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     assert!(refused.to_string().contains("0.2"), "{refused}");
-    // Its own container's is asked for again when that is restarted.
+    // Docker requests the address again when it restarts the container.
     assert_eq!(two.reserve(net, Some(held.ip())).await.unwrap(), held);
     let first = one.reserve(net, None).await.unwrap();
     let second = one.reserve(net, None).await.unwrap();
@@ -52,12 +28,12 @@ async fn reserves_only_free_addresses() {
     let outside = one.reserve(net, Some("10.2.0.5".parse().unwrap())).await;
     assert_eq!(outside.unwrap_err().kind(), ErrorKind::InvalidInput);
 
-    let crossing = one.check_no_overlap("10.1.7.0/24".parse().unwrap());
-    assert_eq!(crossing.unwrap_err().kind(), ErrorKind::Conflict);
+    let overlapping = one.check_no_overlap("10.1.7.0/24".parse().unwrap());
+    assert_eq!(overlapping.unwrap_err().kind(), ErrorKind::Conflict);
     one.check_no_overlap(net).unwrap();
     let used = one.check_unused_by_other_nodes(net).unwrap_err();
     assert_eq!(used.kind(), ErrorKind::Conflict);
-    // What is held for a container to come uses it, too.
+    // A reservation also counts as a use of the network.
     world.settle().await;
     two.check_unused_by_other_nodes(net).unwrap_err();
     for addr in [first, second] {

@@ -1,39 +1,23 @@
 //! Agents that start while their container engine is not available. Running containers keep their addresses and services.
-#![allow(clippy::unwrap_used)]
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::overlay::Overlay;
-use arpanet_core::runtime::{ContainerSpec, RestartPolicy, Runtime};
-use arpanet_core::{Cluster, ContainerName, ErrorKind};
+use arpanet_core::runtime::{ContainerSpec, Runtime};
+use arpanet_core::{Cluster, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-fn name(text: &str) -> ContainerName {
-    text.parse().unwrap()
+use crate::fixtures::{name, net, password, received, restarting, resume_node, web_in};
+
+fn web(container: &str) -> ContainerSpec {
+    restarting(web_in(container, net()))
 }
 
-fn web(text: &str) -> ContainerSpec {
-    let mut spec = ContainerSpec::command(["httpd"])
-        .named(name(text))
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80);
-    spec.restart = RestartPolicy::Always;
-    spec
-}
-
-async fn attached(world: &World, at: &str) -> Vec<String> {
+async fn attached_names(world: &World, at: &str) -> Vec<String> {
     let attached = world.overlay(at).attached().await.unwrap();
     attached.iter().map(|(name, _)| name.to_string()).collect()
-}
-
-async fn resume_node(world: &World, at: &str) -> Cluster {
-    let membership = world.store(at).load().unwrap().unwrap();
-    let cluster = world.cluster(at);
-    cluster.resume(membership).await.unwrap();
-    world.settle().await;
-    cluster
 }
 
 /// Returns the address of a container on `on`, as found by 0.1.
@@ -62,7 +46,7 @@ async fn running_containers_keep_their_addresses_without_the_engine() {
     world.kill_agent("0.2");
     nodes[1] = resume_node(&world, "0.2").await;
     let events = nodes[1].events();
-    assert_eq!(attached(&world, "0.2").await, ["w1", "w2"]);
+    assert_eq!(attached_names(&world, "0.2").await, ["w1", "w2"]);
     // Other nodes can reach the container only while its claim is published.
     for _ in 0..5 {
         world.ping(("0.1", "c1"), at).await.unwrap();
@@ -73,7 +57,7 @@ async fn running_containers_keep_their_addresses_without_the_engine() {
     let error = nodes[1].run(&web("w3")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     world.remove_external("0.2", &name("w2"));
-    assert_eq!(attached(&world, "0.2").await, ["w1"]);
+    assert_eq!(attached_names(&world, "0.2").await, ["w1"]);
 
     world.start_engine("0.2");
     world.settle().await;
@@ -92,11 +76,10 @@ async fn warns_once_and_connects_when_the_engine_starts() {
     world.stop_engine("0.1");
     let cluster = world.cluster("0.1");
     let mut events = cluster.events();
-    let password = arpanet_core::admission::Password::new("Apples").unwrap();
-    cluster.boot(&password).await.unwrap();
+    cluster.boot(&password("Apples")).await.unwrap();
     world.settle().await;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let warnings = std::iter::from_fn(|| events.try_recv().ok()).filter(
+    let warnings = received(&mut events).filter(
         |event| matches!(event, ClusterEvent::Warning { message } if message.contains("engine")),
     );
     assert_eq!(warnings.count(), 1);
@@ -116,5 +99,5 @@ async fn warns_once_and_connects_when_the_engine_starts() {
     world.start_engine("0.1");
     world.settle().await;
     assert!(world.lookup("0.1", "web").is_empty());
-    assert!(attached(&world, "0.1").await.is_empty());
+    assert!(attached_names(&world, "0.1").await.is_empty());
 }

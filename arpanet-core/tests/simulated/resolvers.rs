@@ -1,33 +1,16 @@
 //! DNS servers of containers: attached containers use the router.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 
-use arpanet_core::admission::Password;
-use arpanet_core::runtime::{ContainerSpec, ExecOutput, ExecSpec, NetRequest};
-use arpanet_core::{Cluster, ContainerName, NodeAddr, Runtime};
+use arpanet_core::runtime::{ContainerSpec, ExecOutput, ExecSpec};
+use arpanet_core::{Cluster, ContainerName, Runtime};
 use arpanet_testkit::simulation::World;
 
-fn node(world: &World) -> Cluster {
-    let addr: NodeAddr = "0.1".parse().unwrap();
-    Cluster::builder()
-        .node(addr)
-        .domain("example")
-        .overlay(Arc::new(world.overlay(addr)))
-        .discovery(Arc::new(world.discovery(addr)))
-        .runtime(Arc::new(world.runtime(addr)))
-        .admission(Arc::new(world.admission(addr)))
-        .store(Arc::new(world.store(addr)))
-        .build()
-        .unwrap()
-}
+use crate::fixtures::{boot, builder, net, request};
 
-async fn boot(world: &World) -> Cluster {
-    let cluster = node(world);
-    let password = Password::new("Apples").unwrap();
-    cluster.boot(&password).await.unwrap();
-    world.settle().await;
-    cluster
+fn node(world: &World) -> Cluster {
+    let builder = builder(world, "0.1").runtime(Arc::new(world.runtime("0.1")));
+    builder.domain("example").build().unwrap()
 }
 
 fn plain(name: &str) -> ContainerSpec {
@@ -61,8 +44,8 @@ const ROUTER: &str = "169.254.1.1\n";
 #[tokio::test(start_paused = true)]
 async fn containers_use_the_router_after_every_restart() {
     let world = World::new(7);
-    let cluster = boot(&world).await;
-    let c1 = start(&world, &plain("c1").net("10.1.0.0/16".parse().unwrap())).await;
+    let cluster = boot(&world, node(&world)).await;
+    let c1 = start(&world, &plain("c1").net(net())).await;
     assert_eq!(servers(&world, &c1).await, ROUTER);
     world.runtime("0.1").stop(&c1).await.unwrap();
     world.settle().await;
@@ -74,7 +57,7 @@ async fn containers_use_the_router_after_every_restart() {
     let membership = cluster.membership().await.unwrap();
     world.kill_agent("0.1");
     drop(cluster);
-    let c2 = start(&world, &plain("c2").net("10.1.0.0/16".parse().unwrap())).await;
+    let c2 = start(&world, &plain("c2").net(net())).await;
     assert_eq!(servers(&world, &c2).await, "");
     let cluster = node(&world);
     cluster.resume(membership).await.unwrap();
@@ -87,16 +70,16 @@ async fn containers_use_the_router_after_every_restart() {
 #[tokio::test(start_paused = true)]
 async fn detached_containers_get_their_own_resolvers_back() {
     let world = World::new(7);
-    let cluster = boot(&world).await;
+    let cluster = boot(&world, node(&world)).await;
     let c1 = start(&world, &plain("c1")).await;
-    let with_dns = plain("c2").net("10.1.0.0/16".parse().unwrap());
+    let with_dns = plain("c2").net(net());
     let c3 = start(&world, &with_dns.clone().named("c3".parse().unwrap())).await;
     let mut with_dns = with_dns;
     with_dns.dns.push("192.0.2.1".parse().unwrap());
     let c2 = start(&world, &with_dns).await;
     assert_eq!(servers(&world, &c1).await, "");
     assert_eq!(servers(&world, &c2).await, "192.0.2.1\n");
-    let net = NetRequest::Net("10.2.0.0/16".parse().unwrap());
+    let net = request("10.2.0.0/16");
     let addr = cluster.attach(&c1, net).await.unwrap();
     world.settle().await;
     assert_eq!(servers(&world, &c1).await, ROUTER);

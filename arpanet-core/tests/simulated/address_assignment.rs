@@ -1,33 +1,20 @@
 //! Address assignment in 1,000 random scenarios with partitions, restarts, removed and new nodes. No two containers ever get
 //! the same address.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use arpanet_core::admission::{Password, Seed};
+use arpanet_core::admission::Seed;
 use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::random::SeededRng;
 use arpanet_core::roster::Role;
-use arpanet_core::runtime::{ContainerSpec, RestartPolicy};
+use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{AppNet, Cluster, ErrorKind, NodeAddr};
 use arpanet_testkit::simulation::World;
 use tokio::sync::broadcast::Receiver;
 
-fn password() -> Password {
-    Password::new("Apples").unwrap()
-}
-
-/// A container that restarts with its host.
-fn container_in(name: String, net: AppNet) -> ContainerSpec {
-    let mut spec = ContainerSpec::command(["httpd"])
-        .named(name.parse().unwrap())
-        .net(net)
-        .service("web".parse().unwrap(), 80);
-    spec.restart = RestartPolicy::Always;
-    spec
-}
+use crate::fixtures::{net, password, restarting, stored, web_in};
 
 /// A simulated cluster and its history.
 struct AssignmentScenario {
@@ -44,17 +31,17 @@ struct AssignmentScenario {
 impl AssignmentScenario {
     async fn new(seed: u64) -> Self {
         let world = World::new(seed);
-        let mut dice = SeededRng::new(seed);
-        world.set_delay(Duration::from_millis(dice.below(20)));
+        let mut rng = SeededRng::new(seed);
+        world.set_delay(Duration::from_millis(rng.below(20)));
         // Small networks run out of addresses. In large ones, every node has a range.
-        let prefix = [16, 24, 27, 28][dice.below(4) as usize];
+        let prefix = [16, 24, 27, 28][rng.below(4) as usize];
         let mut case = Self {
             seed,
             world,
             net: format!("10.1.0.0/{prefix}").parse().unwrap(),
             nodes: BTreeMap::new(),
             events: Vec::new(),
-            rng: dice,
+            rng,
             container_count: 0,
             assigned: 0,
         };
@@ -68,10 +55,12 @@ impl AssignmentScenario {
         let node = NodeAddr::from_index(index).unwrap();
         let cluster = self.world.cluster(node);
         match self.nodes.keys().next().copied() {
-            None => cluster.boot(&password()).await.unwrap(),
+            None => cluster.boot(&password("Apples")).await.unwrap(),
             Some(seed) => {
                 let seed = Seed::new(seed, self.world.endpoint(seed));
-                let result = cluster.join(&password(), Role::Server, seed, false).await;
+                let result = cluster
+                    .join(&password("Apples"), Role::Server, seed, false)
+                    .await;
                 result.unwrap();
             }
         }
@@ -86,7 +75,7 @@ impl AssignmentScenario {
 
     fn next_spec(&mut self) -> ContainerSpec {
         self.container_count += 1;
-        container_in(format!("w{}", self.container_count), self.net)
+        restarting(web_in(&format!("w{}", self.container_count), self.net))
     }
 
     /// Runs a container on each of two nodes at the same time.
@@ -117,7 +106,7 @@ impl AssignmentScenario {
         let pause = self.rng.below(3_000);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         self.world.power_on(node);
-        let membership = self.world.store(node).load().unwrap().unwrap();
+        let membership = stored(&self.world, node);
         let cluster = self.world.cluster(node);
         self.events.push(cluster.events());
         cluster.resume(membership).await.unwrap();
@@ -190,8 +179,7 @@ impl AssignmentScenario {
         let spec = self.next_spec();
         let result = self.nodes[&node].run(&spec).await;
         assert!(
-            result.as_ref().is_ok_and(|_| true)
-                || result.as_ref().unwrap_err().kind() == ErrorKind::Exhausted,
+            result.is_ok() || result.as_ref().unwrap_err().kind() == ErrorKind::Exhausted,
             "seed {}: {result:?}",
             self.seed
         );
@@ -200,7 +188,7 @@ impl AssignmentScenario {
 }
 
 async fn run_seeds(from: u64) {
-    let mut given = 0;
+    let mut assigned = 0;
     for seed in from..from + 250 {
         let mut case = AssignmentScenario::new(seed).await;
         for _ in 0..6 {
@@ -212,10 +200,10 @@ async fn run_seeds(from: u64) {
                 case.random_step().await;
             }
         }
-        given += case.check_unique_addresses().await;
+        assigned += case.check_unique_addresses().await;
     }
     // Most attempts must succeed.
-    assert!(given > 250, "{given}");
+    assert!(assigned > 250, "{assigned}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,7 +229,7 @@ async fn assigns_unique_addresses_in_seeds_750_to_999() {
 #[tokio::test(start_paused = true)]
 async fn only_known_networks_have_free_addresses_without_their_owner() {
     let (world, nodes) = World::with_clusters(3).await;
-    let shared: AppNet = "10.1.0.0/16".parse().unwrap();
+    let shared: AppNet = net();
     let result = nodes[1]
         .create_network("shop".parse().unwrap(), Some(shared))
         .await;
@@ -250,10 +238,10 @@ async fn only_known_networks_have_free_addresses_without_their_owner() {
     world.cut("0.1");
     world.settle().await;
     // All nodes got a share of this network when it was created.
-    let mut spec = container_in("w1".to_owned(), shared);
+    let mut spec = web_in("w1", shared);
     nodes[1].run(&spec).await.unwrap();
     // This network is new, and the owner of its addresses is unreachable.
-    spec = container_in("w2".to_owned(), "10.2.0.0/16".parse().unwrap());
+    spec = web_in("w2", "10.2.0.0/16");
     let error = nodes[2].run(&spec).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("0.1"), "{error}");

@@ -1,60 +1,25 @@
 //! External containers, which other clients of the engine have created. Also tests reservations and drained nodes.
-#![allow(clippy::unwrap_used)]
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use arpanet_core::addr::PluginBlock;
 use arpanet_core::cluster::ClusterEvent;
-use arpanet_core::overlay::{AttachAddr, Overlay};
-use arpanet_core::runtime::{ContainerSpec, EngineHealth, NetRequest, RestartPolicy, Runtime};
-use arpanet_core::{AppAddr, AppNet, Cluster, ContainerName, ErrorKind};
+use arpanet_core::overlay::AttachAddr;
+use arpanet_core::runtime::{ContainerSpec, EngineHealth, NetRequest, Runtime};
+use arpanet_core::{AppAddr, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-fn net() -> AppNet {
-    "10.1.0.0/16".parse().unwrap()
-}
+use crate::fixtures::{attached, lookup_ips, name, net, received, restarting, resume_node, web_in};
 
-fn name(text: &str) -> ContainerName {
-    text.parse().unwrap()
-}
-
-fn web(text: &str) -> ContainerSpec {
-    let mut spec = ContainerSpec::command(["httpd"])
-        .named(name(text))
-        .net(net())
-        .service("web".parse().unwrap(), 80);
-    spec.restart = RestartPolicy::Always;
-    spec
-}
-
-fn lookup_ips(world: &World, at: &str, service: &str) -> Vec<String> {
-    let found = world.lookup(at, service);
-    let mut ips: Vec<String> = found
-        .iter()
-        .map(|instance| instance.ip.to_string())
-        .collect();
-    ips.sort();
-    ips
-}
-
-async fn attached(world: &World, at: &str) -> Vec<(ContainerName, AttachAddr)> {
-    world.overlay(at).attached().await.unwrap()
-}
-
-async fn resume_node(world: &World, at: &str) -> Cluster {
-    world.power_on(at);
-    let membership = world.store(at).load().unwrap().unwrap();
-    let cluster = world.cluster(at);
-    cluster.resume(membership).await.unwrap();
-    world.settle().await;
-    cluster
+fn web(container: &str) -> ContainerSpec {
+    restarting(web_in(container, net()))
 }
 
 fn warnings(events: &mut tokio::sync::broadcast::Receiver<ClusterEvent>) -> Vec<String> {
-    std::iter::from_fn(|| events.try_recv().ok())
+    received(events)
         .filter_map(|event| match event {
-            ClusterEvent::Warning { message: what } => Some(what),
+            ClusterEvent::Warning { message } => Some(message),
             _ => None,
         })
         .collect()
@@ -107,8 +72,7 @@ async fn keeps_the_address_after_any_restart() {
 async fn waits_for_a_named_network_and_warns_once() {
     let (world, nodes) = World::with_clusters(1).await;
     let mut events = nodes[0].events();
-    let mut spec = web("w1");
-    spec.nets = vec![NetRequest::Named("shop".parse().unwrap())];
+    let spec = restarting(web_in("w1", "shop"));
     world.start_external("0.1", &spec).unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
     let warnings = warnings(&mut events);
@@ -128,17 +92,12 @@ async fn waits_for_a_named_network_and_warns_once() {
 async fn reports_the_loss_of_an_address_that_is_in_use() {
     let (world, nodes) = World::with_clusters(2).await;
     let mut events = nodes[1].events();
-    let spec_for = |text: &str| {
-        let mut spec = web(text);
-        spec.nets = vec![NetRequest::Addr("10.1.0.5/16".parse().unwrap())];
-        spec
-    };
+    let spec_for = |name| restarting(web_in(name, "10.1.0.5/16"));
     world.start_external("0.1", &spec_for("w1")).unwrap();
     world.settle().await;
     world.start_external("0.2", &spec_for("w2")).unwrap();
     world.settle().await;
-    let lost = std::iter::from_fn(|| events.try_recv().ok())
-        .any(|event| matches!(event, ClusterEvent::AddressLost { .. }));
+    let lost = received(&mut events).any(|event| matches!(event, ClusterEvent::AddressLost { .. }));
     assert!(lost);
     assert!(attached(&world, "0.2").await.is_empty());
     // When the other container is removed, this one gets the address.
@@ -198,7 +157,7 @@ async fn reports_privileged_addresses() {
     world.settle().await;
     let ips = ["10.241.0.1", "10.3.0.9"].map(|ip| vec![ip.parse::<Ipv4Addr>().unwrap()]);
     assert_eq!(privileged, [&ips[..], &[vec![]]].concat());
-    let mut reported: Vec<(String, Vec<Ipv4Addr>)> = std::iter::from_fn(|| events.try_recv().ok())
+    let mut reported: Vec<(String, Vec<Ipv4Addr>)> = received(&mut events)
         .filter_map(|event| match event {
             ClusterEvent::Privileged { container, ip } => Some((container.to_string(), vec![ip])),
             _ => None,
@@ -265,48 +224,33 @@ async fn warns_about_invalid_labels() {
 async fn a_container_takes_over_its_reserved_address() {
     let (world, mut nodes) = World::with_clusters(2).await;
     let reserved = nodes[1].reserve(net(), None).await.unwrap();
+    let ip = reserved.ip();
     // A repeated reservation returns the same address. Other nodes cannot reserve it.
-    assert_eq!(
-        nodes[1].reserve(net(), Some(reserved.ip())).await.unwrap(),
-        reserved
-    );
+    assert_eq!(nodes[1].reserve(net(), Some(ip)).await.unwrap(), reserved);
     world.settle().await;
-    let error = nodes[0]
-        .reserve(net(), Some(reserved.ip()))
-        .await
-        .unwrap_err();
+    let error = nodes[0].reserve(net(), Some(ip)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(nodes[0].reserved_addresses().is_empty());
 
-    let mut spec = web("w1");
-    spec.nets = vec![NetRequest::Addr(reserved)];
+    let spec = restarting(web_in("w1", reserved));
     world.start_external("0.2", &spec).unwrap();
     world.settle().await;
-    assert_eq!(
-        lookup_ips(&world, "0.1", "web"),
-        [reserved.ip().to_string()]
-    );
+    assert_eq!(lookup_ips(&world, "0.1", "web"), [ip.to_string()]);
 
     // Reservations and addresses survive a restart of the agent.
     world.kill_agent("0.2");
     world.settle().await;
     nodes[1] = resume_node(&world, "0.2").await;
     assert_eq!(nodes[1].reserved_addresses(), [reserved]);
-    assert_eq!(
-        lookup_ips(&world, "0.1", "web"),
-        [reserved.ip().to_string()]
-    );
-    assert_eq!(
-        nodes[1].reserve(net(), Some(reserved.ip())).await.unwrap(),
-        reserved
-    );
+    assert_eq!(lookup_ips(&world, "0.1", "web"), [ip.to_string()]);
+    assert_eq!(nodes[1].reserve(net(), Some(ip)).await.unwrap(), reserved);
 
     world.remove_external("0.2", &name("w1"));
     for _ in 0..2 {
         nodes[1].release(reserved).await.unwrap();
     }
     world.settle().await;
-    let result: AppAddr = nodes[0].reserve(net(), Some(reserved.ip())).await.unwrap();
+    let result: AppAddr = nodes[0].reserve(net(), Some(ip)).await.unwrap();
     assert_eq!(result, reserved);
 }
 
@@ -314,8 +258,7 @@ async fn a_container_takes_over_its_reserved_address() {
 async fn reserves_an_address_that_a_local_container_has() {
     let (world, nodes) = World::with_clusters(2).await;
     let addr: AppAddr = "10.1.0.5/16".parse().unwrap();
-    let mut spec = web("w1");
-    spec.nets = vec![NetRequest::Addr(addr)];
+    let spec = restarting(web_in("w1", addr));
     world.start_external("0.2", &spec).unwrap();
     world.settle().await;
     assert_eq!(

@@ -1,7 +1,5 @@
 //! Image pulls in the simulated cluster, as in the tests of a PaaS.
 
-#![allow(clippy::unwrap_used)]
-
 use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{
     ContainerSpec, PullPhase, PullPolicy, PullRequest, RegistryCredentials, Runtime,

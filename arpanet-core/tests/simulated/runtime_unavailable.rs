@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use arpanet_core::ContainerName;
 use arpanet_core::mock::MockRuntime;
 use arpanet_core::overlay::Overlay;
-use arpanet_core::runtime::{
-    Container, ContainerSpec, ContainerState, Runtime, RuntimeCapabilities,
-};
+use arpanet_core::runtime::{Container, ContainerState, Runtime, RuntimeCapabilities};
 use arpanet_core::watch::WatchHub;
-use arpanet_core::{AppNet, Cluster, ContainerName};
 use arpanet_testkit::simulation::World;
+
+use crate::fixtures::{builder, net, stored, web};
 
 /// A runtime that only reports the containers of `hub`.
 fn runtime(hub: &WatchHub<ContainerName, Container>) -> MockRuntime {
@@ -26,14 +26,8 @@ fn runtime(hub: &WatchHub<ContainerName, Container>) -> MockRuntime {
 #[tokio::test(start_paused = true)]
 async fn keeps_attachments_and_does_not_reuse_their_addresses() {
     let (world, mut nodes) = World::with_clusters(2).await;
-    let net: AppNet = "10.1.0.0/16".parse().unwrap();
-    let spec = ContainerSpec::command(["httpd"])
-        .net(net)
-        .service("web".parse().unwrap(), 80);
     for name in ["w1", "w2"] {
-        world
-            .start_external("0.2", &spec.clone().named(name.parse().unwrap()))
-            .unwrap();
+        world.start_external("0.2", &web(name)).unwrap();
     }
     world.settle().await;
     // An exited container keeps its address for a restart.
@@ -51,17 +45,10 @@ async fn keeps_attachments_and_does_not_reuse_their_addresses() {
     world.power_on("0.2");
     let hub = WatchHub::new();
     hub.set_stale(true);
-    let store = world.store("0.2");
-    let membership = store.load().unwrap().unwrap();
-    let local_node = nodes[1].local_node();
-    nodes[1] = Cluster::builder()
-        .node(local_node)
+    let membership = stored(&world, "0.2");
+    nodes[1] = builder(&world, "0.2")
         .name(membership.local_node.name.clone())
-        .overlay(Arc::new(world.overlay(local_node)))
-        .discovery(Arc::new(world.discovery(local_node)))
         .runtime(Arc::new(runtime(&hub)))
-        .admission(Arc::new(world.admission(local_node)))
-        .store(Arc::new(store))
         .build()
         .unwrap();
     nodes[1].resume(membership).await.unwrap();
@@ -69,7 +56,7 @@ async fn keeps_attachments_and_does_not_reuse_their_addresses() {
     assert_eq!(world.overlay("0.2").attached().await.unwrap(), attached);
     let mut assigned = Vec::new();
     for _ in 0..3 {
-        assigned.push(nodes[1].reserve(net, None).await.unwrap().ip());
+        assigned.push(nodes[1].reserve(net(), None).await.unwrap().ip());
     }
     assert!(
         !assigned.contains(&reserved_ip),

@@ -1,5 +1,4 @@
 //! Containers that fail to start or whose caller is cancelled. Nothing remains of them.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
@@ -8,9 +7,11 @@ use arpanet_core::runtime::{ContainerSpec, Runtime};
 use arpanet_core::{Cluster, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-fn web() -> ContainerSpec {
+use crate::fixtures::{net, password};
+
+fn unnamed_web() -> ContainerSpec {
     ContainerSpec::command(["httpd"])
-        .net("10.1.0.0/16".parse().unwrap())
+        .net(net())
         .service("web".parse().unwrap(), 80)
 }
 
@@ -29,7 +30,7 @@ async fn cancel_run_after_creation(world: &World, node: &Cluster) {
             tokio::task::yield_now().await;
         }
     };
-    let spec = web();
+    let spec = unnamed_web();
     tokio::select! {
         biased;
         () = created => {}
@@ -49,10 +50,9 @@ async fn removes_everything_after_engine_errors() {
     for seed in 0..50 {
         let world = World::new(seed);
         let node = world.cluster("0.1");
-        let password = arpanet_core::admission::Password::new("Mulberries-are-ripe").unwrap();
-        node.boot(&password).await.unwrap();
+        node.boot(&password("Mulberries-are-ripe")).await.unwrap();
         world.set_error_rate(0.4);
-        let result = node.run(&web()).await;
+        let result = node.run(&unnamed_web()).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
         world.set_error_rate(0.0);
         match result {
@@ -67,11 +67,11 @@ async fn removes_everything_after_engine_errors() {
 async fn concurrent_runs_get_different_names() {
     let (_world, nodes) = World::with_clusters(1).await;
     let node = &nodes[0];
-    let spec = web();
+    let spec = unnamed_web();
     let (first, second) = tokio::join!(node.run(&spec), node.run(&spec));
     assert_ne!(first.unwrap().name, second.unwrap().name);
 
-    let named = web().named("db".parse().unwrap());
+    let named = unnamed_web().named("db".parse().unwrap());
     let (first, second) = tokio::join!(node.run(&named), node.run(&named));
     let created = first.unwrap();
     let error = second.unwrap_err();

@@ -1,13 +1,13 @@
 //! A simulated cluster of 100 nodes with partitions, power failures and restarts.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::discovery::MemberState;
-use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{Cluster, NodeAddr};
 use arpanet_testkit::simulation::World;
+
+use crate::fixtures::{numbered_web, stored};
 
 const NODES: u16 = 100;
 
@@ -20,13 +20,6 @@ fn cpu_time() -> Option<Duration> {
 
 fn node(index: u16) -> NodeAddr {
     NodeAddr::from_index(index).unwrap()
-}
-
-fn web(number: usize) -> ContainerSpec {
-    ContainerSpec::command(["httpd"])
-        .named(format!("w{number}").parse().unwrap())
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80)
 }
 
 fn count_found(world: &World, at: u16) -> usize {
@@ -46,7 +39,7 @@ async fn a_hundred_nodes_survive_partitions() {
     let started = cpu_time();
     let (world, nodes) = World::with_clusters(NODES).await;
     for (number, node) in nodes.iter().enumerate() {
-        node.run(&web(number)).await.unwrap();
+        node.run(&numbered_web(number)).await.unwrap();
     }
     world.settle().await;
     for at in [1, 50, 100] {
@@ -58,14 +51,14 @@ async fn a_hundred_nodes_survive_partitions() {
     world.settle().await;
     for (at, count) in [(1, 40), (40, 40), (41, 60), (100, 60)] {
         assert_eq!(count_found(&world, at), count, "at {at}");
-        assert_eq!(
-            count_alive(&nodes[usize::from(at) - 1]).await,
-            count,
-            "at {at}"
-        );
+        let alive = count_alive(&nodes[usize::from(at) - 1]).await;
+        assert_eq!(alive, count, "at {at}");
     }
     for number in [10, 20, 50, 60] {
-        nodes[number].run(&web(1000 + number)).await.unwrap();
+        nodes[number]
+            .run(&numbered_web(1000 + number))
+            .await
+            .unwrap();
     }
     world.settle().await;
     assert_eq!((count_found(&world, 1), count_found(&world, 100)), (42, 62));
@@ -73,11 +66,8 @@ async fn a_hundred_nodes_survive_partitions() {
     world.settle().await;
     for at in [1, 40, 41, 100] {
         assert_eq!(count_found(&world, at), 104, "at {at}");
-        assert_eq!(
-            count_alive(&nodes[usize::from(at) - 1]).await,
-            100,
-            "at {at}"
-        );
+        let alive = count_alive(&nodes[usize::from(at) - 1]).await;
+        assert_eq!(alive, 100, "at {at}");
     }
     let ips: BTreeSet<_> = world
         .lookup("0.1", "web")
@@ -94,10 +84,12 @@ async fn a_hundred_nodes_survive_partitions() {
     assert_eq!(count_found(&world, 1), 94);
     for index in 91..=100 {
         world.power_on(node(index));
-        let membership = world.store(node(index)).load().unwrap().unwrap();
+        let membership = stored(&world, node(index));
         let node = world.cluster(node(index));
         node.resume(membership).await.unwrap();
-        node.run(&web(usize::from(index) - 1)).await.unwrap();
+        node.run(&numbered_web(usize::from(index) - 1))
+            .await
+            .unwrap();
     }
     world.settle().await;
     for at in [1, 91, 100] {

@@ -1,16 +1,16 @@
 //! A store that blocks. The node continues to work.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::admission::{Membership, MembershipStore, Password};
-use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::{Cluster, NodeAddr, Result};
+use arpanet_core::Result;
+use arpanet_core::admission::{Membership, MembershipStore};
 use arpanet_testkit::simulation::{MemoryStore, World};
 use async_trait::async_trait;
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+use crate::fixtures::{boot, builder, stored, web};
 
 /// A store that blocks while `open` is false.
 #[derive(Debug)]
@@ -39,43 +39,23 @@ impl MembershipStore for BlockingStore {
     }
 }
 
-fn node(world: &World, open: &watch::Sender<bool>) -> Cluster {
-    let addr: NodeAddr = "0.1".parse().unwrap();
-    let store = BlockingStore {
-        store: world.store(addr),
-        open: open.subscribe(),
-    };
-    Cluster::builder()
-        .node(addr)
-        .overlay(Arc::new(world.overlay(addr)))
-        .discovery(Arc::new(world.discovery(addr)))
-        .runtime(Arc::new(world.runtime(addr)))
-        .admission(Arc::new(world.admission(addr)))
-        .store(Arc::new(store))
-        .build()
-        .unwrap()
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_blocked_store_does_not_block_the_node() {
     let world = World::new(3);
     let open = watch::Sender::new(true);
-    let cluster = node(&world, &open);
-    cluster
-        .boot(&Password::new("Apples").unwrap())
-        .await
-        .unwrap();
-    world.settle().await;
-    let stored = || world.store("0.1").load().unwrap().unwrap();
+    let store = Arc::new(BlockingStore {
+        store: world.store("0.1"),
+        open: open.subscribe(),
+    });
+    let builder = builder(&world, "0.1").runtime(Arc::new(world.runtime("0.1")));
+    let cluster = boot(&world, builder.store(store).build().unwrap()).await;
+    let stored = || stored(&world, "0.1");
     let before = stored();
 
     open.send_replace(false);
     let limit = Duration::from_secs(10);
     for name in ["w1", "w2"] {
-        let spec = ContainerSpec::command(["httpd"])
-            .named(name.parse().unwrap())
-            .net("10.1.0.0/16".parse().unwrap())
-            .service("web".parse().unwrap(), 80);
+        let spec = web(name);
         timeout(limit, cluster.run(&spec)).await.unwrap().unwrap();
         world.settle().await;
     }

@@ -1,38 +1,12 @@
 //! Rotation of the cluster key and the password, with simulated layers.
-#![allow(clippy::unwrap_used)]
 
-use arpanet_core::admission::{Membership, Password, Seed};
+use arpanet_core::ErrorKind;
 use arpanet_core::roster::Role;
-use arpanet_core::{Cluster, ErrorKind};
 use arpanet_testkit::simulation::World;
 
+use crate::fixtures::{password, seed, stored, three_nodes};
+
 const NODES: [&str; 3] = ["0.1", "0.2", "0.3"];
-
-fn password(text: &str) -> Password {
-    Password::new(text).unwrap()
-}
-
-fn seed(world: &World, at: &str) -> Seed {
-    Seed::new(at.parse().unwrap(), world.endpoint(at))
-}
-
-/// `0.1` boots, `0.2` joins as a server, `0.3` as a client.
-async fn three_nodes() -> (World, [Cluster; 3]) {
-    let world = World::new(7);
-    let nodes = NODES.map(|addr| world.cluster(addr));
-    let apples = password("Apples");
-    nodes[0].boot(&apples).await.unwrap();
-    for (node, role) in nodes[1..].iter().zip([Role::Server, Role::Client]) {
-        let seed = seed(&world, "0.1");
-        node.join(&apples, role, seed, false).await.unwrap();
-    }
-    world.settle().await;
-    (world, nodes)
-}
-
-fn stored(world: &World, at: &str) -> Membership {
-    world.store(at).load().unwrap().unwrap()
-}
 
 /// Waits until background tasks have stored and applied the changes.
 async fn settle(world: &World) {

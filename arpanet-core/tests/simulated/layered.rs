@@ -1,12 +1,11 @@
 //! Tests of [`LayeredDiscovery`], which uses different backends for members and instances.
-#![allow(clippy::unwrap_used)]
 
-use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arpanet_core::admission::{Membership, Password, Seed};
+use arpanet_core::admission::Membership;
+use arpanet_core::cluster::ClusterBuilder;
 use arpanet_core::discovery::{
     Health, Instance, LayeredDiscovery, MemberState, Selector, WriteResult,
 };
@@ -14,8 +13,10 @@ use arpanet_core::mock::{MockDiscovery, MockOverlay, Sequence};
 use arpanet_core::overlay::{Announcement, OverlayCapabilities};
 use arpanet_core::roster::Role;
 use arpanet_core::watch::{Change, WatchHub};
-use arpanet_core::{Cluster, Discovery, Error, ErrorKind, NodeAddr, Overlay};
+use arpanet_core::{Discovery, Error, ErrorKind, NodeAddr};
 use arpanet_testkit::simulation::World;
+
+use crate::fixtures::{boot, builder, join};
 
 /// Two nodes with a separate simulation for each layer.
 struct LayeredCluster {
@@ -227,40 +228,12 @@ async fn restarts_after_a_stop() {
     assert_eq!(cluster.lookup(0).await, [web]);
 }
 
-/// Creates a node from an overlay and a discovery backend.
-fn build_node(
-    world: &World,
-    node: &str,
-    overlay: Arc<dyn Overlay>,
-    discovery: Arc<dyn Discovery>,
-) -> Cluster {
-    let node = node.parse::<NodeAddr>().unwrap();
-    let host = world.host(node);
-    Cluster::builder()
-        .node(node)
-        .overlay(overlay)
-        .discovery(discovery)
-        .admission(Arc::new(host.admission()))
-        .store(Arc::new(host.store()))
-        .build()
-        .unwrap()
-}
-
 /// Lets node 0.2 join a cluster with simulated backends, and returns the expected error.
-async fn join_rejected(
-    world: &World,
-    overlay: Arc<dyn Overlay>,
-    discovery: Arc<dyn Discovery>,
-) -> Error {
-    let host = world.host("0.1");
-    let (below, members) = (Arc::new(host.overlay()), Arc::new(host.discovery()));
-    let boot = build_node(world, "0.1", below, members);
-    let password = Password::new("Apples").unwrap();
-    boot.boot(&password).await.unwrap();
-    let joining = build_node(world, "0.2", overlay, discovery);
-    let seed = Seed::new("0.1".parse().unwrap(), world.endpoint("0.1"));
-    let joined = joining.join(&password, Role::Server, seed, false).await;
-    let members = boot.discovery().members().await.unwrap();
+async fn join_rejected(world: &World, joining: ClusterBuilder) -> Error {
+    let seed = boot(world, builder(world, "0.1").build().unwrap()).await;
+    let joining = joining.build().unwrap();
+    let joined = join(world, &joining, Role::Server, "Apples").await;
+    let members = seed.discovery().members().await.unwrap();
     assert_eq!(members.len(), 1, "{members:?}");
     joined.unwrap_err()
 }
@@ -268,23 +241,21 @@ async fn join_rejected(
 #[tokio::test(start_paused = true)]
 async fn rejects_a_node_with_another_discovery_backend() {
     let world = World::new(1);
-    let host = world.host("0.2");
     let mut catalog = MockDiscovery::new();
     catalog.expect_name().return_const("mock");
     // The catalog is left even though it never started.
     catalog.expect_remove_member().returning(|_| Ok(()));
     catalog.expect_leave().returning(|_| Ok(()));
-    let layered = LayeredDiscovery::new(Arc::new(host.discovery()), Arc::new(catalog));
-    let error = join_rejected(&world, Arc::new(host.overlay()), Arc::new(layered)).await;
+    let layered = LayeredDiscovery::new(Arc::new(world.discovery("0.2")), Arc::new(catalog));
+    let error = join_rejected(&world, builder(&world, "0.2").discovery(Arc::new(layered))).await;
     assert_eq!(error.kind(), ErrorKind::Incompatible, "{error}");
-    assert!(error.hint().is_some_and(|hint| hint.contains("memory")));
+    assert!(error.hint().unwrap().contains("memory"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_a_node_with_another_overlay_backend() {
     for can_read in [true, false] {
         let world = World::new(1);
-        let host = world.host("0.2");
         let mut overlay = MockOverlay::new();
         overlay.expect_name().return_const("mock");
         overlay
@@ -303,16 +274,11 @@ async fn rejects_a_node_with_another_overlay_backend() {
         });
         overlay.expect_remove_peer().returning(|_| Ok(()));
         overlay.expect_reset().times(1).returning(|| Ok(()));
-        let error = join_rejected(&world, Arc::new(overlay), Arc::new(host.discovery())).await;
+        let error = join_rejected(&world, builder(&world, "0.2").overlay(Arc::new(overlay))).await;
         assert_eq!(error.kind(), ErrorKind::Incompatible, "{error}");
-        let words = error.source().map(ToString::to_string);
-        let words = format!("{error} {words:?}");
-        assert!(words.contains("this node's overlay is mock"), "{words}");
-        assert!(
-            error
-                .hint()
-                .is_some_and(|hint| hint.contains("overlay memory"))
-        );
+        let message = error.message_with_causes();
+        assert!(message.contains("this node's overlay is mock"), "{message}");
+        assert!(error.hint().unwrap().contains("overlay memory"));
     }
 }
 
@@ -320,14 +286,14 @@ async fn rejects_a_node_with_another_overlay_backend() {
 async fn leaves_the_catalog_before_the_overlay_stops() {
     let world = World::new(1);
     let membership = world.memberships(1).await.unwrap().remove(0);
-    let me = membership.local_node.node;
+    let local_node = membership.local_node.node;
     let mut order = Sequence::new();
     let (mut members, mut catalog) = (MockDiscovery::new(), MockDiscovery::new());
     members.expect_name().return_const("mock");
     catalog.expect_name().return_const("mock");
     members.expect_start().returning(|_| Ok(()));
-    let stays = || Err(Error::unsupported("mock", "return the cluster's key"));
-    members.expect_watch_keys().returning(stays);
+    let unsupported = || Err(Error::unsupported("mock", "return the cluster's key"));
+    members.expect_watch_keys().returning(unsupported);
     members
         .expect_watch_members()
         .returning(|| Ok(WatchHub::new().watch()));
@@ -336,12 +302,12 @@ async fn leaves_the_catalog_before_the_overlay_stops() {
     catalog
         .expect_watch()
         .returning(|_| Ok(WatchHub::new().watch()));
-    let forgets = catalog.expect_remove_member().times(1);
-    forgets.in_sequence(&mut order).returning(|_| Ok(()));
+    let removes = catalog.expect_remove_member().times(1);
+    removes.in_sequence(&mut order).returning(|_| Ok(()));
     let leaves = catalog.expect_leave().times(1);
     leaves.in_sequence(&mut order).returning(|_| Ok(()));
-    let forgets = members.expect_remove_member().times(1);
-    forgets.in_sequence(&mut order).returning(|_| Ok(()));
+    let removes = members.expect_remove_member().times(1);
+    removes.in_sequence(&mut order).returning(|_| Ok(()));
     let leaves = members.expect_leave().times(1);
     leaves.in_sequence(&mut order).returning(|_| Ok(()));
     // A second call does nothing.
@@ -349,6 +315,6 @@ async fn leaves_the_catalog_before_the_overlay_stops() {
     let node = LayeredDiscovery::new(Arc::new(members), Arc::new(catalog));
     node.start(&membership).await.unwrap();
     node.start_after_overlay(false).await.unwrap();
-    node.remove_member(me).await.unwrap();
+    node.remove_member(local_node).await.unwrap();
     node.leave(Duration::from_secs(1)).await.unwrap();
 }

@@ -1,5 +1,4 @@
 //! Health checks: failing containers leave lookups, and return when they recover.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -7,37 +6,30 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arpanet_core::admission::Password;
 use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::discovery::{Health, Instance, Selector};
 use arpanet_core::health::{ContainerHealth, Prober};
-use arpanet_core::runtime::{Check, ContainerSpec, EngineHealth, RestartPolicy};
+use arpanet_core::runtime::{Check, EngineHealth};
 use arpanet_core::watch::{Change, Watch};
-use arpanet_core::{Cluster, ContainerName, InstanceId, NodeAddr, Result};
+use arpanet_core::{Cluster, InstanceId, Result};
 use arpanet_testkit::simulation::{ContainerFault, World};
 use async_trait::async_trait;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::Instant;
 
+use crate::fixtures::{boot, builder, name, password, received, restarting, stored, web, web_in};
+
 /// Longer than any operation in these tests takes.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-
-fn name(text: &str) -> ContainerName {
-    text.parse().unwrap()
-}
 
 fn check(text: &str) -> Check {
     Check::new(text.parse().unwrap())
 }
 
-fn web(text: &str, check: Check) -> ContainerSpec {
-    let mut spec = ContainerSpec::command(["httpd"])
-        .named(name(text))
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80)
-        .check(check);
-    spec.restart = RestartPolicy::Always;
-    spec
+/// Starts a container of `web` with a health check, as another client of the engine.
+fn start_web(world: &World, at: &str, container: &str, check: Check) {
+    let spec = restarting(web(container)).check(check);
+    world.start_external(at, &spec).unwrap();
 }
 
 fn set_fault(world: &World, at: &str, container: &str, fault: Option<ContainerFault>) {
@@ -89,7 +81,7 @@ async fn record_health(
 }
 
 fn health_events(events: &mut Receiver<ClusterEvent>) -> Vec<ContainerHealth> {
-    std::iter::from_fn(|| events.try_recv().ok())
+    received(events)
         .filter_map(|event| match event {
             ClusterEvent::Health { health, .. } => Some(health),
             _ => None,
@@ -103,7 +95,7 @@ async fn a_failing_container_leaves_lookups_until_it_recovers() {
         let (world, nodes) = World::with_clusters(2).await;
         let mut events = nodes[1].events();
         for (at, name) in [("0.1", "w1"), ("0.2", "w2")] {
-            world.start_external(at, &web(name, check(probe))).unwrap();
+            start_web(&world, at, name, check(probe));
         }
         wait_for_count(&world, "0.1", 2).await;
         set_fault(&world, "0.2", "w2", fails("no database"));
@@ -141,8 +133,8 @@ async fn a_failing_container_leaves_lookups_until_it_recovers() {
 async fn a_new_instance_is_critical_until_its_first_pass() {
     let (world, nodes) = World::with_clusters(2).await;
     // The service starts slowly.
-    let spec = web("w1", check("http:/").with_interval(Duration::from_secs(60)));
-    world.start_external("0.2", &spec).unwrap();
+    let check = check("http:/").with_interval(Duration::from_secs(60));
+    start_web(&world, "0.2", "w1", check);
     set_fault(&world, "0.2", "w1", fails("starting"));
     assert_count_for(&world, "0.1", 0, Duration::from_secs(20)).await;
     let all = nodes[0].instances().await.unwrap();
@@ -162,11 +154,8 @@ async fn a_new_instance_is_critical_until_its_first_pass() {
 #[tokio::test(start_paused = true)]
 async fn occasional_failures_do_not_flap() {
     let (world, nodes) = World::with_clusters(2).await;
-    let spec = web(
-        "w1",
-        check("http:/").with_interval(Duration::from_millis(500)),
-    );
-    world.start_external("0.2", &spec).unwrap();
+    let check = check("http:/").with_interval(Duration::from_millis(500));
+    start_web(&world, "0.2", "w1", check);
     wait_for_count(&world, "0.1", 1).await;
     let mut events = nodes[1].events();
     for _ in 0..20 {
@@ -186,7 +175,7 @@ async fn a_hanging_check_fails_after_its_timeout() {
         .with_interval(Duration::from_secs(2))
         .with_timeout(Duration::from_millis(500))
         .with_fall(NonZeroU32::MIN);
-    world.start_external("0.1", &web("w1", quick)).unwrap();
+    start_web(&world, "0.1", "w1", quick);
     wait_for_count(&world, "0.1", 1).await;
     set_fault(&world, "0.1", "w1", Some(ContainerFault::Hangs));
     let elapsed = wait_for_count(&world, "0.1", 0).await;
@@ -198,9 +187,7 @@ async fn a_hanging_check_fails_after_its_timeout() {
 #[tokio::test(start_paused = true)]
 async fn the_engine_check_must_pass_as_well() {
     let (world, nodes) = World::with_clusters(1).await;
-    world
-        .start_external("0.1", &web("w1", check("tcp")))
-        .unwrap();
+    start_web(&world, "0.1", "w1", check("tcp"));
     wait_for_count(&world, "0.1", 1).await;
     for (fault, engine, found) in [
         (None, EngineHealth::Starting, 0),
@@ -222,9 +209,7 @@ async fn the_engine_check_must_pass_as_well() {
 async fn a_restarted_container_must_pass_again_and_an_ended_one_is_not_checked() {
     let prober = RecordingProber::default();
     let (world, cluster) = prober.node(1).await;
-    world
-        .start_external("0.1", &web("w1", check("tcp")))
-        .unwrap();
+    start_web(&world, "0.1", "w1", check("tcp"));
     wait_for_count(&world, "0.1", 1).await;
     // The restart is too fast for a missing container to be observed.
     set_fault(&world, "0.1", "w1", fails("starting"));
@@ -242,9 +227,7 @@ async fn a_restarted_container_must_pass_again_and_an_ended_one_is_not_checked()
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(prober.probes().len(), before);
     // Removing a container cancels its running probe.
-    world
-        .start_external("0.1", &web("w2", check("tcp")))
-        .unwrap();
+    start_web(&world, "0.1", "w2", check("tcp"));
     wait_for_count(&world, "0.1", 1).await;
     set_fault(&world, "0.1", "w2", Some(ContainerFault::Hangs));
     while prober.running() == 0 {
@@ -260,9 +243,7 @@ async fn a_restarted_container_must_pass_again_and_an_ended_one_is_not_checked()
 async fn a_restarted_agent_keeps_only_healthy_instances_in_lookups() {
     let (world, mut nodes) = World::with_clusters(2).await;
     for name in ["w1", "w2"] {
-        world
-            .start_external("0.2", &web(name, check("http:/")))
-            .unwrap();
+        start_web(&world, "0.2", name, check("http:/"));
     }
     wait_for_count(&world, "0.1", 2).await;
     world.kill_agent("0.2");
@@ -272,11 +253,11 @@ async fn a_restarted_agent_keeps_only_healthy_instances_in_lookups() {
     world.settle().await;
     let watch = nodes[0].discovery().watch(Selector::All).await.unwrap();
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let following = tokio::spawn(record_health(watch, Arc::clone(&seen)));
-    let membership = world.store("0.2").load().unwrap().unwrap();
+    let recorder = tokio::spawn(record_health(watch, Arc::clone(&seen)));
+    let membership = stored(&world, "0.2");
     let cluster = world.cluster("0.2");
     cluster.resume(membership).await.unwrap();
-    following.abort();
+    recorder.abort();
     let seen = std::mem::take(&mut *seen.lock().unwrap());
     let of_w1 = seen.iter().filter(|(id, _)| id.as_str().contains(":w1:"));
     let of_w1: Vec<Health> = of_w1.map(|(_, health)| *health).collect();
@@ -297,30 +278,15 @@ async fn a_restarted_agent_keeps_only_healthy_instances_in_lookups() {
 #[tokio::test(start_paused = true)]
 async fn without_a_prober_network_checks_fail_with_a_reason() {
     let world = World::new(1);
-    let node: NodeAddr = "0.1".parse().unwrap();
-    let cluster = builder(&world, node).build().unwrap();
-    cluster
-        .boot(&Password::new("Apples").unwrap())
-        .await
-        .unwrap();
+    let builder = builder(&world, "0.1").runtime(Arc::new(world.runtime("0.1")));
+    let cluster = boot(&world, builder.build().unwrap()).await;
     let slow = check("tcp").with_start_period(Duration::ZERO);
-    world.start_external("0.1", &web("w1", slow)).unwrap();
-    world
-        .start_external("0.1", &web("w2", check("cmd:true")))
-        .unwrap();
+    start_web(&world, "0.1", "w1", slow);
+    start_web(&world, "0.1", "w2", check("cmd:true"));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(world.lookup("0.1", "web").len(), 1);
     let why = cluster.health()[&name("w1")].to_string();
     assert!(why.contains("this node has no prober"), "{why}");
-}
-
-fn builder(world: &World, node: NodeAddr) -> arpanet_core::cluster::ClusterBuilder {
-    Cluster::builder()
-        .node(node)
-        .overlay(Arc::new(world.overlay(node)))
-        .discovery(Arc::new(world.discovery(node)))
-        .runtime(Arc::new(world.runtime(node)))
-        .admission(Arc::new(world.admission(node)))
 }
 
 /// A prober that records its probes and their maximum concurrency.
@@ -345,12 +311,11 @@ impl RecordingProber {
             world: Some(world.clone()),
             ..self.clone()
         };
-        let builder = builder(&world, "0.1".parse().unwrap()).rng_seed(seed);
+        let builder = builder(&world, "0.1")
+            .runtime(Arc::new(world.runtime("0.1")))
+            .rng_seed(seed);
         let cluster = builder.prober(Arc::new(prober)).build().unwrap();
-        cluster
-            .boot(&Password::new("Apples").unwrap())
-            .await
-            .unwrap();
+        cluster.boot(&password("Apples")).await.unwrap();
         (world, cluster)
     }
 
@@ -375,15 +340,15 @@ impl Drop for RunningProbe {
 #[async_trait]
 impl Prober for RecordingProber {
     fn name(&self) -> &'static str {
-        "noted"
+        "recording"
     }
 
     async fn connect(&self, to: SocketAddrV4) -> Result<()> {
-        let _under_way = {
-            let mut notes = self.log.lock().unwrap();
-            notes.probes.push((to, Instant::now()));
-            notes.running += 1;
-            notes.max_running = notes.max_running.max(notes.running);
+        let _running = {
+            let mut log = self.log.lock().unwrap();
+            log.probes.push((to, Instant::now()));
+            log.running += 1;
+            log.max_running = log.max_running.max(log.running);
             RunningProbe(Arc::clone(&self.log))
         };
         if !self.latency.is_zero() {
@@ -397,8 +362,8 @@ impl Prober for RecordingProber {
 async fn start_two_hundred_containers(prober: &RecordingProber) -> (World, Cluster) {
     let (world, cluster) = prober.node(7).await;
     for number in 0..200 {
-        let mut spec = web(&format!("w{number}"), check("tcp"));
-        spec.nets = vec![format!("10.1.1.{}/16", number + 1).parse().unwrap()];
+        let spec = web_in(&format!("w{number}"), format!("10.1.1.{}/16", number + 1));
+        let spec = restarting(spec).check(check("tcp"));
         world.start_external("0.1", &spec).unwrap();
     }
     wait_for_count(&world, "0.1", 200).await;

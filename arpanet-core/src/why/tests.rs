@@ -118,16 +118,10 @@ fn reports_connections_between_other_nodes_as_unknown() {
 
 fn instance(service: &str, ip: &str, net: Option<&str>, health: Health) -> Instance {
     let id = format!("{service}-{ip}").parse().unwrap();
-    let mut instance = Instance::new(
-        id,
-        service.parse().unwrap(),
-        ip.parse().unwrap(),
-        80,
-        node("0.1"),
-    );
-    instance.net = net.map(|net| net.parse().unwrap());
-    instance.health = health;
-    instance
+    let (service, ip) = (service.parse().unwrap(), ip.parse().unwrap());
+    Instance::new(id, service, ip, 80, node("0.1"))
+        .in_net(net.map(|net| net.parse().unwrap()))
+        .health(health)
 }
 
 #[test]

@@ -1,65 +1,23 @@
 //! The cluster logic with simulated layers: three nodes, containers, partitions, conflicts and shutdowns.
-#![allow(clippy::unwrap_used)]
 
-use std::sync::Arc;
-
-use arpanet_core::admission::{Password, Seed};
 use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::overlay::Overlay;
 use arpanet_core::roster::Role;
 use arpanet_core::runtime::{ContainerSpec, ContainerState};
-use arpanet_core::{Cluster, ContainerName, ErrorKind, NodeAddr};
+use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Runtime};
 use arpanet_testkit::simulation::World;
 
-fn password(text: &str) -> Password {
-    Password::new(text).unwrap()
-}
-
-fn seed(world: &World) -> Seed {
-    Seed::new("0.1".parse().unwrap(), world.endpoint("0.1"))
-}
-
-/// `0.1` boots, `0.2` joins as a server, `0.3` as a client.
-async fn three_nodes() -> (World, [Cluster; 3]) {
-    let world = World::new(7);
-    let nodes = ["0.1", "0.2", "0.3"].map(|addr| world.cluster(addr));
-    nodes[0].boot(&password("Apples")).await.unwrap();
-    nodes[1]
-        .join(&password("Apples"), Role::Server, seed(&world), false)
-        .await
-        .unwrap();
-    nodes[2]
-        .join(&password("Apples"), Role::Client, seed(&world), false)
-        .await
-        .unwrap();
-    world.settle().await;
-    (world, nodes)
-}
-
-fn web(name: &str) -> ContainerSpec {
-    ContainerSpec::command(["httpd"])
-        .named(name.parse().unwrap())
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80)
-}
+use crate::fixtures::{builder, join, password, received, stored, three_nodes, web, web_in};
 
 #[tokio::test(start_paused = true)]
 async fn three_nodes_see_the_same_cluster() {
     let (_world, nodes) = three_nodes().await;
-    let seen = |nodes: Vec<arpanet_core::cluster::NodeStatus>| {
-        nodes
-            .into_iter()
-            .map(|node| (node.address.to_string(), node.role))
-            .collect::<Vec<_>>()
-    };
-    let expected = [
-        ("0.1", Role::Boot),
-        ("0.2", Role::Server),
-        ("0.3", Role::Client),
-    ]
-    .map(|(addr, role)| (addr.to_owned(), role));
     for cluster in &nodes {
-        assert_eq!(seen(cluster.nodes().await.unwrap()), expected);
+        let seen = cluster.nodes().await.unwrap().into_iter();
+        let seen: Vec<_> = seen
+            .map(|node| format!("{} {}", node.address, node.role))
+            .collect();
+        assert_eq!(seen, ["0.1 boot", "0.2 server", "0.3 client"]);
     }
 }
 
@@ -69,9 +27,7 @@ async fn rejects_a_wrong_password_without_side_effects() {
     let boot = world.cluster("0.1");
     boot.boot(&password("Apples")).await.unwrap();
     let joiner = world.cluster("0.2");
-    let result = joiner
-        .join(&password("Pears"), Role::Server, seed(&world), false)
-        .await;
+    let result = join(&world, &joiner, Role::Server, "Pears").await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Unauthenticated);
     assert!(joiner.membership().await.is_none());
     assert!(world.store("0.2").load().unwrap().is_none());
@@ -80,10 +36,7 @@ async fn rejects_a_wrong_password_without_side_effects() {
         ErrorKind::Unavailable
     );
     // Joining with the correct password still works.
-    joiner
-        .join(&password("Apples"), Role::Server, seed(&world), false)
-        .await
-        .unwrap();
+    join(&world, &joiner, Role::Server, "Apples").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -118,13 +71,7 @@ async fn a_container_that_ends_leaves_the_catalog() {
     world.exit_container("0.2", &name, 3).unwrap();
     world.settle().await;
     assert!(world.lookup("0.1", "web").is_empty());
-    let state = nodes[1]
-        .runtime()
-        .unwrap()
-        .inspect(&name)
-        .await
-        .unwrap()
-        .state;
+    let state = world.runtime("0.2").inspect(&name).await.unwrap().state;
     assert_eq!(state, ContainerState::Exited { code: 3 });
 }
 
@@ -146,12 +93,7 @@ async fn the_older_claim_to_an_address_wins_after_a_partition() {
     let (world, nodes) = three_nodes().await;
     world.cut("0.3");
     world.settle().await;
-    let at = |name: &str| {
-        ContainerSpec::command(["httpd"])
-            .named(name.parse().unwrap())
-            .addr("10.1.0.5/16".parse().unwrap())
-            .service("web".parse().unwrap(), 80)
-    };
+    let at = |name| web_in(name, "10.1.0.5/16");
     nodes[1].run(&at("older")).await.unwrap();
     let mut events = nodes[2].events();
     nodes[2].run(&at("younger")).await.unwrap();
@@ -162,10 +104,7 @@ async fn the_older_claim_to_an_address_wins_after_a_partition() {
         assert_eq!(web.len(), 1, "at {addr}");
         assert_eq!(web[0].node, nodes[1].local_node(), "at {addr}");
     }
-    let mut received = Vec::new();
-    while let Ok(event) = events.try_recv() {
-        received.push(event);
-    }
+    let received: Vec<_> = received(&mut events).collect();
     let lost = |event: &ClusterEvent| matches!(event, ClusterEvent::AddressLost { new_owner, .. } if *new_owner == nodes[1].local_node());
     assert_eq!(
         received.iter().filter(|event| lost(event)).count(),
@@ -180,13 +119,10 @@ async fn reports_progress_during_startup() {
     let [boot, server] = ["0.1", "0.2"].map(|addr| world.cluster(addr));
     boot.boot(&password("Apples")).await.unwrap();
     let mut events = server.events();
-    server
-        .join(&password("Apples"), Role::Server, seed(&world), false)
-        .await
-        .unwrap();
-    let steps: Vec<String> = std::iter::from_fn(|| events.try_recv().ok())
+    join(&world, &server, Role::Server, "Apples").await.unwrap();
+    let steps: Vec<String> = received(&mut events)
         .filter_map(|event| match event {
-            ClusterEvent::Progress { message: what } => Some(what),
+            ClusterEvent::Progress { message } => Some(message),
             _ => None,
         })
         .collect();
@@ -230,7 +166,7 @@ async fn a_stopped_node_resumes_without_a_password() {
     nodes[1].stop().await.unwrap();
     world.settle().await;
     assert!(world.lookup("0.1", "web").is_empty());
-    let membership = world.store("0.2").load().unwrap().unwrap();
+    let membership = stored(&world, "0.2");
     nodes[1].resume(membership).await.unwrap();
     world.settle().await;
     assert_eq!(world.lookup("0.1", "web").len(), 1);
@@ -242,16 +178,9 @@ async fn a_node_can_rejoin_with_another_name_and_role() {
     nodes[1].stop().await.unwrap();
     // The other nodes have not noticed the stop yet.
     let addr: NodeAddr = "0.2".parse().unwrap();
-    let renamed = Cluster::builder()
-        .node(addr)
-        .name("renamed".parse().unwrap())
-        .overlay(Arc::new(world.overlay(addr)))
-        .discovery(Arc::new(world.discovery(addr)))
-        .admission(Arc::new(world.admission(addr)))
-        .build()
-        .unwrap();
-    renamed
-        .join(&password("Apples"), Role::Client, seed(&world), false)
+    let renamed = builder(&world, "0.2").name("renamed".parse().unwrap());
+    let renamed = renamed.build().unwrap();
+    join(&world, &renamed, Role::Client, "Apples")
         .await
         .unwrap();
     world.settle().await;
@@ -271,9 +200,7 @@ async fn the_address_of_a_decommissioned_node_is_free() {
     assert!(world.store("0.2").load().unwrap().is_none());
     assert_eq!(nodes[0].nodes().await.unwrap().len(), 2);
     world.reinstall("0.2");
-    world
-        .cluster("0.2")
-        .join(&password("Apples"), Role::Client, seed(&world), false)
+    join(&world, &world.cluster("0.2"), Role::Client, "Apples")
         .await
         .unwrap();
 }

@@ -1,5 +1,4 @@
 //! Address assignment in a cluster of many nodes. All nodes get addresses, and records stay far below their size limit.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +9,10 @@ use arpanet_core::{Cluster, NodeAddr};
 use arpanet_testkit::simulation::World;
 use futures_util::future::join_all;
 
+use crate::fixtures::numbered_web;
+
 /// With this many nodes, a record with one range per node would exceed 16 KiB.
 const NODES: u16 = 170;
-
-fn web(number: usize) -> ContainerSpec {
-    ContainerSpec::command(["httpd"])
-        .named(format!("w{number}").parse().unwrap())
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80)
-}
 
 #[tokio::test(start_paused = true)]
 async fn containers_start_on_any_of_170_nodes() {
@@ -36,9 +30,9 @@ async fn containers_start_on_any_of_170_nodes() {
     world.settle().await;
 
     // One node starts a container first, and then several nodes at once.
-    nodes[1].run(&web(1)).await.unwrap();
+    nodes[1].run(&numbered_web(1)).await.unwrap();
     let starting_nodes: Vec<&Cluster> = nodes.iter().skip(2).step_by(12).collect();
-    let specs: Vec<ContainerSpec> = (2..).map(web).take(starting_nodes.len()).collect();
+    let specs: Vec<ContainerSpec> = (2..).map(numbered_web).take(starting_nodes.len()).collect();
     let result = starting_nodes.iter().zip(&specs);
     let result = result.map(|(node, spec)| node.run(spec));
     for result in join_all(result).await {

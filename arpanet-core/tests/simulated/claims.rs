@@ -1,17 +1,18 @@
 //! Conflicting claims in 1,000 random scenarios with partitions, suspended nodes and restarts.
 //!
 //! On all nodes, the earlier claim wins. The node of the later one detaches its container and emits an event.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
 use arpanet_core::cluster::ClusterEvent;
-use arpanet_core::overlay::{AttachAddr, Overlay};
+use arpanet_core::overlay::AttachAddr;
 use arpanet_core::random::SeededRng;
-use arpanet_core::runtime::{ContainerSpec, RestartPolicy};
+use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{AppAddr, Cluster, ContainerName, NodeAddr};
 use arpanet_testkit::simulation::World;
 use tokio::sync::broadcast::Receiver;
+
+use crate::fixtures::{attached, net, restarting, stored, web_in};
 
 const NODES: u16 = 4;
 
@@ -19,20 +20,10 @@ fn contested_address() -> AppAddr {
     "10.1.0.5/16".parse().unwrap()
 }
 
-/// A container that requests the contested address, and restarts with its host.
-fn contender(name: &str) -> ContainerSpec {
-    let mut spec = ContainerSpec::command(["httpd"])
-        .named(name.parse().unwrap())
-        .addr(contested_address())
-        .service("web".parse().unwrap(), 80);
-    spec.restart = RestartPolicy::Always;
-    spec
-}
-
 fn unrelated_container(name: &str) -> ContainerSpec {
     ContainerSpec::command(["httpd"])
         .named(name.parse().unwrap())
-        .net("10.1.0.0/16".parse().unwrap())
+        .net(net())
 }
 
 /// A simulated cluster and the containers that claim the contested address.
@@ -48,8 +39,8 @@ struct ClaimScenario {
 impl ClaimScenario {
     async fn new(seed: u64) -> Self {
         let world = World::new(seed);
-        let mut dice = SeededRng::new(seed);
-        world.set_delay(Duration::from_millis(dice.below(20)));
+        let mut rng = SeededRng::new(seed);
+        world.set_delay(Duration::from_millis(rng.below(20)));
         let mut nodes = Vec::new();
         for membership in world.memberships(NODES).await.unwrap() {
             let node = world.cluster(membership.local_node.node);
@@ -59,14 +50,14 @@ impl ClaimScenario {
         // This container is the source of pings. Its claim also advances the logical time.
         nodes[3].run(&unrelated_container("probe")).await.unwrap();
         world.settle().await;
-        world.set_loss(dice.below(3) as f64 / 10.0);
+        world.set_loss(rng.below(3) as f64 / 10.0);
         Self {
             seed,
             events: nodes.iter().map(Cluster::events).collect(),
             world,
             nodes,
             claimants: Vec::new(),
-            rng: dice,
+            rng,
         }
     }
 
@@ -89,7 +80,8 @@ impl ClaimScenario {
     async fn claim(&mut self, node: usize) {
         self.run_other_containers(node).await;
         let name = format!("w{}", self.rng.below(100));
-        let container = self.nodes[node].run(&contender(&name)).await.unwrap();
+        let spec = restarting(web_in(&name, contested_address()));
+        let container = self.nodes[node].run(&spec).await.unwrap();
         self.claimants.push((node, container.name));
     }
 
@@ -105,7 +97,7 @@ impl ClaimScenario {
     async fn resume_node(&mut self, node: usize) {
         let host = self.node_addr(node);
         self.world.power_on(host);
-        let membership = self.world.store(host).load().unwrap().unwrap();
+        let membership = stored(&self.world, host);
         self.nodes[node] = self.world.cluster(host);
         self.events[node] = self.nodes[node].events();
         self.nodes[node].resume(membership).await.unwrap();
@@ -113,16 +105,16 @@ impl ClaimScenario {
 
     /// Returns the node of the earliest claim.
     async fn oldest(&self) -> usize {
-        let mut ages = Vec::new();
+        let mut claims = Vec::new();
         for (node, name) in &self.claimants {
             let runtime = self.nodes[*node].runtime().unwrap();
             let container = runtime.inspect(name).await.unwrap();
-            let epoch: u64 = container.spec.labels["arpanet.logical-time"]
+            let time: u64 = container.spec.labels["arpanet.logical-time"]
                 .parse()
                 .unwrap();
-            ages.push((epoch, self.node_addr(*node), name.clone(), *node));
+            claims.push((time, self.node_addr(*node), name.clone(), *node));
         }
-        ages.into_iter().min().unwrap().3
+        claims.into_iter().min().unwrap().3
     }
 
     async fn check_winner(mut self) {
@@ -137,12 +129,7 @@ impl ClaimScenario {
             let nodes: Vec<NodeAddr> = found.iter().map(|one| one.node).collect();
             assert_eq!(nodes, [host], "seed {seed}: what node {node} finds");
 
-            let attached = self
-                .world
-                .overlay(self.node_addr(node))
-                .attached()
-                .await
-                .unwrap();
+            let attached = attached(&self.world, self.node_addr(node)).await;
             let mut addrs = attached.iter().map(|(_, addr)| *addr);
             assert_eq!(
                 addrs.any(|addr| addr == AttachAddr::Application(contested_address())),
@@ -153,15 +140,13 @@ impl ClaimScenario {
             let mut event_count = 0;
             while let Ok(event) = self.events[node].try_recv() {
                 if let ClusterEvent::AddressLost {
-                    addr,
-                    new_owner: to,
-                    ..
+                    addr, new_owner, ..
                 } = event
                 {
                     assert_eq!(addr, contested_address(), "seed {seed}");
                     assert!(
-                        self.claimants.len() > 2 || to == host,
-                        "seed {seed}: to {to}"
+                        self.claimants.len() > 2 || new_owner == host,
+                        "seed {seed}: to {new_owner}"
                     );
                     event_count += 1;
                 }

@@ -1,10 +1,11 @@
 //! Manually registered instances, which do not belong to a container.
-#![allow(clippy::unwrap_used)]
 
 use arpanet_core::ErrorKind;
 use arpanet_core::discovery::Instance;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_testkit::simulation::World;
+
+use crate::fixtures::{net, password};
 
 fn instance(id: &str, node: &str, port: u16) -> Instance {
     let node: arpanet_core::NodeAddr = node.parse().unwrap();
@@ -65,8 +66,7 @@ async fn a_failed_registration_has_no_effect() {
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    let password = arpanet_core::admission::Password::new("Apples").unwrap();
-    cluster.boot(&password).await.unwrap();
+    cluster.boot(&password("Apples")).await.unwrap();
     world.settle().await;
     assert!(ports(&world, "0.1").is_empty());
 }
@@ -75,7 +75,7 @@ async fn a_failed_registration_has_no_effect() {
 async fn instances_of_running_containers_are_registered_again() {
     let (world, nodes) = World::with_clusters(1).await;
     let spec = ContainerSpec::command(["httpd"])
-        .net("10.1.0.0/16".parse().unwrap())
+        .net(net())
         .service("api".parse().unwrap(), 80);
     nodes[0].run(&spec).await.unwrap();
     let id = world.lookup("0.1", "api").remove(0).id;

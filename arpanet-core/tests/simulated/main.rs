@@ -1,0 +1,23 @@
+//! The cluster logic in a simulated cluster, in virtual time.
+#![allow(clippy::unwrap_used)]
+
+mod address_assignment;
+mod address_waits;
+mod attachments;
+mod blocked_store;
+mod claims;
+mod cluster;
+mod engine_unavailable;
+mod external_containers;
+mod failed_starts;
+mod fixtures;
+mod health_checks;
+mod key_rotation;
+mod layered;
+mod many_nodes;
+mod partitions;
+mod pull;
+mod registrations;
+mod reserve;
+mod resolvers;
+mod runtime_unavailable;

@@ -62,7 +62,7 @@ chaos-engines SEED="1" STEPS="48":
 
 # Starts a container on each of 1,000 simulated nodes with the real cluster logic.
 simulate-1000:
-    cargo test --release -p arpanet-core --test many_nodes -- --ignored
+    cargo test --release -p arpanet-core --test simulated many_nodes -- --ignored
 
 # Runs 30 simulated hosts with real agents. Needs root.
 lab-30:

@@ -4,8 +4,9 @@
 //! at a time, so that a slow engine does not delay attachments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::desired_state::DesiredContainer;
@@ -47,7 +48,7 @@ pub(crate) struct ContainerResolvers(Arc<Mutex<BTreeMap<ContainerName, ResolverE
 
 impl ContainerResolvers {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<ContainerName, ResolverEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn clear(&self) {
@@ -145,18 +146,15 @@ impl NodeInner {
             return Ok(());
         }
         let is_attached = |addr: &AttachAddr| {
-            let attached = applied.attached.as_ref();
-            let namespace = attached.and_then(|attached| attached.get(&(name.clone(), *addr)));
+            let namespace = applied.attached.get(&(name.clone(), *addr));
             namespace.is_some_and(|namespace| namespace.as_ref() == Some(&container.namespace))
         };
         let addrs: BTreeSet<AttachAddr> = container.attach_addrs().filter(is_attached).collect();
-        match addrs.is_empty() {
-            true => self.set_resolver_target(name, ResolverTarget::EngineDefault),
-            false => self.set_resolver_target(
-                name,
-                ResolverTarget::Router(container.namespace.clone(), addrs),
-            ),
-        }
+        let target = match addrs.is_empty() {
+            true => ResolverTarget::EngineDefault,
+            false => ResolverTarget::Router(container.namespace.clone(), addrs),
+        };
+        self.set_resolver_target(name, target)
     }
 
     fn set_resolver_target(&self, name: &ContainerName, target: ResolverTarget) -> Result<()> {
@@ -208,14 +206,8 @@ impl NodeInner {
     ) {
         let desired: BTreeSet<&ContainerName> =
             desired.iter().map(|container| &container.name).collect();
-        let stale: Vec<ContainerName> = {
-            let entries = self.resolvers.entries();
-            let names = entries.keys();
-            names
-                .filter(|name| !desired.contains(name))
-                .cloned()
-                .collect()
-        };
+        let mut stale: Vec<ContainerName> = self.resolvers.entries().keys().cloned().collect();
+        stale.retain(|name| !desired.contains(name));
         for name in stale {
             if let Err(error) = self.set_resolver_target(&name, ResolverTarget::EngineDefault) {
                 report.release_errors.insert(name, error);

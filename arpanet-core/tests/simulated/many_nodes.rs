@@ -1,5 +1,4 @@
 //! Address assignment in a cluster of many nodes. All nodes get addresses, and records stay far below their size limit.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +9,7 @@ use arpanet_core::{Cluster, NodeAddr};
 use arpanet_testkit::simulation::World;
 use futures_util::future::join_all;
 
-fn web(number: usize) -> ContainerSpec {
-    ContainerSpec::command(["httpd"])
-        .named(format!("w{number}").parse().unwrap())
-        .net("10.1.0.0/16".parse().unwrap())
-        .service("web".parse().unwrap(), 80)
-}
+use crate::fixtures::numbered_web;
 
 /// With this many nodes, a record with one range per node would exceed 16 KiB.
 #[tokio::test(start_paused = true)]
@@ -39,7 +33,11 @@ async fn reports_the_record_limit_if_addresses_cannot_be_requested() {
             break;
         }
     }
-    let error = nodes[1].run(&web(1)).await.unwrap_err().to_string();
+    let error = nodes[1]
+        .run(&numbered_web(1))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("at most 4096 records"), "{error}");
 }
 
@@ -63,9 +61,9 @@ async fn start_containers(node_count: u16, step: usize) {
     let world = World::new(1);
     let mut nodes = start_nodes(&world, node_count).await;
     let second = nodes.remove(1);
-    second.run(&web(1)).await.unwrap();
+    second.run(&numbered_web(1)).await.unwrap();
     let starting_nodes: Vec<&Cluster> = nodes.iter().rev().step_by(step).collect();
-    let specs: Vec<ContainerSpec> = (2..).map(web).take(starting_nodes.len()).collect();
+    let specs: Vec<ContainerSpec> = (2..).map(numbered_web).take(starting_nodes.len()).collect();
     let result = starting_nodes.iter().zip(&specs);
     let result = result.map(|(node, spec)| node.run(spec));
     for result in join_all(result).await {

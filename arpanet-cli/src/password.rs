@@ -8,7 +8,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
 use console::Term;
 
-const PASSWORD_VARIABLE: &str = "ARPANET2_PASSWORD";
+pub(crate) const PASSWORD_VARIABLE: &str = "ARPANET2_PASSWORD";
 /// The argument that reads the password from standard input.
 pub(crate) const STDIN_ARGUMENT: &str = "-";
 

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::context::CommandContext;
 use crate::error_output::strip_error_prefix;
 use crate::output::{print_result, spinner};
+use crate::password::PASSWORD_VARIABLE;
 
 const DNS_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -198,11 +199,11 @@ impl Demo {
     }
 
     async fn run(&self, steps: &mut StepLog) -> Result<()> {
-        let line = "boot 0.1 Apples";
+        let line = "boot 0.1";
         let text = format!("node1 creates a cluster as 0.1: arpanet2 {line}");
         steps.run("boot", &text, self.exec("node1", line)).await?;
         for (role, host, node) in [("server", "node2", "0.2"), ("client", "node3", "0.14")] {
-            let line = format!("{role} {node} Apples 0.1 192.168.8.120");
+            let line = format!("{role} {node} 0.1 192.168.8.120");
             let text = format!("{host} joins as {node}: arpanet2 {line}");
             steps.run(role, &text, self.exec(host, &line)).await?;
         }
@@ -216,13 +217,15 @@ impl Demo {
         let ip = steps.run("resolve", text, self.wait_for_dns(true)).await?;
 
         let text = "a container on node2 in the same network fetches http://web.service.consul/";
-        let fetch = self.fetch("c1", "10.1.0.0/16", "web.service.consul");
+        self.start_client("c1", "10.1.0.0/16").await?;
+        let fetch = self.fetch("c1", "web.service.consul");
         steps.run("fetch", text, fetch).await?;
 
         let text = "a container in 10.2.0.0/16 is rejected immediately";
+        self.start_client("c2", "10.2.0.0/16").await?;
         let fetch = async {
             // Other networks do not resolve the name.
-            match self.fetch("c2", "10.2.0.0/16", &ip).await {
+            match self.fetch("c2", &ip).await {
                 Ok(_) => Err(Error::new(ErrorKind::Internal, "it reached the service")),
                 Err(_) => Ok(()),
             }
@@ -248,10 +251,14 @@ impl Demo {
             .await
     }
 
-    /// Starts a container on node2 in this network, and fetches the page of a server from it.
-    async fn fetch(&self, name: &str, net: &str, server: &str) -> Result<String> {
+    /// Starts a container on node2 in this network.
+    async fn start_client(&self, name: &str, net: &str) -> Result<()> {
         let run = format!("run --net {net} --name {name} arpanet2 hello --port 81");
-        self.exec("node2", &run).await?;
+        self.exec("node2", &run).await.map(drop)
+    }
+
+    /// Fetches the page of a server from a container on node2.
+    async fn fetch(&self, name: &str, server: &str) -> Result<String> {
         let fetch = format!("exec {name} arpanet2 fetch http://{server}/");
         self.exec("node2", &fetch).await
     }
@@ -276,6 +283,7 @@ impl Demo {
             word => word.as_ref(),
         }));
         let mut command = self.lab.command(host, 0, &args)?;
+        command.env(PASSWORD_VARIABLE, "Apples");
         let output = tokio::task::spawn_blocking(move || command.output()).await?;
         let output = output.map_err(file_error("run", &self.program))?;
         if output.status.success() {

@@ -1,10 +1,10 @@
 //! Sends requests to the engine.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::http::client_builder;
 use bollard::errors::Error as Failure;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerSummary, NetworkInspect,
@@ -15,12 +15,12 @@ use bollard::query_parameters::{
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use bytes::Bytes;
-use reqwest::{Method, RequestBuilder, StatusCode, redirect};
+use parking_lot::Mutex;
+use reqwest::{Method, RequestBuilder, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{engine_error, http_error, if_found};
-use crate::mutex::lock;
 use crate::spec::round_up_to_seconds;
 
 /// Timeout of requests that only read state.
@@ -59,7 +59,7 @@ impl EngineClient {
 
     /// Returns a bollard client with a negotiated API version.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Docker> {
-        let negotiated = lock(&self.negotiated).clone();
+        let negotiated = self.negotiated.lock().clone();
         let docker = match negotiated {
             Some(docker) => docker,
             None => {
@@ -72,7 +72,7 @@ impl EngineClient {
                     .await
                     .unwrap_or(Err(Failure::RequestTimeoutError))
                     .map_err(|failure| self.map_error(failure))?;
-                lock(&self.negotiated).replace(docker.clone());
+                self.negotiated.lock().replace(docker.clone());
                 docker
             }
         };
@@ -84,7 +84,7 @@ impl EngineClient {
     pub(crate) fn map_error(&self, failure: Failure) -> Error {
         let error = engine_error(&self.socket, failure);
         if error.kind() == ErrorKind::Unavailable {
-            lock(&self.negotiated).take();
+            self.negotiated.lock().take();
         }
         error
     }
@@ -171,10 +171,8 @@ impl EngineClient {
 
     /// Prepares a request that bollard cannot send.
     pub(crate) fn http(&self, method: Method, uri: &str) -> Result<RequestBuilder> {
-        let client = reqwest::Client::builder()
+        let client = client_builder()
             .unix_socket(self.socket())
-            .no_proxy()
-            .redirect(redirect::Policy::none())
             .build()
             .map_err(|source| http_error(&self.socket, source))?;
         Ok(client.request(method, format!("http://docker{uri}")))

@@ -1,18 +1,17 @@
 //! Addresses that containers have in networks of our driver.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
 
 use arpanet_core::runtime::{Container, NetRequest};
 use arpanet_core::{AppAddr, Result, ServiceName};
 use bollard::models::{
     ContainerInspectResponse, EndpointSettings, EventMessage, EventMessageTypeEnum,
 };
+use parking_lot::Mutex;
 
 use crate::client::EngineClient;
 use crate::driver::DRIVER_NAME;
 use crate::error::if_found;
-use crate::mutex::lock;
 
 /// An endpoint of a container in a network of our driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +67,7 @@ impl DriverNetworkCache {
     }
 
     async fn is_driver_network(&self, client: &EngineClient, network: &str) -> Result<bool> {
-        if let Some(cached) = lock(&self.cache).get(network) {
+        if let Some(cached) = self.cache.lock().get(network) {
             return Ok(*cached);
         }
         let Some(inspected) = if_found(client.inspect_network(network).await)? else {
@@ -76,7 +75,7 @@ impl DriverNetworkCache {
             return Ok(false);
         };
         let is_ours = inspected.driver.as_deref() == Some(DRIVER_NAME);
-        lock(&self.cache).insert(network.to_owned(), is_ours);
+        self.cache.lock().insert(network.to_owned(), is_ours);
         Ok(is_ours)
     }
 }

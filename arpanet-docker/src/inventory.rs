@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arpanet_core::runtime::Container;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use crate::client::EngineClient;
 use crate::creator_settings;
@@ -15,7 +16,6 @@ use crate::driver_endpoints::{self, DriverNetworkCache};
 use crate::error::{backend_error, if_found};
 use crate::image::{DefaultsCache, ImageDefaults};
 use crate::label_store::{LabelChanges, LabelStore};
-use crate::mutex::lock;
 use crate::spec::{InspectedContainer, container_name, from_inspection};
 
 #[derive(Debug)]
@@ -106,12 +106,12 @@ impl ContainerInventory {
         let id = inspected.id.as_deref().unwrap_or_default();
         let converted = self.to_inspected_container(inspected, image).await?;
         if !converted.is_managed {
-            lock(&self.unmanaged).insert(id.to_owned());
+            self.unmanaged.lock().insert(id.to_owned());
             return Ok(None);
         }
         let container = converted.container;
         let problems = &container.problems;
-        if !problems.is_empty() && lock(&self.logged_problems).insert(id.to_owned()) {
+        if !problems.is_empty() && self.logged_problems.lock().insert(id.to_owned()) {
             tracing::warn!(container = %container.name, ?problems, "a container has invalid settings");
         }
         Ok(Some(container))
@@ -159,8 +159,10 @@ impl ContainerInventory {
             .filter_map(|container| container.id)
             .collect();
         let existing: BTreeSet<&String> = ids.iter().collect();
-        lock(&self.logged_problems).retain(|id| existing.contains(id));
-        lock(&self.unmanaged).retain(|id| existing.contains(id));
+        self.logged_problems
+            .lock()
+            .retain(|id| existing.contains(id));
+        self.unmanaged.lock().retain(|id| existing.contains(id));
         // The ids with changes were read before the list, so new containers are not affected.
         self.remove_label_changes(ids_with_changes.iter().filter(|id| !existing.contains(id)));
         let candidates = ids.iter().filter(|id| self.may_be_managed(id));
@@ -168,12 +170,12 @@ impl ContainerInventory {
     }
 
     pub(crate) fn may_be_managed(&self, id: &str) -> bool {
-        !lock(&self.unmanaged).contains(id)
+        !self.unmanaged.lock().contains(id)
     }
 
     /// Makes sure that a container is inspected again, after a label has changed or it has joined a network of our driver.
     pub(crate) fn mark_changed(&self, id: &str) {
-        lock(&self.unmanaged).remove(id);
+        self.unmanaged.lock().remove(id);
     }
 
     /// Removes the label changes of deleted containers in the background.

@@ -15,7 +15,6 @@ mod image;
 mod inventory;
 mod label_store;
 mod logs;
-mod mutex;
 mod resolver;
 mod runtime;
 mod sidecar;

@@ -187,8 +187,9 @@ pub(crate) fn is_local_ip(ip: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use arpanet_core::admission::{ClusterKey, NodeInfo, Secret};
+    use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster};
     use arpanet_router::RouterConfig;
-    use arpanet_router::testing::membership;
 
     use super::*;
 
@@ -240,7 +241,13 @@ mod tests {
     fn fingerprint_depends_on_password_and_arguments() {
         let config = WeaveConfig::new(RouterConfig::new("/l"), "/f");
         let hash = |config: &WeaveConfig, key| {
-            let membership = membership("0.1".parse().unwrap(), ([192, 0, 2, 1], 1).into(), key);
+            let membership = Membership::new(
+                NodeInfo::new("0.1".parse().unwrap(), "one".parse().unwrap(), Role::Boot),
+                NodePublicKey::from_bytes([1; 32]),
+                ClusterId::from_bytes([7; 16]),
+                ClusterKey::new(1, Secret::from_bytes([key; 32])),
+                Roster::default(),
+            );
             LaunchSpec::new(config, None, &membership, None).fingerprint
         };
         assert_eq!(hash(&config, 9), hash(&config, 9));

@@ -1,10 +1,11 @@
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -17,7 +18,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::{self, ApiClient};
 use super::error_response::error_response;
 use super::{ContainerDns, DockerApiConfig, ServerTls};
-use crate::mutex::lock;
 
 /// Detects clients whose host is gone within 30 seconds. Slow clients stay connected.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -66,7 +66,7 @@ impl ServerContext {
 
     /// Returns the DNS settings for new containers.
     pub(super) fn dns(&self) -> ContainerDns {
-        lock(&self.dns).clone()
+        self.dns.lock().clone()
     }
 }
 
@@ -132,12 +132,12 @@ impl DockerApi {
 
     /// Changes the DNS settings for new containers.
     pub fn set_dns(&self, dns: ContainerDns) {
-        *lock(&self.context.dns) = dns;
+        *self.context.dns.lock() = dns;
     }
 
     /// Closes the socket and all connections. A second call has no effect.
     pub async fn stop(&self) {
-        let accept_task = lock(&self.accept_task).take();
+        let accept_task = self.accept_task.lock().take();
         if let Some(accept_task) = accept_task {
             accept_task.abort();
             // The result only reports that the task was aborted.

@@ -4,19 +4,19 @@
 //! privileges in the whole cluster. Therefore only entries count that differ from those of the image.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arpanet_core::Result;
 use arpanet_core::label::WEAVE_CIDR;
 use bollard::errors::Error as Failure;
 use bollard::models::{ContainerInspectResponse, OciDescriptor};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
 use crate::error::if_found;
-use crate::mutex::lock;
 use crate::spec::validate_image_name;
 
 /// Maximum number of concurrent image inspections.
@@ -105,7 +105,7 @@ impl DefaultsCache {
         let manifest = container.image_manifest_descriptor.as_ref();
         let digest = manifest.and_then(|manifest| manifest.digest.clone());
         let key = (container.image.clone().unwrap_or_default(), digest);
-        let image = Arc::clone(lock(&self.images).entry(key).or_default());
+        let image = Arc::clone(self.images.lock().entry(key).or_default());
         let defaults = image.get_or_try_init(|| async {
             let _slot = self.permits.acquire().await;
             let inspected = inspect_defaults(client, container).await.map_err(Some)?;
@@ -121,7 +121,7 @@ impl DefaultsCache {
 
     /// Removes images that are not in use.
     pub(crate) fn retain(&self, is_used: impl Fn(&str) -> bool) {
-        lock(&self.images).retain(|(image, _), _| is_used(image));
+        self.images.lock().retain(|(image, _), _| is_used(image));
     }
 }
 

@@ -5,7 +5,7 @@ mod revision;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::blocking::{PersistedValue, run_blocking};
@@ -13,6 +13,7 @@ use arpanet_core::discovery::{Record, RecordKey};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -23,7 +24,6 @@ use self::engine_networks::{ExistingNetwork, NetworkSpec};
 use self::revision::{NetworkRevision, RECORD_PREFIX};
 use super::NetworkDriver;
 use super::state::write_json;
-use crate::mutex::lock;
 
 /// Retry interval while the engine has not finished a change.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -99,7 +99,7 @@ impl NetworkSync {
 
     /// Sets the driver of this engine. Networks that the driver knows and the engine has lost are created again.
     pub fn set_driver(&self, driver: &Arc<NetworkDriver>) {
-        *lock(&self.context.driver) = Arc::downgrade(driver);
+        *self.context.driver.lock() = Arc::downgrade(driver);
         self.context.wake.notify_one();
     }
 
@@ -198,7 +198,7 @@ fn apply_change(records: &mut NetworkRecords, change: Change<(NodeAddr, RecordKe
 
 impl SyncContext {
     fn engine_state(&self) -> MutexGuard<'_, EngineSyncState> {
-        lock(&self.engine_state)
+        self.engine_state.lock()
     }
 
     /// Applies the latest revisions to the engine, and publishes them. Returns whether no change is pending.
@@ -227,7 +227,7 @@ impl SyncContext {
     }
 
     fn driver(&self) -> Option<Arc<NetworkDriver>> {
-        lock(&self.driver).upgrade()
+        self.driver.lock().upgrade()
     }
 
     /// Creates a network that the engine does not list, unless the engine may be removing it.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_util::http::client_builder;
+use arpanet_util::http::{client_builder, read_body};
 use bollard::errors::Error as Failure;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerSummary, NetworkInspect,
@@ -34,6 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum number of concurrent container inspections.
 const MAX_CONCURRENT_INSPECTIONS: usize = 32;
+
+/// Limits responses that bollard does not read. They can contain the labels of untrusted images.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Client of the engine at a socket. Each request has its own connection, so the client keeps working after the engine was
 /// restarted.
@@ -187,11 +190,15 @@ impl EngineClient {
         let failed = |source| http_error(&self.socket, source);
         let request = self.http(Method::GET, uri)?.timeout(QUERY_TIMEOUT);
         let response = request.send().await.map_err(failed)?;
-        match response.status() {
-            StatusCode::OK => response.bytes().await.map_err(failed),
+        let status = response.status();
+        let body = read_body(response, MAX_RESPONSE_BYTES).await;
+        // An oversized body counts as empty. Callers then fail to parse it, and do not retry.
+        let body = body.map_err(failed)?.unwrap_or_default();
+        match status {
+            StatusCode::OK => Ok(body.into()),
             status => Err(self.map_error(Failure::DockerResponseServerError {
                 status_code: status.as_u16(),
-                message: response.text().await.map_err(failed)?,
+                message: String::from_utf8_lossy(&body).into_owned(),
             })),
         }
     }

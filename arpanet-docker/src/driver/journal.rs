@@ -65,9 +65,8 @@ impl RequestJournal {
     pub(super) async fn append(&self, request: &DeferredRequest) -> Result<()> {
         let line = serde_json::to_vec(request).map_err(io::Error::from);
         self.with_file(|mut file| {
-            let mut line = line?;
-            line.push(b'\n');
-            file.write_all(&line)?;
+            // The leading newline ends a line that a power failure has left incomplete.
+            file.write_all(&[b"\n", &line?[..], b"\n"].concat())?;
             file.sync_data()
         })
         .await
@@ -119,6 +118,8 @@ mod tests {
             read,
             [deferred("{}"), deferred("{\"EndpointID\":\"e\\n1\"}")]
         );
+        journal.append(&deferred("[]")).await.unwrap();
+        assert_eq!(journal.read().await.unwrap()[2..], [deferred("[]")]);
         journal.clear().await.unwrap();
         assert_eq!(journal.read().await.unwrap(), []);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arpanet_core::runtime::{PullReporter, PullRequest, RegistryCredentials};
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::http::read_body;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE;
 use reqwest::header::HeaderValue;
@@ -20,6 +21,8 @@ use crate::error::{backend_error, http_error};
 
 /// How long the engine can be silent, for example while it contacts the registry or verifies a layer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Limits error responses, which can contain text from the registry.
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// Pulls an image and reports the progress. Dropping the future cancels the pull in the engine.
 pub(super) async fn pull(
@@ -30,9 +33,9 @@ pub(super) async fn pull(
     let response = with_idle_timeout(build_request(client, request)?.send()).await?;
     let mut response = response.map_err(|source| http_error(client.socket(), source))?;
     if response.status() != StatusCode::OK {
-        let body = with_idle_timeout(response.text())
-            .await?
-            .unwrap_or_default();
+        let body = with_idle_timeout(read_body(response, MAX_ERROR_BYTES)).await?;
+        let body = body.ok().flatten().unwrap_or_default();
+        let body = String::from_utf8_lossy(&body);
         return Err(pull_error(request, &error_message(&body)));
     }
     let interrupted = |source| {

@@ -15,8 +15,8 @@ use crate::leadership::LeaderMonitor;
 use crate::query::{QueryOptions, QueryResult};
 use crate::wire::ServiceEntry;
 
-/// Limit of concurrent queries for a list of services.
-const MAX_CONCURRENT_QUERIES: usize = 16;
+/// Limit of concurrent queries for a list of services, and of concurrent polls.
+pub(crate) const MAX_CONCURRENT_QUERIES: usize = 16;
 
 /// The catalog's entries of one service.
 pub(crate) type ServiceEntries = QueryResult<Vec<ServiceEntry>>;
@@ -32,6 +32,8 @@ pub(crate) struct CatalogReader {
     pub(crate) has_leader: tokio::sync::watch::Receiver<bool>,
     /// Permits for blocking queries of single services.
     pub(crate) watch_connections: Arc<Semaphore>,
+    /// Permits for polls, so that they leave connections for lookups.
+    pub(crate) poll_permits: Arc<Semaphore>,
     /// Stops all watches.
     pub(crate) cancel: CancellationToken,
 }
@@ -68,6 +70,12 @@ impl CatalogReader {
     pub(crate) async fn service_entries(&self, name: &str) -> Result<ServiceEntries> {
         self.read(|options| self.client.health_service(name, options))
             .await
+    }
+
+    /// Reads a service for a watch that has no connection to block on.
+    pub(crate) async fn poll(&self, name: &str) -> Result<ServiceEntries> {
+        let _permit = self.poll_permits.acquire().await;
+        self.service_entries(name).await
     }
 
     /// Returns the names of the cluster's services.

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog_reader::{CatalogReader, ServiceEntries};
+use crate::catalog_reader::{CatalogReader, MAX_CONCURRENT_QUERIES, ServiceEntries};
 use crate::check::ServiceCheck;
 use crate::client::ConsulClient;
 use crate::config::{ConsulConfig, ms};
@@ -79,6 +79,7 @@ impl ConsulDiscovery {
             wait: ms(self.config.wait_ms),
             has_leader: self.leadership.subscribe(),
             watch_connections: Arc::new(Semaphore::new(self.config.watch_connections as usize)),
+            poll_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
             cancel: CancellationToken::new(),
         };
         let running = RunningDiscovery {

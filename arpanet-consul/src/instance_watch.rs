@@ -12,7 +12,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::blocking_query::is_stale;
 use crate::catalog_reader::CatalogReader;
-use crate::query::QueryOptions;
 use crate::service_cache::{CachedQuery, ServiceCache, to_instances};
 
 /// Time between the queries of a service that has no connection to block on.
@@ -130,13 +129,11 @@ async fn follow_service(
     let mut connection = None;
     loop {
         connection = connection.or_else(|| catalog.watch_connections.try_acquire().ok());
-        let read = |mut options| {
-            if connection.is_none() {
-                options = QueryOptions::non_blocking(catalog.consistency);
-            }
-            catalog.client.health_service(&name, options)
+        let read = |options| catalog.client.health_service(&name, options);
+        let entries = match connection {
+            Some(_) => query.next(read).await,
+            None => catalog.poll(&name).await.ok(),
         };
-        let entries = query.next(read).await;
         cache.set_stale(CachedQuery::Service(name.clone()), is_stale(&entries));
         if let Some(entries) = entries {
             if entries.index < index {

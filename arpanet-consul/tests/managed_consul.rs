@@ -198,9 +198,12 @@ async fn restarts_a_killed_server_and_rejoins_the_cluster() {
     hosts[0].wait_for_peers(2).await;
 
     let pid = running_pid(&second).unwrap();
+    let mut state = second.state();
+    state.mark_unchanged();
     hosts[1].kill();
     let has_restarted = || running_pid(&second).is_some_and(|new| new != pid);
     wait_until("a new process", has_restarted).await;
+    assert!(state.has_changed().unwrap());
     let key = "paas/web".parse().unwrap();
     hosts[1].wait_for_write(&key).await;
     hosts[0].wait_for_status("node2", ALIVE).await;

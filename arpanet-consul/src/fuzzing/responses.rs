@@ -31,16 +31,19 @@ impl ResponseScript {
 fn response(input: &mut Unstructured<'_>) -> Option<Response> {
     const STATUS: [u16; 10] = [200, 200, 200, 200, 204, 404, 409, 403, 429, 500];
     let status = StatusCode::from_u16(input.choose(&STATUS)).unwrap();
-    let result = QueryResult {
-        index: if input.bool() { input.number() } else { 0 },
-        has_leader: input.byte() >= 16,
-        value: match input.byte() % 8 {
-            0 | 2 => input.bytes().to_vec(),
-            1 => return None,
-            kind => body(kind, input).to_string().into_bytes(),
-        },
+    let mut headers = reqwest::header::HeaderMap::new();
+    if input.bool() {
+        headers.insert("x-consul-index", input.number().into());
+    }
+    if input.byte() < 16 {
+        headers.insert("x-consul-knownleader", "false".parse().unwrap());
+    }
+    let body = match input.byte() % 8 {
+        0 | 2 => input.bytes().to_vec(),
+        1 => return None,
+        kind => body(kind, input).to_string().into_bytes(),
     };
-    Some((status, result))
+    Some((status, QueryResult::new(&headers, body)))
 }
 
 fn body(kind: u8, input: &mut Unstructured<'_>) -> Value {

@@ -51,12 +51,15 @@ pub(crate) fn restarting(mut spec: ContainerSpec) -> ContainerSpec {
 
 /// Returns a builder with the simulated layers of a host, except for its runtime and prober.
 pub(crate) fn builder(world: &World, at: &str) -> ClusterBuilder {
+    builder_without_store(world, at).store(Arc::new(world.store(at)))
+}
+
+pub(crate) fn builder_without_store(world: &World, at: &str) -> ClusterBuilder {
     Cluster::builder()
         .node(at.parse().unwrap())
         .overlay(Arc::new(world.overlay(at)))
         .discovery(Arc::new(world.discovery(at)))
         .admission(Arc::new(world.admission(at)))
-        .store(Arc::new(world.store(at)))
 }
 
 /// Creates a cluster with the password `Apples`.

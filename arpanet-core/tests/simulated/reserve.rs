@@ -1,13 +1,25 @@
 //! Reserving container addresses.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arpanet_core::roster::Role;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{AppAddr, ErrorKind};
+use arpanet_testkit::simulation::World;
 
-use crate::fixtures::three_nodes;
+use crate::fixtures::{boot, builder_without_store, join, one_node};
 
 #[tokio::test(start_paused = true)]
 async fn reserves_only_free_addresses() {
-    let (world, [one, two, _client]) = three_nodes().await;
+    let world = World::new(1);
+    let [one, two] = ["0.1", "0.2"].map(|at| {
+        let builder = builder_without_store(&world, at).runtime(Arc::new(world.runtime(at)));
+        builder.build().unwrap()
+    });
+    let one = boot(&world, one).await;
+    join(&world, &two, Role::Server, "Apples").await.unwrap();
+    world.settle().await;
     let held: AppAddr = "10.1.0.5/16".parse().unwrap();
     two.run(&ContainerSpec::command(["httpd"]).addr(held))
         .await
@@ -42,4 +54,17 @@ async fn reserves_only_free_addresses() {
     world.settle().await;
     two.check_unused_by_other_nodes(net).unwrap();
     assert!(!one.find_free_network().unwrap().overlaps(net));
+}
+
+#[tokio::test(start_paused = true)]
+async fn assigns_every_address_once() {
+    let (_world, node) = one_node().await;
+    let net = "10.1.0.0/28".parse().unwrap();
+    let mut used = BTreeSet::new();
+    for _ in 0..13 {
+        let ip = node.reserve(net, None).await.unwrap().ip();
+        assert!(net.contains(ip) && ip.octets()[3] != 1 && used.insert(ip));
+    }
+    let error = node.reserve(net, None).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Exhausted);
 }

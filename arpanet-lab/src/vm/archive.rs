@@ -41,6 +41,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn adds_parent_directories_and_the_console() {
+        let mut archive = Vec::new();
+        let files = Files::from([("/a/b".into(), (0o644, b"hello".to_vec()))]);
+        write_archive(&files, &mut archive).unwrap();
+        let mut rest = &archive[..];
+        for expected in [
+            ("a", 0o40755),
+            ("a/b", 0o100644),
+            ("dev", 0o40755),
+            ("tmp", 0o41777),
+            ("dev/console", 0o20600),
+        ] {
+            let reader = cpio::NewcReader::new(rest).unwrap();
+            assert_eq!((reader.entry().name(), reader.entry().mode()), expected);
+            rest = reader.finish().unwrap();
+        }
+    }
+
+    #[test]
     fn rejects_paths_outside_of_the_archive() {
         for path in ["/", "/a/../b", ""] {
             let files = Files::from([(path.into(), (0o644, Vec::new()))]);

@@ -171,11 +171,12 @@ proptest! {
         let mut encoded: BTreeMap<[u8; 32], Vec<IpNet>> = BTreeMap::new();
         for (number, part) in set_device_requests("wg0", &change).iter().enumerate() {
             prop_assert!(part.as_bytes().len() <= 2 * MAX_PART_BYTES);
-            let has_port = device_attributes(part.as_bytes()).any(|attribute| attribute == WireguardAttribute::ListenPort(1));
+            let has_port = device_attributes(part.as_bytes()).any(|attribute| matches!(attribute, WireguardAttribute::ListenPort(_)));
             prop_assert_eq!(has_port, number == 0);
             let Some(WireguardAttribute::Peers(peers)) = device_attributes(part.as_bytes()).last() else { continue };
             for attributes in peers {
                 let replaces = attributes.contains(&PeerAttribute::Flags(PeerFlags::ReplaceAllowedIps));
+                prop_assert_eq!(attributes.iter().any(|attribute| matches!(attribute, PeerAttribute::Flags(_))), replaces);
                 let peer = decode_peer(attributes);
                 prop_assert_eq!(replaces, !encoded.contains_key(&peer.public_key));
                 encoded.entry(peer.public_key).or_default().extend(peer.allowed_ips);

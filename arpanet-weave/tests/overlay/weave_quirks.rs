@@ -114,6 +114,8 @@ async fn reachable_peers_receive_packets() {
         let (mut client, mut server) =
             tcp_connection(from.namespace(), to.namespace(), to.node.overlay());
         assert_transfers(&mut client, &mut server);
+        drop(client);
+        assert_eq!(std::io::read_to_string(server).unwrap(), "");
         assert_eq!(probe(from.namespace(), to.node.overlay()), Reached);
         let peers = from.overlay.peers().await.unwrap();
         assert_eq!((peers.len(), peers[0].state), (1, PeerState::Up));

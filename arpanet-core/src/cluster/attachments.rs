@@ -33,36 +33,24 @@ impl Cluster {
     /// After an error, the container is unchanged.
     pub async fn attach(&self, name: &ContainerName, request: NetRequest) -> Result<AppAddr> {
         let node = &self.node;
-        let _guard = node.address_change_lock.lock().await;
-        let container = node.runtime()?.inspect(name).await?;
-        if let ContainerState::Exited { .. } = container.state {
-            let message = format!("the container {name} has exited");
-            return Err(Error::new(ErrorKind::Unavailable, message));
-        }
+        let container = node.inspect_attachable(name).await?;
         let request = node.view().resolve_net(&request)?;
+        let _guard = match (&request, matching_address(&container, &request)) {
+            (NetRequest::Net(net), None) => node.lock_with_free_address(*net).await?,
+            _ => node.address_change_lock.lock().await,
+        };
+        // The container can have changed during the wait.
+        let container = node.inspect_attachable(name).await?;
         let previous = AddressOverrides::from_spec(&container.spec);
-        let existing = Self::container_addresses(&container)
-            .into_iter()
-            .find(|existing| match &request {
-                NetRequest::Addr(addr) => existing == addr,
-                NetRequest::Net(net) => existing.net() == Some(*net),
-                NetRequest::Named(_) => false,
-            });
-        let (addr, overrides) = match existing {
+        let (addr, overrides) = match matching_address(&container, &request) {
             Some(existing) => (existing, previous.clone()),
             None => {
-                if let NetRequest::Net(net) = &request {
-                    node.view().check_no_overlap(*net)?;
-                    node.wait_for_free_address(*net).await?;
-                }
                 let mut view = node.view();
                 if let Some(net) = requested_net(&request) {
                     view.check_no_overlap(net)?;
                 }
-                let addr = {
-                    let in_use = view.addresses_in_use();
-                    view.assign_address(node.addr, name, &request, &in_use)?
-                };
+                let in_use = view.addresses_in_use();
+                let addr = view.assign_address(node.addr, name, &request, &in_use)?;
                 let overrides = previous
                     .clone()
                     .with_address(addr, view.records.next_logical_time());
@@ -100,7 +88,26 @@ impl Cluster {
     }
 }
 
+/// Returns an address of the container that satisfies the request.
+fn matching_address(container: &Container, request: &NetRequest) -> Option<AppAddr> {
+    let mut addresses = Cluster::container_addresses(container).into_iter();
+    addresses.find(|existing| match request {
+        NetRequest::Addr(addr) => existing == addr,
+        NetRequest::Net(net) => existing.net() == Some(*net),
+        NetRequest::Named(_) => false,
+    })
+}
+
 impl NodeInner {
+    async fn inspect_attachable(&self, name: &ContainerName) -> Result<Container> {
+        let container = self.runtime()?.inspect(name).await?;
+        if let ContainerState::Exited { .. } = container.state {
+            let message = format!("the container {name} has exited");
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        Ok(container)
+    }
+
     /// Stores the overrides in the container's label, and updates the view.
     pub(super) async fn store_overrides(
         &self,

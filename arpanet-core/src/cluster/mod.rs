@@ -21,17 +21,20 @@
 //! 3. `applied`, for a reconciliation
 //! 4. `view`, the DNS configuration in `resolvers`, and the state of `membership`. These are synchronous: they are never
 //!    held across an `await`, nor together with each other.
+//! 5. The locks inside of a watch, which the reconciler reads while it holds `view`
 //!
 //! The reconciler only tries to lock `lifecycle` and `address_change_lock`, because their holders can wait for a
 //! reconciliation. If a lock is taken, the reconciler retries later.
 //!
-//! The first three are held across calls that can wait for other nodes:
+//! No lock is held while a call waits until another node grants addresses. Two waits for other nodes do hold a lock, because
+//! the next holder depends on their result:
 //!
 //! - `lifecycle`: a joining node waits for its seed, and a leaving node notifies the others. Other calls that start or stop
 //!   the node, or rotate keys, wait meanwhile.
-//! - `address_change_lock`: `Cluster::attach` and `Cluster::reserve` can wait until another node grants addresses. Other
-//!   changes of container addresses on this node wait meanwhile.
-//! - `applied`: discovery can wait until other nodes acknowledge a record or an instance.
+//! - `applied`: discovery waits for a limited time until other nodes acknowledge a record or an instance. A claim must be
+//!   published before its address is attached. The caller of such a reconciliation can hold the first two locks, too.
+//!
+//! Lookups, status queries and health checks need none of the first three locks.
 
 mod attachments;
 mod builder;

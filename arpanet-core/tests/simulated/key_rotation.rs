@@ -25,7 +25,7 @@ async fn every_node_stores_a_rotated_key() {
     let key = stored(&world, "0.2").key;
     assert!(key.precedence() > before.precedence());
     settle(&world).await;
-    for (at, node) in NODES.iter().zip(&nodes) {
+    for (at, node) in NODES.into_iter().zip(&nodes) {
         assert_eq!(stored(&world, at).key, key, "at {at}");
         assert_eq!(node.membership().await.unwrap(), stored(&world, at));
     }

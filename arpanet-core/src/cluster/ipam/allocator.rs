@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::ranges::{RangeOwner, assignable_offsets, count_addresses, free_runs};
@@ -22,8 +23,9 @@ use crate::{AppAddr, AppNet, Error, ErrorKind, NodeAddr, Result};
 /// of removed nodes can be reclaimed.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time that a container waits if the local disk is slow. A request must be stored before it is published.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that a container waits if the local disk is slow, or other containers use up the grants. A request must be stored
+/// before it is published.
+const MAX_GRANT_WAIT: Duration = Duration::from_secs(30);
 
 /// Time that a node keeps requesting addresses after a container last needed one.
 const DEMAND_TTL: Duration = Duration::from_secs(10);
@@ -441,14 +443,35 @@ impl NodeInner {
             let timed_out = timeout_at(requested + GRANT_TIMEOUT, reconcile_count.changed())
                 .await
                 .is_err();
-            let view = self.view();
+            let mut view = self.view();
             if view.has_free_address(self.addr, net) {
                 return Ok(());
             }
-            if view.is_storing_ranges() && started.elapsed() < STORAGE_TIMEOUT {
+            // Concurrent calls can use up a grant. The next request has its own time limit.
+            let demanded = match view.allocator.demands.get(&net) {
+                Some(demand) => demand.created,
+                None => {
+                    self.wake_reconciler.notify_one();
+                    view.allocator.add_demand(net)
+                }
+            };
+            let is_progressing = demanded > requested || view.is_storing_ranges();
+            if is_progressing && started.elapsed() < MAX_GRANT_WAIT {
                 requested = Instant::now();
             } else if timed_out {
                 return Err(view.no_free_address_error(self.addr, net));
+            }
+        }
+    }
+
+    /// Takes `address_change_lock` when this node has a free address in `net`. The lock stays free during the wait.
+    pub(crate) async fn lock_with_free_address(&self, net: AppNet) -> Result<MutexGuard<'_, ()>> {
+        self.view().check_no_overlap(net)?;
+        loop {
+            self.wait_for_free_address(net).await?;
+            let guard = self.address_change_lock.lock().await;
+            if self.view().has_free_address(self.addr, net) {
+                return Ok(guard);
             }
         }
     }
@@ -464,7 +487,7 @@ impl NodeInner {
         }
         let since = view.allocator.add_demand(net);
         let limit = match view.is_storing_ranges() {
-            true => STORAGE_TIMEOUT,
+            true => MAX_GRANT_WAIT,
             false => GRANT_TIMEOUT,
         };
         Some(match since.elapsed() < limit {

@@ -105,11 +105,10 @@ impl Cluster {
             None => NetRequest::Net(net),
             Some(ip) => NetRequest::Addr(net.addr(ip)?),
         };
-        let _guard = node.address_change_lock.lock().await;
-        if let NetRequest::Net(net) = &request {
-            node.view().check_no_overlap(*net)?;
-            node.wait_for_free_address(*net).await?;
-        }
+        let _guard = match ip {
+            None => node.lock_with_free_address(net).await?,
+            Some(_) => node.address_change_lock.lock().await,
+        };
         let (addr, is_new) = {
             let mut view = node.view();
             view.check_no_overlap(net)?;

@@ -90,7 +90,9 @@ impl GossipConfig {
     /// [`InvalidInput`](ErrorKind::InvalidInput) names the invalid setting.
     pub fn validate(&self) -> Result<()> {
         let invalid = |message: &str| Err(Error::new(ErrorKind::InvalidInput, message));
-        if self.probe_timeout_ms == 0 || self.probe_period_ms <= 2 * self.probe_timeout_ms {
+        if self.probe_timeout_ms == 0
+            || self.probe_period_ms <= self.probe_timeout_ms.saturating_mul(2)
+        {
             return invalid(
                 "probe_period_ms must be more than twice probe_timeout_ms, which must be above 0",
             );

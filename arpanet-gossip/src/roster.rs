@@ -135,6 +135,7 @@ impl SignedRoster {
         };
         for signed_entry in signed_entries {
             signed_roster.merge(signed_entry);
+            while signed_roster.merge_next_pending().is_some() {}
         }
         signed_roster.update_hash();
         signed_roster
@@ -256,18 +257,23 @@ impl SignedRoster {
             {
                 self.pending_entries.push(signed);
             }
-            EntryMerge::Accepted => {
-                // This may be the entry of a signer that others wait for.
-                for pending in std::mem::take(&mut self.pending_entries) {
-                    if self.merge_one(&pending) == EntryMerge::UnknownSigner {
-                        self.pending_entries.push(pending);
-                    }
-                }
-                self.update_hash();
-            }
+            EntryMerge::Accepted => self.update_hash(),
             _ => {}
         }
         result
+    }
+
+    /// Merges one entry whose signer has become known, and returns its node. Returns `None` if there is none left.
+    pub(crate) fn merge_next_pending(&mut self) -> Option<NodeAddr> {
+        loop {
+            let has_signer = |signed: &SignedEntry| self.roster.holder(signed.signer).is_some();
+            let index = self.pending_entries.iter().position(has_signer)?;
+            let signed = self.pending_entries.remove(index);
+            let node = signed.entry.node;
+            if self.merge(signed) == EntryMerge::Accepted {
+                return Some(node);
+            }
+        }
     }
 
     fn merge_one(&mut self, signed: &SignedEntry) -> EntryMerge {
@@ -281,6 +287,7 @@ impl SignedRoster {
             && signed.entry.removed
             && signer.is_some_and(|signer| {
                 signer.public_key == signed.entry.public_key
+                    && signer.logical_time == signed.entry.logical_time
                     && signer.generation.checked_add(1) == Some(signed.entry.generation)
             });
         let Some(signer) = signer else {

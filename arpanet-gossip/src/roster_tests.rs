@@ -98,6 +98,7 @@ fn merges_an_entry_when_its_signer_becomes_known() {
     assert_eq!(roster.merge(signed(client.clone(), 8)), UnknownSigner);
     assert!(roster.roster().holder(node_addr(9)).is_none());
     assert_eq!(roster.merge(signed(server, 1)), Accepted);
+    assert_eq!(roster.merge_next_pending(), Some(node_addr(9)));
     assert_eq!(roster.roster().holder(node_addr(9)), Some(&client));
 }
 

@@ -115,10 +115,13 @@ impl Sealer {
         self.cluster_tag
     }
 
-    /// Replaces the current key. Content under the old one is accepted until `accepted_until`.
+    /// Replaces the current key. Content under any older key is accepted until `accepted_until` at most.
     pub(crate) fn rotate_key(&mut self, key: &ClusterKey, accepted_until: Duration) {
         let current = (key.id, DerivedKeys::derive(&self.cluster, key));
         let (id, keys) = std::mem::replace(&mut self.current, current);
+        for previous in &mut self.previous {
+            previous.accepted_until = previous.accepted_until.min(accepted_until);
+        }
         self.previous.insert(
             0,
             PreviousKey {

@@ -3,7 +3,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::record::Signature;
+use crate::record::{MAX_VALUE_BYTES, Signature};
 
 const OWNER: u16 = 7;
 const NOW: Duration = Duration::ZERO;

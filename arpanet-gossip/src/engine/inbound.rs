@@ -329,6 +329,9 @@ impl GossipEngine {
         match self.roster.merge(signed_entry) {
             EntryMerge::Accepted => {
                 self.handle_roster_change(node, now);
+                while let Some(node) = self.roster.merge_next_pending() {
+                    self.handle_roster_change(node, now);
+                }
                 self.sync_soon(now);
             }
             EntryMerge::InvalidSignature => self.rejections.roster_entries += 1,

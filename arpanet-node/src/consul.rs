@@ -39,7 +39,7 @@ const RPC_PORT: u16 = 8300;
 const SERF_PORT: u16 = 8301;
 /// Consul's port for its API with TLS.
 const HTTPS_PORT: u16 = 8501;
-/// The node's Consul accepts 4,096 connections, but this process may be limited to 1,024 file descriptors.
+/// Services that are watched by a blocking query each. The node's Consul accepts 4,096 connections.
 const WATCH_CONNECTIONS: u32 = 512;
 
 /// The parts of a node with Consul.

@@ -8,6 +8,7 @@ use arpanet_core::admission::Seed;
 use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_netlink::TransportProtocol;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -21,11 +22,14 @@ use crate::{HostConfig, Paths, agent_lock, api, host};
 
 /// Limit for blocking tasks when the agent ends.
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Connections for DNS, joins and watches of Consul together can exceed the usual limit of 1,024 file descriptors.
+const MIN_DESCRIPTORS: u64 = 8_192;
 
 /// Starts the node of this host and serves its API. Blocks until a client requests a shutdown, or until SIGTERM or SIGINT.
 ///
 /// Must run outside of an async runtime, because it creates its own. Reports the result of the start by
 /// [`StartupEvent::Ready`] or [`StartupEvent::Failed`]. After a failed first start, no files remain.
+/// Raises the process's limit of file descriptors to 8,192 if it is lower.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if an agent is running, and the errors of the backends.
@@ -34,6 +38,7 @@ pub fn run(
     request: StartRequest,
     on_event: impl Fn(StartupEvent),
 ) -> Result<()> {
+    raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -54,6 +59,15 @@ pub fn run(
     // Holds the lock until the process ends: a process that waits for it expects that the agent has released everything.
     std::mem::forget(lock);
     result
+}
+
+fn raise_descriptor_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let minimum = limit.maximum.unwrap_or(u64::MAX).min(MIN_DESCRIPTORS);
+    limit.current = limit.current.map(|current| current.max(minimum));
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "could not raise the limit of file descriptors");
+    }
 }
 
 /// Returns the node to start. Only members can resume, and only other hosts can boot or join.

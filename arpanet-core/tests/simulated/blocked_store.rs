@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::Result;
 use arpanet_core::admission::{Membership, MembershipStore};
+use arpanet_core::roster::Role;
+use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_testkit::simulation::{MemoryStore, World};
 use async_trait::async_trait;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::fixtures::{boot, builder, stored, web};
+use crate::fixtures::{boot, builder, join, net, one_node, stored, web};
 
-/// A store that blocks while `open` is false.
+/// A store that blocks while `open` is false. Saving fails after its sender is dropped.
 #[derive(Debug)]
 struct BlockingStore {
     store: MemoryStore,
@@ -29,6 +30,8 @@ impl BlockingStore {
 #[async_trait]
 impl MembershipStore for BlockingStore {
     async fn save(&self, membership: &Membership) -> Result<()> {
+        let full = |_| Error::new(ErrorKind::Exhausted, "the disk is full");
+        self.open.has_changed().map_err(full)?;
         self.wait_until_open().await;
         self.store.save(membership).await
     }
@@ -77,4 +80,23 @@ async fn a_blocked_store_does_not_block_the_node() {
     cluster.resume(stored()).await.unwrap();
     world.settle().await;
     assert_eq!(stored(), cluster.membership().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_why_addresses_cannot_be_requested() {
+    let (world, _owner) = one_node().await;
+    let open = watch::Sender::new(true);
+    let store = Arc::new(BlockingStore {
+        store: world.store("0.2"),
+        open: open.subscribe(),
+    });
+    let node = builder(&world, "0.2").store(store).build().unwrap();
+    join(&world, &node, Role::Server, "Apples").await.unwrap();
+    world.settle().await;
+    drop(open);
+    let error = node.reserve(net(), None).await.unwrap_err();
+    assert!(
+        error.message_with_causes().contains("disk is full"),
+        "{error}"
+    );
 }

@@ -24,16 +24,16 @@ async fn containers_start_on_each_of_1000_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reports_the_record_limit_if_addresses_cannot_be_requested() {
+async fn names_the_record_limit_when_a_container_exceeds_it() {
     let world = World::new(1);
-    let nodes = start_nodes(&world, 2).await;
-    let discovery = world.discovery("0.2");
+    let nodes = start_nodes(&world, 1).await;
+    let discovery = world.discovery("0.1");
     for key in (0..).map(|number| format!("filler/{number}")) {
         if discovery.publish(&key, "x".into()).await.is_err() {
             break;
         }
     }
-    let error = nodes[1]
+    let error = nodes[0]
         .run(&numbered_web(1))
         .await
         .unwrap_err()

@@ -3,8 +3,8 @@
 use std::mem::take;
 
 use super::{AppliedState, ReconcileReport};
-use crate::Result;
 use crate::cluster::NodeInner;
+use crate::{Error, Result};
 
 impl NodeInner {
     /// Updates, stores and then publishes this node's ranges.
@@ -50,7 +50,7 @@ impl NodeInner {
         let published = published
             .map_err(|error| error.context("could not publish the address ranges of this node"));
         let last_error = last_error.or(published.err());
-        self.view().allocator.last_error = last_error.as_ref().map(ToString::to_string);
+        self.view().allocator.last_error = last_error.as_ref().map(Error::message_with_causes);
         report.other_errors.extend(last_error);
     }
 

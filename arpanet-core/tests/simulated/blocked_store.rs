@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::fixtures::{boot, builder, join, net, one_node, stored, web};
+use crate::fixtures::{boot, builder, join, net, stored, web};
 
 /// A store that blocks while `open` is false. Saving fails after its sender is dropped.
 #[derive(Debug)]
@@ -84,7 +84,8 @@ async fn a_blocked_store_does_not_block_the_node() {
 
 #[tokio::test(start_paused = true)]
 async fn reports_why_addresses_cannot_be_requested() {
-    let (world, _owner) = one_node().await;
+    let world = World::new(3);
+    let _owner = boot(&world, world.cluster("0.1")).await;
     let open = watch::Sender::new(true);
     let store = Arc::new(BlockingStore {
         store: world.store("0.2"),

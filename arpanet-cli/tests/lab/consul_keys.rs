@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::consul::{consul_pid, wait_for_value};
-use crate::test_lab::{ProcessOutput, TestLab, wait_for, wait_for_within};
+use crate::test_lab::{ProcessOutput, SEED, TestLab, consul_program, wait_for, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 /// Consul has to detect failed nodes, and old keys are removed only after a delay.
@@ -98,4 +98,33 @@ fn rotates_the_gossip_key_with_the_cluster_key() {
     let members = lab.arpanet2("node1", "consul -- members");
     assert!(!members.contains("node3"), "{members}");
     assert_eq!(lab.arpanet2("node2", "kv get paas/web"), "one");
+}
+
+/// A failed join rotates the key a second later, when the next attempt can be running already.
+#[test]
+fn joins_while_the_key_is_rotated() {
+    let Some(lab) = TestLab::start_with_consul(2) else {
+        return;
+    };
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    let (first, _) = gossip_keys(&lab).remove(0);
+    // This wrapper delays Consul after its configuration was written with the first key.
+    let install_wrapper = format!(
+        r#"echo '#!/bin/sh
+            while [ "$1" = agent ] && [ ! -e /run/rotated ]; do touch /run/waiting; sleep 0.05; done
+            exec {:?} "$@"' > /var/lib/consul
+            chmod +x /var/lib/consul
+            sed -i 's|^consul = .*|consul = "/var/lib/consul"|' /etc/arpanet2/config.toml"#,
+        consul_program().unwrap()
+    );
+    lab.shell("node2", &install_wrapper);
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED}")));
+        let waiting = || lab.try_run("node2", "test -e /run/waiting");
+        wait_for("Consul's start", waiting, ProcessOutput::is_success);
+        lab.arpanet2("node1", "rekey");
+        wait_for_rotation(&lab, &first, "[1/1]");
+        lab.run("node2", "touch /run/rotated");
+    });
+    wait_for_members(&lab, "node1", 2);
 }

@@ -131,7 +131,7 @@ impl ConsulAgent {
     }
 
     /// Starts the process, or finds it running, and restarts it from then on whenever it exits. Returns when it
-    /// responds and knows a leader. A second call does nothing.
+    /// responds and knows a leader. A second call restarts the process only if the membership has a newer key.
     ///
     /// # Errors
     /// [`Unavailable`](ErrorKind::Unavailable) with the last log error, if the process exits or finds no leader in
@@ -184,12 +184,14 @@ impl ConsulAgent {
 
     async fn ensure_running(&self, membership: &Membership) -> Result<()> {
         let mut running = self.running.lock().await;
-        if running
-            .as_ref()
-            .is_some_and(|running| running.membership.local_node == membership.local_node)
-        {
+        if running.as_ref().is_some_and(|running| {
+            running.membership.local_node == membership.local_node
+                && running.membership.key.precedence() >= membership.key.precedence()
+        }) {
             return Ok(());
         }
+        // Stops the supervisor, which would restart an outdated process.
+        *running = None;
         let bootstraps = self.should_bootstrap(membership)?;
         files::create_private_dir(&self.config.directory)?;
         files::create_private_dir(&self.config.log_dir())?;

@@ -145,6 +145,15 @@ impl LayeredState {
         self.with_started(operation, |state| Ok(state.hub.clone()))
     }
 
+    /// Sets the current cluster key. Returns whether it has changed.
+    async fn update_key(&self, membership: &mut Membership) -> Result<bool> {
+        let current = match self.members.watch_keys().await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
+            keys => keys?.borrow().key.clone(),
+        };
+        Ok(std::mem::replace(&mut membership.key, current) != membership.key)
+    }
+
     /// Starts the catalog and watches both backends.
     async fn start_catalog(
         &self,
@@ -152,13 +161,13 @@ impl LayeredState {
         resuming: bool,
     ) -> Result<CatalogWatches> {
         let mut membership = membership.clone();
-        // The key can have been rotated since the membership was stored.
-        match self.members.watch_keys().await {
-            Ok(keys) => membership.key = keys.borrow().key.clone(),
-            Err(error) if error.kind() == ErrorKind::Unsupported => {}
-            Err(error) => return Err(error),
+        self.update_key(&mut membership).await?;
+        while let Err(error) = self.catalog.start(&membership).await {
+            // If the key was rotated during the start, the other nodes no longer accept the old one.
+            if !error.is_retryable() || !self.update_key(&mut membership).await? {
+                return Err(error);
+            }
         }
-        self.catalog.start(&membership).await?;
         self.catalog.start_after_overlay(resuming).await?;
         let mut watches = CatalogWatches {
             instances: self.catalog.watch(Selector::All).await?,

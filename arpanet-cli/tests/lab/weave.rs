@@ -26,13 +26,13 @@ fn has_weave_links(lab: &TestLab, host: &str) -> bool {
     links(lab, host).iter().any(|link| link.contains("weave"))
 }
 
-/// Returns the process id of a host's router, or zero while there is none.
-fn router_pid(lab: &TestLab, host: &str) -> i64 {
+/// Returns the process id of a host's router, or `None` while there is none.
+fn router_pid(lab: &TestLab, host: &str) -> Option<i64> {
     let record = lab
         .try_run(host, "cat /var/lib/arpanet2/weave/router.json")
         .out;
     let record: Value = serde_json::from_str(&record).unwrap_or_default();
-    record["process"]["id"].as_i64().unwrap_or_default()
+    record["process"]["pid"].as_i64()
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn runs_the_router_in_a_container_without_a_local_program() {
     wait_for(
         "a new router",
         || (containers(), router_pid(&lab, "node1")),
-        |(containers, pid)| !containers.is_empty() && *pid != previous && *pid > 0,
+        |(containers, pid)| !containers.is_empty() && *pid != previous && pid.is_some(),
     );
     lab.wait_for_ping("node2", "10.255.0.1");
     for host in ["node2", "node1"] {
@@ -133,7 +133,8 @@ fn recovers_from_every_failure_of_the_router() {
         set_behavior(host, fault);
         // Every second router also has to be replaced.
         if number % 2 == 0 {
-            lab.try_run(host, &format!("kill -9 {}", router_pid(&lab, host)));
+            let pid = router_pid(&lab, host).unwrap();
+            lab.try_run(host, &format!("kill -9 {pid}"));
         }
         let started = Instant::now();
         let status = lab.status(host);

@@ -270,8 +270,12 @@ async fn peer_with_a_cookie_connects_during_a_flood() {
         // The flood is stopped before the result is checked, so that its thread always ends.
         let got_cookie_reply = connect_with_cookie(&mut a, &b, &capture);
         ended.store(true, Ordering::SeqCst);
-        assert!(got_cookie_reply, "the peer did not connect with a cookie");
-        flooding.join().unwrap()
+        let replies = flooding.join().unwrap();
+        assert!(
+            got_cookie_reply,
+            "the peer did not connect with a cookie: {replies:?}"
+        );
+        replies
     });
     // The forged initiations got cookie replies, but no responses.
     let [_, initiations, responses, cookie_replies, other_messages] = replies;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::{Error, ErrorKind, Result};
@@ -20,8 +20,8 @@ use super::index_table::IndexTable;
 use super::interruption::InterruptionMonitor;
 use super::peer::{HandshakeTimer, PeerHandshakes, TunnelPeer};
 use super::protocol::{
-    CookieChecker, DATA_HEADER_LEN, DATA_OVERHEAD, Initiation, Keypair, MacCheck,
-    ReceivedInitiation, TimestampSource,
+    CookieChecker, DATA_HEADER_LEN, DATA_OVERHEAD, Initiation, Keypair, ReceivedInitiation,
+    TimestampSource,
 };
 use super::socket::TunnelSocket;
 use super::{PeerConfig, PrivateKey, PublicKey, TunnelPeerStatus};
@@ -379,18 +379,10 @@ impl TunnelEngine {
             .remove(&state.add_keypair(Arc::clone(keypair), send_path.keypair.as_ref()));
     }
 
-    /// Checks the MACs of an initiation or a response before it is processed.
-    pub(super) fn check_macs(
-        &self,
-        message: &[u8],
-        from: SocketAddr,
-        now: BootInstant,
-    ) -> MacCheck {
-        let mut cookie_checker = self
-            .cookie_checker
+    pub(super) fn cookie_checker(&self) -> MutexGuard<'_, CookieChecker> {
+        self.cookie_checker
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        cookie_checker.check_macs(message, from, now)
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn send(&self, message: &[u8], to: SocketAddr) {

@@ -168,7 +168,8 @@ impl<'b> ReceiveBatch<'_, 'b> {
         if kind == MessageType::CookieReply {
             return engine.consume_cookie_reply(receiver_index(kind, datagram), datagram, now);
         }
-        match engine.check_macs(datagram, from, now) {
+        let check = engine.cookie_checker().check_macs(datagram, from, now);
+        match check {
             MacCheck::Accept => {}
             MacCheck::SendCookie(reply) => {
                 engine.send(&reply, from);
@@ -176,13 +177,17 @@ impl<'b> ReceiveBatch<'_, 'b> {
             }
             MacCheck::Drop => return None,
         }
-        match kind {
+        let started = BootInstant::now();
+        let result = match kind {
             MessageType::Initiation => engine.consume_initiation(datagram, from, now),
             MessageType::Response => {
                 engine.consume_response(receiver_index(kind, datagram), datagram, from, now)
             }
             MessageType::CookieReply | MessageType::Data => None,
-        }
+        };
+        let elapsed = BootInstant::now().saturating_duration_since(started);
+        engine.cookie_checker().add_processing_time(elapsed);
+        result
     }
 }
 

@@ -21,6 +21,10 @@ use super::message::{COOKIE_REPLY_LEN, MAC_LEN, MessageType, sender_index, type_
 /// Number of handshakes per second, from all senders, above which cookies are required. Clusters of hundreds of nodes stay
 /// below it when all nodes start at once.
 const MAX_HANDSHAKES_WITHOUT_COOKIE: u32 = 500;
+/// Time per second for handshakes above which cookies are required, too. A slow host never reaches the number above.
+const MAX_PROCESSING_TIME: Duration = Duration::from_millis(250);
+/// Number of handshakes per second that never need a cookie, so that one preemption does not count as load.
+const MIN_HANDSHAKES_WITHOUT_COOKIE: u32 = 20;
 /// Number of handshakes per second from one address with a valid cookie.
 const MAX_HANDSHAKES_PER_IP: u32 = 50;
 /// How long a cookie is valid, and how long the secret for new cookies is used.
@@ -140,6 +144,7 @@ pub(in super::super) struct CookieChecker {
     /// Start of the second in which handshakes are counted.
     window_start: Option<BootInstant>,
     handshake_count: u32,
+    processing_time: Duration,
     counts_by_ip: HashMap<IpAddr, u32>,
 }
 
@@ -152,8 +157,14 @@ impl CookieChecker {
             secret: None,
             window_start: None,
             handshake_count: 0,
+            processing_time: Duration::ZERO,
             counts_by_ip: HashMap::new(),
         }
+    }
+
+    /// Records how long an accepted message took to process.
+    pub(in super::super) fn add_processing_time(&mut self, time: Duration) {
+        self.processing_time += time;
     }
 
     /// Checks an initiation or a response.
@@ -176,10 +187,15 @@ impl CookieChecker {
         if self.window_start.is_none_or(has_elapsed) {
             self.window_start = Some(now);
             self.handshake_count = 0;
+            self.processing_time = Duration::ZERO;
             self.counts_by_ip.clear();
         }
         self.handshake_count = self.handshake_count.saturating_add(1);
-        if self.handshake_count <= MAX_HANDSHAKES_WITHOUT_COOKIE {
+        let limit = match self.processing_time > MAX_PROCESSING_TIME {
+            true => MIN_HANDSHAKES_WITHOUT_COOKIE,
+            false => MAX_HANDSHAKES_WITHOUT_COOKIE,
+        };
+        if self.handshake_count <= limit {
             return MacCheck::Accept;
         }
         let Some(cookie) = self.cookie_for(from, now) else {
@@ -268,98 +284,124 @@ mod tests {
 
     #[test]
     fn drops_messages_without_a_valid_mac1() {
-        let (mut seal, mut guard, mut message, now) = setup();
-        assert_eq!(guard.check_macs(&message, address(1), now), MacCheck::Drop);
-        seal.add_macs(&mut message, now);
+        let (mut generator, mut checker, mut message, now) = setup();
         assert_eq!(
-            guard.check_macs(&message, address(1), now),
+            checker.check_macs(&message, address(1), now),
+            MacCheck::Drop
+        );
+        generator.add_macs(&mut message, now);
+        assert_eq!(
+            checker.check_macs(&message, address(1), now),
             MacCheck::Accept
         );
         assert_eq!(
-            guard.check_macs(&message[..20], address(1), now),
+            checker.check_macs(&message[..20], address(1), now),
             MacCheck::Drop
         );
         CookieGenerator::new(&PublicKey::from_bytes([8; 32])).add_macs(&mut message, now);
-        assert_eq!(guard.check_macs(&message, address(1), now), MacCheck::Drop);
+        assert_eq!(
+            checker.check_macs(&message, address(1), now),
+            MacCheck::Drop
+        );
+    }
+
+    #[test]
+    fn requires_a_cookie_earlier_on_a_slow_host() {
+        let (mut generator, mut checker, mut message, now) = setup();
+        generator.add_macs(&mut message, now);
+        for (second, millis_each, expected) in [(0, 300, 20), (1, 10, 26), (2, 0, 500)] {
+            let (now, mut accepted) = (now + Duration::from_secs(second), 0);
+            while checker.check_macs(&message, address(1), now) == MacCheck::Accept {
+                checker.add_processing_time(Duration::from_millis(millis_each));
+                accepted += 1;
+            }
+            assert_eq!(accepted, expected);
+        }
     }
 
     #[test]
     fn requires_a_cookie_for_the_senders_address_under_load() {
-        let (mut seal, mut guard, mut message, now) = setup();
-        seal.add_macs(&mut message, now);
+        let (mut generator, mut checker, mut message, now) = setup();
+        generator.add_macs(&mut message, now);
         for _ in 0..MAX_HANDSHAKES_WITHOUT_COOKIE {
             assert_eq!(
-                guard.check_macs(&message, address(1), now),
+                checker.check_macs(&message, address(1), now),
                 MacCheck::Accept
             );
         }
-        let MacCheck::SendCookie(reply) = guard.check_macs(&message, address(1), now) else {
+        let MacCheck::SendCookie(reply) = checker.check_macs(&message, address(1), now) else {
             panic!("a cookie was not required under load")
         };
         assert_eq!(MessageType::of(&reply), Some(MessageType::CookieReply));
         let mut forged = reply;
         forged[40] ^= 1;
-        assert!(!seal.consume_reply(&forged, now));
-        assert!(seal.consume_reply(&reply, now));
-        assert!(!seal.consume_reply(&reply, now), "a reply is accepted once");
-        seal.add_macs(&mut message, now);
+        assert!(!generator.consume_reply(&forged, now));
+        assert!(generator.consume_reply(&reply, now));
+        assert!(
+            !generator.consume_reply(&reply, now),
+            "a reply is accepted once"
+        );
+        generator.add_macs(&mut message, now);
         assert_eq!(
-            guard.check_macs(&message, address(1), now),
+            checker.check_macs(&message, address(1), now),
             MacCheck::Accept
         );
         assert!(matches!(
-            guard.check_macs(&message, address(2), now),
+            checker.check_macs(&message, address(2), now),
             MacCheck::SendCookie(_)
         ));
         for _ in 1..MAX_HANDSHAKES_PER_IP {
             assert_eq!(
-                guard.check_macs(&message, address(1), now),
+                checker.check_macs(&message, address(1), now),
                 MacCheck::Accept
             );
         }
-        assert_eq!(guard.check_macs(&message, address(1), now), MacCheck::Drop);
+        assert_eq!(
+            checker.check_macs(&message, address(1), now),
+            MacCheck::Drop
+        );
         // One second later, cookies are not required any more.
         let later = now + Duration::from_secs(1);
         assert_eq!(
-            guard.check_macs(&message, address(2), later),
+            checker.check_macs(&message, address(2), later),
             MacCheck::Accept
         );
     }
 
     #[test]
     fn stores_nothing_about_unverified_sources() {
-        let (mut seal, mut guard, mut message, now) = setup();
-        seal.add_macs(&mut message, now);
+        let (mut generator, mut checker, mut message, now) = setup();
+        generator.add_macs(&mut message, now);
         for number in 0..5_000_u32 {
             let source = std::net::Ipv4Addr::from_bits(0x0A00_0000 + number);
-            let verdict = guard.check_macs(&message, (source, 9).into(), now);
+            let verdict = checker.check_macs(&message, (source, 9).into(), now);
             assert_eq!(
                 verdict == MacCheck::Accept,
                 number < MAX_HANDSHAKES_WITHOUT_COOKIE,
                 "{number}"
             );
         }
-        assert_eq!(guard.counts_by_ip.capacity(), 0);
+        assert_eq!(checker.counts_by_ip.capacity(), 0);
     }
 
     #[test]
     fn does_not_use_expired_cookies() {
-        let (mut seal, mut guard, mut message, now) = setup();
-        seal.add_macs(&mut message, now);
-        guard.handshake_count = MAX_HANDSHAKES_WITHOUT_COOKIE;
-        guard.window_start = Some(now);
-        let MacCheck::SendCookie(reply) = guard.check_macs(&message, address(1), now) else {
+        let (mut generator, mut checker, mut message, now) = setup();
+        generator.add_macs(&mut message, now);
+        checker.handshake_count = MAX_HANDSHAKES_WITHOUT_COOKIE;
+        checker.window_start = Some(now);
+        let MacCheck::SendCookie(reply) = checker.check_macs(&message, address(1), now) else {
             panic!("a cookie was not required under load")
         };
-        assert!(seal.consume_reply(&reply, now));
+        assert!(generator.consume_reply(&reply, now));
         let mut with_cookie = message;
-        seal.add_macs(&mut with_cookie, now + Duration::from_secs(114));
+        generator.add_macs(&mut with_cookie, now + Duration::from_secs(114));
         assert_ne!(
             with_cookie[INITIATION_LEN - MAC_LEN..],
             message[INITIATION_LEN - MAC_LEN..]
         );
         let mut without_cookie = message;
-        seal.add_macs(&mut without_cookie, now + Duration::from_secs(115));
+        generator.add_macs(&mut without_cookie, now + Duration::from_secs(115));
         assert_eq!(without_cookie, message);
     }
 }

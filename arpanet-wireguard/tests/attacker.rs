@@ -220,15 +220,17 @@ fn forged_initiation(to: &PublicKey, number: u32) -> [u8; 148] {
     message
 }
 
-/// Sends far more initiations than are answered without a cookie, until `ended` is set. Returns the number of replies by
-/// message type.
+/// Sends far more initiations than are answered without a cookie, until `ended` is set and more than 500 got a cookie reply.
+/// Returns the number of replies by message type.
 fn flood_initiations(sources: &[UdpSocket], to: &TunnelHost, ended: &AtomicBool) -> [usize; 5] {
-    const BURST: u32 = 100;
-    const BURST_INTERVAL: Duration = Duration::from_millis(20);
+    const MAX_QUEUED: u64 = 25;
+    const BURST_INTERVAL: Duration = Duration::from_millis(4);
     let (key, mut number, mut replies) = (to.public_key(), 0, [0; 5]);
     let start = Instant::now();
-    while !ended.load(Ordering::SeqCst) && start.elapsed() < 6 * LIMIT {
-        for _ in 0..BURST {
+    while (!ended.load(Ordering::SeqCst) || replies[3] <= 500) && start.elapsed() < 6 * LIMIT {
+        // Adapts to the speed of the tunnel. Cookies do not help if its socket overflows.
+        let processed = rejected_count(to) + replies.iter().sum::<usize>() as u64;
+        while u64::from(number) < processed + MAX_QUEUED {
             let source = &sources[number as usize % sources.len()];
             // The send buffer can be full.
             let _ = source.send_to(&forged_initiation(&key, number), to.endpoint());

@@ -8,6 +8,7 @@ mod link;
 mod monitor;
 mod namespace;
 mod neighbour;
+pub mod nftables;
 mod port;
 mod preflight;
 mod route;

@@ -148,6 +148,8 @@ pub struct PeerStatus {
     pub last_handshake: Option<Duration>,
     /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
+    /// The MTU of the path to the node, in bytes, if it is less than the MTU of the overlay.
+    pub path_mtu: Option<u16>,
 }
 
 impl PeerStatus {
@@ -160,6 +162,7 @@ impl PeerStatus {
             endpoint: None,
             last_handshake: None,
             round_trip: None,
+            path_mtu: None,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use crate::path_mtu::probe_paths;
 use crate::peer_monitor::PING_INTERVAL;
 use crate::transport::RunningTransport;
 
@@ -26,6 +27,7 @@ impl BackgroundTasks {
             tokio::spawn(run_maintenance(Arc::downgrade(transport))),
             tokio::spawn(delete_stale_routes(Arc::downgrade(transport))),
             tokio::spawn(repair_host(Arc::downgrade(transport))),
+            tokio::spawn(probe_paths(Arc::downgrade(transport))),
         ])
     }
 

@@ -324,8 +324,15 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     }
 
     async fn peers(&self) -> Result<Vec<PeerStatus>> {
-        self.run_operation("list peers", async |transport| Ok(transport.peers().await))
-            .await
+        self.run_operation("list peers", async |transport| {
+            let mut peers = transport.peers().await;
+            let state = transport.router().state.lock().await;
+            for peer in &mut peers {
+                peer.path_mtu = state.path_mtus.get(&peer.node).copied();
+            }
+            Ok(peers)
+        })
+        .await
     }
 
     async fn wait_reachable(&self, node: NodeAddr, timeout: Duration) -> Result<()> {

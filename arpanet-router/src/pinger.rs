@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::oneshot;
@@ -18,6 +19,7 @@ const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
 /// Length of type, code, checksum, identifier and sequence number, in bytes.
 const HEADER_LEN: usize = 8;
+const IP_HEADER_LEN: usize = 20;
 
 /// Sends echo requests and waits for their replies. Dropping it closes the socket.
 #[derive(Debug)]
@@ -102,8 +104,29 @@ impl Pinger {
         })
     }
 
+    /// Sends requests unfragmented, even if they exceed the MTU of their route.
+    pub(crate) fn ignoring_path_mtu(self) -> Result<Self> {
+        set_ip_mtu_discover(&self.shared.socket, Ipv4PathMtuDiscovery::PROBE).map_err(
+            |source| {
+                Error::new(ErrorKind::Internal, "can't configure an ICMP socket")
+                    .with_source(source)
+            },
+        )?;
+        Ok(self)
+    }
+
     /// Pings an address once and returns the round trip, or `None` after `timeout`.
     pub async fn ping(&self, to: Ipv4Addr, timeout: Duration) -> Option<Duration> {
+        self.ping_with_size(to, 0, timeout).await
+    }
+
+    /// Like [`ping`](Self::ping), but pads the IP packet to `size` bytes. The kernel fragments it if necessary.
+    pub async fn ping_with_size(
+        &self,
+        to: Ipv4Addr,
+        size: u16,
+        timeout: Duration,
+    ) -> Option<Duration> {
         let (sender, receiver) = oneshot::channel();
         let sequence = {
             let mut pending = self.shared.pending();
@@ -113,7 +136,14 @@ impl Pinger {
             sequence
         };
         let _guard = PendingGuard(&self.shared, (sequence, to));
-        let packet = encode_request(self.shared.identifier, sequence);
+        let mut packet = encode_request(self.shared.identifier, sequence).to_vec();
+        // Zeros do not change the checksum.
+        packet.resize(
+            usize::from(size)
+                .saturating_sub(IP_HEADER_LEN)
+                .max(HEADER_LEN),
+            0,
+        );
         let sent_at = Instant::now();
         if let Err(error) = self
             .shared

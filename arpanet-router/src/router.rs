@@ -123,7 +123,7 @@ impl Router {
                 let addresses = routing_policy::peer_addresses(*peer, allowed_ips);
                 addresses
                     .into_iter()
-                    .map(|ip| self.route_to_peer(*peer, ip))
+                    .map(|ip| self.route_to_peer(state, *peer, ip))
             })
             .collect();
         self.set_neighbours(state.peer_allowed_ips.keys().copied())
@@ -201,8 +201,35 @@ impl Router {
             .await
     }
 
-    fn route_to_peer(&self, peer: NodeAddr, ip: Ipv4Addr) -> Route {
-        routing_policy::route_to_peer(&self.uplink, self.node, peer, ip)
+    fn route_to_peer(&self, state: &RoutingState, peer: NodeAddr, ip: Ipv4Addr) -> Route {
+        state.route_to_peer(&self.uplink, self.node, peer, ip)
+    }
+
+    /// Limits the packets to a peer, in bytes. Senders of larger ones receive the ICMP error "fragmentation needed".
+    pub(crate) async fn set_path_mtu(&self, peer: NodeAddr, mtu: Option<u16>) -> Result<()> {
+        let mut state = self.state.lock().await;
+        if state.path_mtus.get(&peer).copied() == mtu {
+            return Ok(());
+        }
+        let Some(allowed_ips) = state.peer_allowed_ips.get(&peer) else {
+            return Ok(());
+        };
+        let with_mtu = |ip| {
+            let mut route = self.route_to_peer(&state, peer, ip);
+            route.mtu = mtu.map(u32::from);
+            route
+        };
+        let routes: Vec<Route> = routing_policy::peer_addresses(peer, allowed_ips)
+            .into_iter()
+            .map(with_mtu)
+            .collect();
+        self.router_net.set_routes(&routes).await?;
+        tracing::info!(%peer, mtu = mtu.unwrap_or(state.mtu), "the MTU of the path to a node has changed");
+        match mtu {
+            Some(mtu) => state.path_mtus.insert(peer, mtu),
+            None => state.path_mtus.remove(&peer),
+        };
+        self.sync_kernel(&mut state).await
     }
 
     /// Routes a peer's addresses to it, and returns them. Previous addresses of the peer are removed. If a local container
@@ -224,7 +251,7 @@ impl Router {
             .unwrap_or_default();
         let new: Vec<Route> = addresses
             .difference(&previous)
-            .map(|ip| self.route_to_peer(peer, *ip))
+            .map(|ip| self.route_to_peer(&state, peer, *ip))
             .collect();
         self.set_neighbours(std::iter::once(peer)).await?;
         self.router_net.set_routes(&new).await?;
@@ -241,6 +268,7 @@ impl Router {
     /// Netlink errors.
     pub async fn remove_peer(&self, peer: NodeAddr) -> Result<()> {
         let mut state = self.state.lock().await;
+        state.path_mtus.remove(&peer);
         let Some(allowed_ips) = state.peer_allowed_ips.remove(&peer) else {
             return Ok(());
         };
@@ -265,8 +293,14 @@ impl Router {
         let (mut removed, mut moved) = (Vec::new(), Vec::new());
         for ip in addresses {
             match owners.get(ip) {
-                Some(other) => moved.push(self.route_to_peer(*other, *ip)),
-                None => removed.push(self.route_to_peer(peer, *ip)),
+                Some(other) => moved.push(self.route_to_peer(state, *other, *ip)),
+                // A deletion without an MTU matches routes with any MTU.
+                None => removed.push(routing_policy::route_to_peer(
+                    &self.uplink,
+                    self.node,
+                    peer,
+                    *ip,
+                )),
             }
         }
         self.router_net.set_routes(&moved).await?;
@@ -338,9 +372,15 @@ impl Router {
         }
         state.is_syncing = true;
         let routes = state.flat_routes(&self.uplink, self.node);
-        let (old_routes, new_routes) =
+        let (mut old_routes, new_routes) =
             routing_policy::removed_and_added(&state.installed_flat_routes, &routes);
         self.router_net.set_routes(&new_routes).await?;
+        // Deleting a route that was just replaced could delete its replacement.
+        old_routes.retain(|old| {
+            !new_routes
+                .iter()
+                .any(|new| (new.destination, new.metric) == (old.destination, old.metric))
+        });
         let networks = routing_policy::networks_of(state.local_app_addrs());
         let rules = routing_policy::dynamic_rules(
             self.node,
@@ -415,6 +455,9 @@ async fn setup_interfaces(
         router_net.add_address("lo", address).await?;
     }
     undo_log.apply_all(links).await?;
+    // A reverse path filter finds the return route of a published port only by its mark.
+    host.namespace()
+        .set_sysctl(&format!("net.ipv4.conf.{HOST_LINK}.src_valid_mark"), "1")?;
     host.set_link_up(HOST_LINK, true).await?;
     router_net.set_link_up(ROUTER_LINK, true).await?;
     host.wait_for_carrier(HOST_LINK, LINK_UP_TIMEOUT).await?;

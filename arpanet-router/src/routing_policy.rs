@@ -31,6 +31,11 @@ pub(crate) const TABLE_FLAT: u32 = 90;
 /// Packets with exactly this mark take the host's own routes, even to addresses in 10/8, and never the overlay.
 pub const UNDERLAY_MARK: u32 = 0xA2;
 
+/// Firewall mark of connections from the overlay to a port that a container engine has published on the host.
+///
+/// Packets with exactly this mark are the only ones that the host forwards into the overlay.
+pub const PUBLISHED_PORT_MARK: u32 = 0xA3;
+
 /// `IPPROTO_TCP` and `IPPROTO_UDP`.
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -182,6 +187,13 @@ fn host_rules(config: &RouterConfig, host_address: Ipv4Net, max_user: Option<u32
     rules.push(prohibit(1006).iif("lo").from(host_address));
     rules.push(lookup(1007, TABLE_MAIN).iif("lo").suppress_prefixlength(8));
     rules.push(lookup(1010, TABLE_OVERLAY).iif("lo").to(OVERLAY));
+    // Connections to published ports take the host's routes to its bridges, and their replies return to the overlay.
+    rules.push(
+        lookup(1012, TABLE_MAIN)
+            .fwmark(PUBLISHED_PORT_MARK)
+            .suppress_prefixlength(8),
+    );
+    rules.push(lookup(1013, TABLE_OVERLAY).fwmark(PUBLISHED_PORT_MARK));
     rules.extend(system_range().map(|range| prohibit(1015).to(range)));
     rules
 }

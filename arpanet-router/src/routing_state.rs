@@ -17,6 +17,8 @@ use crate::{container_links, routing_policy};
 pub(crate) struct RoutingState {
     /// MTU of all links, in bytes.
     pub(crate) mtu: u16,
+    /// MTUs of the paths to peers, in bytes, where they are less than `mtu`.
+    pub(crate) path_mtus: BTreeMap<NodeAddr, u16>,
     pub(crate) enabled_subnets: BTreeSet<SystemSubnet>,
     pub(crate) links: AttachedLinks,
     /// Flat addresses (prefix /8) of the whole cluster.
@@ -58,6 +60,24 @@ impl RoutingState {
             .collect()
     }
 
+    /// Returns the route to an address of a peer, with the MTU of its path.
+    pub(crate) fn route_to_peer(
+        &self,
+        uplink: &Uplink,
+        node: NodeAddr,
+        peer: NodeAddr,
+        ip: Ipv4Addr,
+    ) -> Route {
+        let mut route = routing_policy::route_to_peer(uplink, node, peer, ip);
+        route.mtu = self
+            .path_mtus
+            .get(&peer)
+            .copied()
+            .filter(|mtu| *mtu < self.mtu)
+            .map(u32::from);
+        route
+    }
+
     pub(crate) fn flat_routes(&self, uplink: &Uplink, node: NodeAddr) -> Vec<Route> {
         let local: BTreeSet<Ipv4Addr> = self.local_app_addrs().map(|addr| addr.ip()).collect();
         let remote = self.address_owners();
@@ -71,7 +91,7 @@ impl RoutingState {
                     ))
                 } else {
                     let peer = remote.get(&ip)?;
-                    Some(routing_policy::route_to_peer(uplink, node, *peer, ip))
+                    Some(self.route_to_peer(uplink, node, *peer, ip))
                 }
             })
             .map(routing_policy::in_flat_table)

@@ -13,6 +13,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg,
     sendmsg, setsockopt, sockopt,
 };
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, SockRef, Type};
 
 /// Size of the socket's buffers. They hold the packets of a fast sender while this process is not scheduled.
@@ -94,6 +95,8 @@ impl TunnelSocket {
         enlarge_buffers(&udp);
         // Without GRO, each datagram is received separately.
         let _ = setsockopt(&udp, sockopt::UdpGroSegment, &true);
+        // Like the kernel's WireGuard, lets routers fragment packets. With the DF flag, they would vanish where ICMP is filtered.
+        let _ = set_ip_mtu_discover(&udp, Ipv4PathMtuDiscovery::OMIT);
         Self { udp }
     }
 

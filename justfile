@@ -37,6 +37,12 @@ demo-picture:
 churn SEED="1":
     ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture
 
+# Runs docker-py's integration tests with and without the overlay API. Needs root, Docker, pip, python3-docker and python3-pytest-timeout.
+docker-py:
+    pip download --quiet --no-deps --no-binary docker --dest target/docker-py docker==5.0.3
+    tar -xzf target/docker-py/docker-5.0.3.tar.gz -C target/docker-py
+    ARPANET_LIVE=root,docker ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 cargo test -p arpanet-cli --test lab docker_py -- --ignored --nocapture
+
 # Compares arpanet2 with other products, and updates docs/performance.md and the chart. Needs root and an otherwise idle machine.
 bench *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench

@@ -99,6 +99,9 @@ pub struct ListedNode {
     pub endpoint: Option<SocketAddr>,
     /// The last measured round-trip time over the overlay, in milliseconds.
     pub rtt_ms: Option<f64>,
+    /// The MTU of the path to it, in bytes, if that is less than the MTU of the overlay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path_mtu: Option<u16>,
 }
 
 /// A service with its instances.

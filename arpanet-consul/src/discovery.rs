@@ -132,7 +132,7 @@ impl ConsulDiscovery {
         }
         // Only other nodes can report an instance as suspended.
         let instance = match instance.health {
-            Health::Passing => instance,
+            Health::Passing | Health::Starting => instance,
             _ => instance.health(Health::Critical),
         };
         let registration = ServiceRegistration { instance, checks };

@@ -32,8 +32,10 @@ const META_NODE: &str = "arpanet-node";
 const META_NAME: &str = "arpanet-name";
 const META_ROLE: &str = "arpanet-role";
 const META_NET: &str = "arpanet-net";
-/// Present for names that resolve in their network only.
-const META_NETWORK_SCOPED: &str = "arpanet-network-scoped";
+/// Present while an instance is [starting](Health::Starting). Its check is critical, because Consul has no such status.
+const META_STARTING: &str = "arpanet-starting";
+/// Prefix of the tags that carry aliases. Unlike metadata, tags are not limited in number and length.
+const ALIAS_TAG_PREFIX: &str = "alias=";
 
 /// Returns an instance's service ID in Consul.
 pub(crate) fn service_id(id: &InstanceId) -> String {
@@ -65,17 +67,26 @@ pub(crate) fn to_service(instance: &Instance, checks: &[ServiceCheck]) -> NewSer
     if let Some(net) = instance.net {
         meta.insert(META_NET.to_owned(), net.to_string());
     }
-    if instance.network_scoped {
-        meta.insert(META_NETWORK_SCOPED.to_owned(), true.to_string());
+    if instance.health == Health::Starting {
+        meta.insert(META_STARTING.to_owned(), true.to_string());
     }
     let instance_check = health_check(&id, to_status(instance.health));
     let others = checks
         .iter()
         .enumerate()
         .map(|(number, check)| check.to_wire(&id, number));
+    let aliases = instance
+        .aliases
+        .iter()
+        .map(|alias| format!("{ALIAS_TAG_PREFIX}{alias}"));
     NewService {
         name: instance.service.to_string(),
-        tags: instance.tags.iter().map(ToString::to_string).collect(),
+        tags: instance
+            .tags
+            .iter()
+            .map(ToString::to_string)
+            .chain(aliases)
+            .collect(),
         address: instance.ip.to_string(),
         port: instance.port,
         meta,
@@ -133,10 +144,16 @@ pub(crate) fn to_instance(entry: &ServiceEntry) -> Option<Instance> {
         None => None,
     };
     let tags = service.tags.iter().filter_map(|tag| tag.parse().ok());
+    // Tags of other clients are never aliases.
+    let own_tags = service
+        .tags
+        .iter()
+        .filter(|_| service.id.starts_with(INSTANCE_ID_PREFIX));
+    let aliases = own_tags.filter_map(|tag| tag.strip_prefix(ALIAS_TAG_PREFIX)?.parse().ok());
     Some(
         Instance::new(id, service.service.parse().ok()?, ip, service.port, node)
             .in_net(net)
-            .network_scoped(service.meta.contains_key(META_NETWORK_SCOPED))
+            .aliases(aliases.collect())
             .tagged(tags)
             .health(health(entry)),
     )
@@ -173,10 +190,18 @@ fn health(entry: &ServiceEntry) -> Health {
             ConsulCheckStatus::Passing | ConsulCheckStatus::Warning
         )
     };
-    if entry.checks.iter().all(|check| is_healthy(check.status)) {
-        Health::Passing
-    } else {
-        Health::Critical
+    let is_starting = |check: &ConsulCheck| {
+        entry.service.meta.contains_key(META_STARTING)
+            && check.id == health_check_id(&entry.service.id)
+    };
+    let mut failing = entry
+        .checks
+        .iter()
+        .filter(|check| !is_healthy(check.status));
+    match (failing.next(), failing.next()) {
+        (None, _) => Health::Passing,
+        (Some(check), None) if is_starting(check) => Health::Starting,
+        _ => Health::Critical,
     }
 }
 

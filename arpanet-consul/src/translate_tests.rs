@@ -43,9 +43,11 @@ fn catalog_entry(instance: &Instance, more_checks: serde_json::Value) -> Service
 
 #[test]
 fn converts_instances_both_ways() {
-    for health in [Health::Passing, Health::Critical] {
+    for health in [Health::Passing, Health::Starting, Health::Critical] {
         let web = web().health(health);
-        let alias = web.clone().network_scoped(true);
+        let alias = web
+            .clone()
+            .aliases(["w1.shop", "w1"].map(|name| name.parse().unwrap()).into());
         assert_eq!(to_instance(&catalog_entry(&alias, json!([]))), Some(alias));
         let entry = catalog_entry(&web, json!([]));
         assert_eq!(to_instance(&entry), Some(web.clone()));

@@ -28,7 +28,7 @@ pub const CONSUL_HTTP_PORT: u16 = 8500;
 /// DNS port of the same Consul agent.
 pub const CONSUL_DNS_PORT: u16 = 8600;
 
-/// Default port on the underlay: TCP for joining nodes, UDP for the tunnel.
+/// Default port on the underlay: TCP for joining nodes, UDP for gossip and the userspace WireGuard.
 pub const UNDERLAY_PORT: u16 = 51820;
 
 /// The address at which containers reach their host's router. The router answers DNS queries and sends health checks

@@ -4,6 +4,7 @@
 
 mod layered;
 mod merged_instances;
+mod name_scope;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,9 +20,10 @@ use serde::{Deserialize, Serialize};
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
 use crate::roster::{Role, Roster, RosterEntry};
 use crate::watch::Watch;
-use crate::{AppNet, Error, InstanceId, NodeAddr, NodeName, Result, ServiceName, Tag};
+use crate::{AppNet, Error, HostName, InstanceId, NodeAddr, NodeName, Result, ServiceName, Tag};
 
 pub use self::layered::LayeredDiscovery;
+pub use self::name_scope::{NameForm, NameRank, NameScope};
 
 /// The optional features of a discovery backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -79,13 +81,15 @@ impl DiscoveryCapabilities {
 pub enum Health {
     /// The instance passes its checks or has none.
     Passing,
+    /// The checks have not passed yet. DNS returns the instance only if no instance of its service passes.
+    Starting,
     /// The instance fails its checks and is excluded from DNS.
     Critical,
     /// The instance's node is unreachable. The instance is excluded from DNS until the node returns.
     Suspended,
 }
 
-/// An address that provides a service.
+/// An address that provides a service, or that has the [aliases](Self::aliases) of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
 #[setters(generate = false)]
 #[non_exhaustive]
@@ -105,10 +109,12 @@ pub struct Instance {
     pub net: Option<AppNet>,
     /// Tags of the instance. `TAG.SERVICE` is also a DNS name.
     pub tags: BTreeSet<Tag>,
-    /// Whether the name is visible only in the instance's network, like container names in Docker. Other names are
-    /// visible in the whole cluster.
+    /// Names of a container in the instance's network, as in Docker. Reverse lookups return the first one.
+    ///
+    /// The `service` of an instance with aliases is only a placeholder, so aliases never mix with a service of the same name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[setters(generate)]
-    pub network_scoped: bool,
+    pub aliases: Vec<HostName>,
     /// Whether the instance should receive traffic.
     #[setters(generate)]
     pub health: Health,
@@ -132,9 +138,21 @@ impl Instance {
             node,
             net: None,
             tags: BTreeSet::new(),
-            network_scoped: false,
+            aliases: Vec::new(),
             health: Health::Passing,
         }
+    }
+
+    /// Whether the instance belongs to a service. Otherwise it only carries the [aliases](Self::aliases) of a container.
+    #[must_use]
+    pub const fn is_service(&self) -> bool {
+        self.aliases.is_empty()
+    }
+
+    /// Iterates over the names of the instance: its aliases, or else the name of its service.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let service = self.is_service().then_some(self.service.as_str());
+        self.aliases.iter().map(HostName::as_str).chain(service)
     }
 
     /// Adds tags.
@@ -276,7 +294,10 @@ pub struct ServiceSummary {
 #[must_use]
 pub fn summarize<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<ServiceSummary> {
     let mut counts: BTreeMap<&ServiceName, (usize, usize)> = BTreeMap::new();
-    for instance in instances {
+    for instance in instances
+        .into_iter()
+        .filter(|instance| instance.is_service())
+    {
         let count = counts.entry(&instance.service).or_default();
         count.0 += usize::from(instance.health == Health::Passing);
         count.1 += 1;
@@ -289,55 +310,6 @@ pub fn summarize<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<S
             total,
         })
         .collect()
-}
-
-/// Selects the instances of a name that DNS returns to a client.
-///
-/// ```
-/// use arpanet_core::discovery::NameScope;
-/// let [red, blue] = ["10.1.0.0/16", "10.2.0.0/16"].map(|net| net.parse().unwrap());
-/// let client = Some(&[red][..]);
-/// assert_eq!(NameScope::new(client, [Some(blue), Some(red)]), NameScope::Networks(&[red]));
-/// assert_eq!(NameScope::new(client, [Some(blue), None]), NameScope::Services);
-/// assert_eq!(NameScope::new(None, [Some(blue)]), NameScope::All);
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NameScope<'a> {
-    /// All instances, because the client is a host.
-    All,
-    /// Instances in the client's networks.
-    Networks(&'a [AppNet]),
-    /// Cluster-wide services, because the client's networks have no instance of this name. Excludes
-    /// [network-scoped](Instance::network_scoped) names.
-    Services,
-}
-
-impl<'a> NameScope<'a> {
-    /// Selects the scope for a container in the networks `client`, or for a host if `client` is `None`. `instances`
-    /// contains the network of each instance of the name.
-    pub fn new(
-        client: Option<&'a [AppNet]>,
-        instances: impl IntoIterator<Item = Option<AppNet>>,
-    ) -> Self {
-        let Some(own) = client else {
-            return Self::All;
-        };
-        let mut nets = instances.into_iter().flatten();
-        match nets.any(|net| own.contains(&net)) {
-            true => Self::Networks(own),
-            false => Self::Services,
-        }
-    }
-
-    /// Whether DNS returns an instance in this network.
-    #[must_use]
-    pub fn includes(&self, net: Option<AppNet>, network_scoped: bool) -> bool {
-        match self {
-            Self::All => true,
-            Self::Networks(own) => net.is_some_and(|net| own.contains(&net)),
-            Self::Services => !network_scoped || net.is_none(),
-        }
-    }
 }
 
 /// Cluster membership and service discovery.

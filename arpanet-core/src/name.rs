@@ -75,6 +75,32 @@ validated_string!(
 );
 
 validated_string!(
+    /// A DNS name of a container: one or more labels in lower case. Underscores become hyphens, as in queries to the cluster's DNS.
+    ///
+    /// ```
+    /// use arpanet_core::HostName;
+    /// assert_eq!("Shop_db.internal".parse::<HostName>()?.as_str(), "shop-db.internal");
+    /// assert!("db..internal".parse::<HostName>().is_err());
+    /// # Ok::<(), arpanet_core::Error>(())
+    /// ```
+    HostName, check_host_name
+);
+
+fn check_host_name(text: &str) -> Result<String> {
+    let name = text.strip_suffix('.').unwrap_or(text).replace('_', "-");
+    let labels = name
+        .split('.')
+        .map(|label| check_label("host", label, "; dots separate labels"));
+    Ok(labels.collect::<Result<Vec<_>>>()?.join("."))
+}
+
+impl From<ServiceName> for HostName {
+    fn from(name: ServiceName) -> Self {
+        Self(name.0)
+    }
+}
+
+validated_string!(
     /// A tag of an instance: a DNS label, because `TAG.SERVICE` is also a DNS name.
     ///
     /// ```

@@ -21,7 +21,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::discovery::{Health, Instance, MemberState, NameScope};
+use crate::discovery::{Health, Instance, MemberState, NameForm, NameScope};
 use crate::overlay::{PeerState, PeerStatus};
 use crate::{AppAddr, AppNet, Claim, ContainerName, NodeAddr, SystemSubnet};
 
@@ -199,50 +199,57 @@ pub fn trace_name(
 ) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
     let instances: Vec<&Instance> = all
         .iter()
-        .filter(|instance| instance.service.as_str() == name)
+        .filter(|instance| instance.names().any(|other| other == name))
         .collect();
     if instances.is_empty() {
         let step = TraceStep::stops(
             TraceStage::Name,
             format!("no instance is registered as {name}"),
-            "arpanet2 services lists all services; the label arpanet.service registers a container",
+            "arpanet2 services lists all services; a container has a name only while it runs in a network of the driver",
         );
         return (vec![step], None);
     }
     let list = |some: &[&Instance]| {
-        let all = some.iter().map(|instance| instance.ip.to_string());
-        all.collect::<Vec<_>>().join(", ")
+        let mut ips: Vec<_> = some
+            .iter()
+            .map(|instance| instance.ip.to_string())
+            .collect();
+        ips.dedup();
+        ips.join(", ")
     };
     let mut steps = vec![TraceStep::passes(
         TraceStage::Name,
         format!("{name} is registered at {}", list(&instances)),
     )];
-    let (healthy, unhealthy): (Vec<&Instance>, Vec<&Instance>) = instances
-        .into_iter()
-        .partition(|instance| instance.health == Health::Passing);
-    let unhealthy_list: Vec<String> = unhealthy
-        .iter()
-        .map(|one| format!("{} on node {} is {}", one.ip, one.node, one.health))
-        .collect();
-    if healthy.is_empty() {
-        steps.push(TraceStep::stops(
-            TraceStage::Health,
-            format!("DNS excludes all of them: {}", unhealthy_list.join(", ")),
-            "critical: arpanet2 ps on its node shows the failed check; suspended: its node is unreachable",
-        ));
-        return (steps, None);
-    }
-    let client = from.as_ref().map(std::slice::from_ref);
-    let scope = NameScope::new(client, healthy.iter().map(|instance| instance.net));
-    let visible: Vec<&Instance> = healthy
-        .into_iter()
-        .filter(|instance| scope.includes(instance.net, instance.network_scoped))
-        .collect();
-    if visible.is_empty() {
+    let scope = NameScope {
+        networks: from.as_ref().map(std::slice::from_ref),
+        form: NameForm::Bare,
+    };
+    let rank =
+        |instance: &Instance| scope.rank(instance.net, instance.is_service(), instance.health);
+    let Some(best) = instances.iter().filter_map(|instance| rank(instance)).min() else {
         steps.push(TraceStep::stops(
             TraceStage::Name,
             format!("{name} is the name of a container in a network without the sender"),
             "connect both containers to the same network, or register a service with the label arpanet.service",
+        ));
+        return (steps, None);
+    };
+    let (visible, excluded): (Vec<&Instance>, Vec<&Instance>) = instances
+        .into_iter()
+        .partition(|instance| best.is_available() && rank(instance) == Some(best));
+    let unhealthy_list: Vec<String> = excluded
+        .iter()
+        .filter(|one| {
+            one.health != Health::Passing && visible.iter().all(|other| other.ip != one.ip)
+        })
+        .map(|one| format!("{} on node {} is {}", one.ip, one.node, one.health))
+        .collect();
+    if visible.is_empty() {
+        steps.push(TraceStep::stops(
+            TraceStage::Health,
+            format!("DNS excludes all of them: {}", unhealthy_list.join(", ")),
+            "critical: arpanet2 ps on its node shows the failed check; suspended: its node is unreachable",
         ));
         return (steps, None);
     }
@@ -430,12 +437,16 @@ fn describe_connection(peer: &PeerStatus) -> String {
     let round_trip = peer
         .round_trip
         .map(|time| format!(", {:.2} ms", time.as_secs_f64() * 1_000.0));
+    let path_mtu = peer
+        .path_mtu
+        .map(|mtu| format!(", MTU reduced to {mtu} bytes"));
     format!(
-        "the overlay is connected to node {}{}{}{}",
+        "the overlay is connected to node {}{}{}{}{}",
         peer.node,
         endpoint_suffix(peer),
         handshake.unwrap_or_default(),
-        round_trip.unwrap_or_default()
+        round_trip.unwrap_or_default(),
+        path_mtu.unwrap_or_default()
     )
 }
 
@@ -464,7 +475,7 @@ fn check_isolation(
         ),
         (Some(one), Some(other)) => rejected(
             format!("{one} and {other} are isolated from each other"),
-            "a container can join both networks: arpanet.net accepts a list",
+            "a container can join both networks: use docker network connect, or a list in the label arpanet.net",
         ),
         (Some(one), None) => rejected(
             format!("containers of {one} cannot reach {to}, which is outside of the network"),

@@ -1,19 +1,19 @@
 //! Translates names between the client's query and the forward zone, without I/O. For example, a query for `web` is sent as
 //! `web.service.consul`, and its response refers to `web` again.
 
-use hickory_proto::op::Message;
+use hickory_proto::op::{Edns, Message};
 use hickory_proto::rr::Name;
 
-const NO_SUCH_NAME: u8 = 3;
+use crate::encoding::{MAX_DATAGRAM_BYTES, response_edns};
 
-/// Returns the query with another name. `None` if the name is the same, ignoring case.
-pub(crate) fn delegated_query(query: &Message, name: &Name) -> Option<Message> {
-    let original = query.queries.first()?;
-    if original.name() == name {
-        return None;
-    }
+/// Returns the query with another name. It offers the largest datagram, because Consul would otherwise send only some instances.
+pub(crate) fn delegated_query(query: &Message, name: Name) -> Option<Message> {
     let mut translated = query.clone();
-    translated.queries[0].set_name(name.clone());
+    translated.queries.first_mut()?.set_name(name);
+    translated
+        .edns
+        .get_or_insert_with(Edns::new)
+        .set_max_payload(MAX_DATAGRAM_BYTES);
     Some(translated)
 }
 
@@ -23,17 +23,11 @@ pub(crate) fn restore_query_name(bytes: &[u8], query: &Message) -> Option<Messag
     let mut response = Message::from_vec(bytes).ok()?;
     let translated = response.queries.first()?.name().clone();
     response.queries.clone_from(&query.queries);
+    response.edns = response_edns(query);
     for record in &mut response.answers {
         if record.name == translated {
             record.name = original.clone();
         }
     }
     Some(response)
-}
-
-/// Whether the response code is NXDOMAIN.
-pub(crate) fn is_nxdomain(answer: &[u8]) -> bool {
-    answer
-        .get(3)
-        .is_some_and(|flags| flags & 0x0f == NO_SUCH_NAME)
 }

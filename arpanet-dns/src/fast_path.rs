@@ -7,14 +7,14 @@ use hickory_proto::rr::Name;
 use hickory_proto::rr::rdata::SOA;
 use hickory_proto::serialize::binary::BinEncodable;
 
+use crate::client::DnsClient;
+use crate::encoding::{DnsTransport, HEADER_BYTES, ResponseLimit, TRUNCATED};
 use crate::index::Index;
 use crate::query_name::{QueryName, normalize_label};
-use crate::upstream::DnsTransport;
-use crate::zone::{HEADER_BYTES, MAX_EDNS_DATAGRAM_BYTES, MAX_PLAIN_DATAGRAM_BYTES, Zone};
+use crate::zone::Zone;
 
 const RESPONSE: u8 = 0x80;
 const AUTHORITATIVE: u8 = 0x04;
-const TRUNCATED: u8 = 0x02;
 const RECURSION_DESIRED: u8 = 0x01;
 const RECURSION_AVAILABLE: u8 = 0x80;
 const AUTHENTIC: u8 = 0x20;
@@ -77,22 +77,26 @@ pub(crate) fn try_respond(
     zone: &Zone,
     index: &Index,
     message: &[u8],
-    client: Option<Ipv4Addr>,
+    client: DnsClient<'_>,
     transport: DnsTransport,
     buffer: &mut ResponseBuffer,
 ) -> Option<()> {
     let mut name_buffer = [0; MAX_NAME_BYTES];
     let mut labels = [""; MAX_LABELS];
     let (query, label_count) = PlainQuery::parse(message, &mut name_buffer, &mut labels)?;
-    let limit = query.limit(transport);
-    let max_answers = limit.saturating_sub(query.question_end + query.opt_record().len())
+    let limit = ResponseLimit::new(transport, query.max_payload, client);
+    let max_answers = limit
+        .bytes
+        .saturating_sub(query.question_end + query.opt_record().len())
         / (A_RECORD_PREFIX.len() + 4);
     let ips = &mut buffer.ips;
     ips.clear();
     let mut is_truncated = false;
     let instances = match zone.domain().parse_name(&labels[..label_count]) {
         QueryName::Service { name, tag } => index.service(name, tag, client),
-        QueryName::SingleLabel(name) => index.service(name, None, client),
+        // The container engine can have the name in another network of the client.
+        QueryName::SingleLabel(name) => Some(index.bare_name(name, client))
+            .filter(|instances| instances.is_own_network() || client.engine_names().is_none())?,
         _ => return None,
     };
     if instances.is_empty() {
@@ -103,8 +107,8 @@ pub(crate) fn try_respond(
             if instances.has_duplicate_ips() && ips.contains(&instance.ip) {
                 continue;
             }
-            is_truncated = ips.len() == max_answers;
-            if is_truncated {
+            if ips.len() == max_answers {
+                is_truncated = limit.marks_subsets();
                 break;
             }
             ips.push(instance.ip);
@@ -115,7 +119,7 @@ pub(crate) fn try_respond(
     } else {
         zone.negative_answer()?.0.as_slice()
     };
-    if query.question_end + negative_answer.len() + OPT_RECORD.len() > limit {
+    if query.question_end + negative_answer.len() + OPT_RECORD.len() > limit.bytes {
         return None;
     }
     query.write(
@@ -183,8 +187,8 @@ impl<'a> PlainQuery<'a> {
         }
         let max_payload = match (header[11], &message[end..]) {
             (0, []) => None,
-            // An OPT record without options, with version 0 and any flags.
-            (1, [0, 0, 41, high, low, _, 0, _, _, 0, 0]) => Some(u16::from_be_bytes([*high, *low])),
+            // An OPT record of version 0, without flags and options.
+            (1, [0, 0, 41, high, low, _, 0, 0, 0, 0, 0]) => Some(u16::from_be_bytes([*high, *low])),
             _ => return None,
         };
         let wants_a = kind == TYPE_A;
@@ -197,16 +201,6 @@ impl<'a> PlainQuery<'a> {
             },
             count,
         ))
-    }
-
-    fn limit(&self, transport: DnsTransport) -> usize {
-        usize::from(match (transport, self.max_payload) {
-            (DnsTransport::Tcp, _) => u16::MAX,
-            (DnsTransport::Udp, None) => MAX_PLAIN_DATAGRAM_BYTES,
-            (DnsTransport::Udp, Some(max_payload)) => {
-                max_payload.clamp(MAX_PLAIN_DATAGRAM_BYTES, MAX_EDNS_DATAGRAM_BYTES)
-            }
-        })
     }
 
     const fn opt_record(&self) -> &'static [u8] {

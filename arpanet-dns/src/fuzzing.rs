@@ -11,10 +11,11 @@ use std::net::Ipv4Addr;
 use hickory_proto::op::Message;
 
 use crate::DnsConfig;
+use crate::client::DnsClient;
+use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
 use crate::handler::HandledQuery;
 use crate::test_handler::{respond, test_handler};
-use crate::upstream::DnsTransport;
 
 /// An IPv6 client, containers in two networks, and a host.
 const CLIENTS: [Option<u32>; 4] = [
@@ -34,7 +35,8 @@ pub fn dns_query(input: &[u8]) {
     let upstreams = (options % 2 == 0).then(|| ([192, 0, 2, 1], 53).into());
     let forwarding = test_handler(DnsConfig::default().upstreams(upstreams));
     if let Some(response) = respond(&forwarding, message, client, DnsTransport::Udp) {
-        assert!(response.len() <= 1_232);
+        let offered = Message::from_vec(message).map_or(512, |query| query.max_payload());
+        assert!(response.len() <= offered.into());
         assert_eq!(response[..2], message[..2]);
         assert!(Message::from_vec(&response).is_ok() || response.len() == 12);
     }
@@ -42,9 +44,9 @@ pub fn dns_query(input: &[u8]) {
     for by in [DnsTransport::Udp, DnsTransport::Tcp] {
         // Uses two handlers, so that both are at the same position of the round-robin order.
         let [one, two] = [DnsConfig::default(), DnsConfig::default()].map(test_handler);
-        if one.try_fast_path(message, client, by, &mut fast) {
+        if one.try_fast_path(message, DnsClient::Address(client), by, &mut fast) {
             assert!(matches!(
-                two.full_path(message, client, by, &mut full),
+                two.full_path(message, DnsClient::Address(client), by, &mut full),
                 HandledQuery::Responded
             ));
             let [fast, full] =

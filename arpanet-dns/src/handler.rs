@@ -1,20 +1,29 @@
 //! Handles a query that was received on any socket: answers it from the index, or forwards it.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
-use arpanet_core::{Error, ErrorKind, Result};
-use hickory_proto::op::{Message, Query, ResponseCode};
+use arpanet_core::Result;
+use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, RecordType};
+use tokio::time::timeout;
 
+use crate::client::{DnsClient, EngineResolver};
+use crate::encoding::{DnsTransport, ResponseLimit, encode, format_error, parse_query, truncate};
 use crate::fair_semaphore::FairPermit;
 use crate::fast_path::ResponseBuffer;
 use crate::index::Index;
 use crate::query_name::Domain;
-use crate::upstream::{DnsTransport, Upstreams};
-use crate::zone::{Zone, ZoneReply, datagram_limit, encode, format_error};
+use crate::upstream::{Upstreams, query_engine};
+use crate::zone::{LocalAnswer, Zone, ZoneLookup};
 use crate::{DnsConfig, delegation, fast_path};
+
+/// Time limit for a container engine if another source can answer. Engines resolve their own names at once.
+const ENGINE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit for a container engine that is the only source. Docker tries up to three servers for 4 s each.
+const ENGINE_FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Handles queries. All sockets share one handler.
 #[derive(Debug)]
@@ -22,31 +31,27 @@ pub(crate) struct QueryHandler {
     domain: String,
     zone: Zone,
     index: RwLock<Index>,
-    upstreams: Upstreams,
+    upstreams: RwLock<Arc<Upstreams>>,
+    upstream_timeout: Duration,
     /// The server of the forward zone, if there is one.
-    delegate: Upstreams,
+    pub(crate) delegate: Upstreams,
 }
 
 /// The result of handling a message.
 pub(crate) enum HandledQuery {
     /// The response is in the buffer.
     Responded,
-    /// The query must be forwarded, and the response truncated to `limit` bytes.
-    Forward {
-        query: Box<Message>,
-        limit: u16,
-        target: ForwardTarget,
-    },
+    /// The caller must pass the query to [`QueryHandler::forward`].
+    Forward(Box<ForwardedQuery>),
     Ignored,
 }
 
-/// The server that a query is forwarded to.
-#[derive(Debug)]
-pub(crate) enum ForwardTarget {
-    /// The upstream resolvers.
-    Upstreams,
-    /// The server of the forward zone, with this name.
-    Delegate(Name),
+/// A query that needs other servers.
+pub(crate) struct ForwardedQuery {
+    bytes: Vec<u8>,
+    query: Message,
+    limit: ResponseLimit,
+    lookup: ZoneLookup,
 }
 
 impl QueryHandler {
@@ -57,7 +62,8 @@ impl QueryHandler {
             zone: Zone::new(domain, !config.upstreams.is_empty()).delegated(!delegate.is_empty()),
             domain: config.domain,
             index: RwLock::default(),
-            upstreams: Upstreams::new(config.upstreams, config.timeout),
+            upstreams: RwLock::new(Arc::new(Upstreams::new(config.upstreams, config.timeout))),
+            upstream_timeout: config.timeout,
             delegate: Upstreams::new(delegate, config.timeout),
         })
     }
@@ -70,31 +76,29 @@ impl QueryHandler {
         &self.index
     }
 
-    /// Fails if an upstream or the forward zone is one of this server's own sockets.
-    pub(crate) fn check_not_self(&self, local_addresses: &[SocketAddr]) -> Result<()> {
-        let rejection = |role: &str, address: SocketAddr, hint: &str| {
-            let message = format!("the {role} {address} is this DNS server itself");
-            Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
-        };
-        if let Some(address) = self.upstreams.find_own_socket(local_addresses) {
-            let hint = "use the resolvers of the host, as in /etc/resolv.conf";
-            return rejection("upstream resolver", address, hint);
-        }
-        match self.delegate.find_own_socket(local_addresses) {
-            Some(address) => rejection(
-                "server of the forward zone",
-                address,
-                "set another server, or none",
-            ),
-            None => Ok(()),
-        }
+    pub(crate) fn upstreams(&self) -> Arc<Upstreams> {
+        Arc::clone(
+            &self
+                .upstreams
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
+    }
+
+    pub(crate) fn set_upstreams(&self, resolvers: Vec<SocketAddr>) {
+        let mut upstreams = self
+            .upstreams
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        self.zone.set_has_upstreams(!resolvers.is_empty());
+        *upstreams = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
     }
 
     /// Answers a message, or returns what is needed to forward it.
     pub(crate) fn handle(
         &self,
         message: &[u8],
-        client: Option<Ipv4Addr>,
+        client: DnsClient<'_>,
         transport: DnsTransport,
         buffer: &mut ResponseBuffer,
     ) -> HandledQuery {
@@ -108,7 +112,7 @@ impl QueryHandler {
     pub(crate) fn try_fast_path(
         &self,
         message: &[u8],
-        client: Option<Ipv4Addr>,
+        client: DnsClient<'_>,
         transport: DnsTransport,
         buffer: &mut ResponseBuffer,
     ) -> bool {
@@ -123,7 +127,7 @@ impl QueryHandler {
     pub(crate) fn full_path(
         &self,
         message: &[u8],
-        client: Option<Ipv4Addr>,
+        client: DnsClient<'_>,
         transport: DnsTransport,
         buffer: &mut ResponseBuffer,
     ) -> HandledQuery {
@@ -133,99 +137,100 @@ impl QueryHandler {
                 HandledQuery::Responded
             })
         };
-        let Ok(query) = Message::from_vec(message) else {
+        let Some(query) = parse_query(message) else {
             return respond(format_error(message));
         };
-        let limit = match transport {
-            DnsTransport::Udp => datagram_limit(&query),
-            DnsTransport::Tcp => u16::MAX,
-        };
-        let target = match self.reply(&query, client) {
-            ZoneReply::Respond(mut response) => return respond(encode(&mut response, limit)),
-            ZoneReply::Ignore => return HandledQuery::Ignored,
-            ZoneReply::Forward => ForwardTarget::Upstreams,
-            ZoneReply::Delegate(name) => ForwardTarget::Delegate(name),
-        };
-        HandledQuery::Forward {
-            query: Box::new(query),
-            limit,
-            target,
+        if query.metadata.message_type != MessageType::Query {
+            return HandledQuery::Ignored;
+        }
+        let limit = ResponseLimit::new(
+            transport,
+            query.edns.as_ref().map(Edns::max_payload),
+            client,
+        );
+        match self.look_up(&query, client) {
+            ZoneLookup::Local(answer) => respond(encode(self.zone.respond(&query, answer), limit)),
+            lookup => HandledQuery::Forward(Box::new(ForwardedQuery {
+                bytes: message.to_vec(),
+                query,
+                limit,
+                lookup,
+            })),
         }
     }
 
-    fn reply(&self, query: &Message, client: Option<Ipv4Addr>) -> ZoneReply {
+    fn look_up(&self, query: &Message, client: DnsClient<'_>) -> ZoneLookup {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        self.zone.reply(&index, query, client)
+        self.zone.look_up(&index, query, client)
     }
 
-    /// Handles a query whose name does not exist in the forward zone.
-    fn fallback_reply(&self, query: &Message) -> Option<ZoneReply> {
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        self.zone.fallback_reply(&index, query)
+    /// Returns SERVFAIL, for a client that has too many forwarded queries.
+    pub(crate) fn server_failure(&self, forwarded: &ForwardedQuery) -> Vec<u8> {
+        let response = self
+            .zone
+            .respond(&forwarded.query, LocalAnswer::Error(ResponseCode::ServFail));
+        encode(response, forwarded.limit).unwrap_or_default()
     }
 
-    /// Forwards a query and returns the response. Returns SERVFAIL if no server responds, or without a permit.
+    /// Forwards a query and returns the response. Returns SERVFAIL if no server responds.
     pub(crate) async fn forward(
         &self,
-        query_bytes: &[u8],
-        query: &Message,
-        permit: Option<FairPermit>,
-        transport: DnsTransport,
-        target: ForwardTarget,
+        forwarded: ForwardedQuery,
+        _permit: FairPermit,
+        engine: Option<&dyn EngineResolver>,
     ) -> Vec<u8> {
-        let response = match target {
-            _ if permit.is_none() => None,
-            ForwardTarget::Upstreams => self.upstreams.query(query_bytes, transport).await,
-            ForwardTarget::Delegate(name) => {
-                self.query_delegate_or_fall_back(query_bytes, query, &name, transport)
-                    .await
-            }
+        let ForwardedQuery {
+            bytes,
+            query,
+            limit,
+            mut lookup,
+        } = forwarded;
+        let respond = |answer| encode(self.zone.respond(&query, answer), limit);
+        let ask_engine = async |within| {
+            timeout(within, query_engine(engine?, &bytes, limit))
+                .await
+                .ok()?
+                .ok()
         };
-        response.unwrap_or_else(|| {
-            let mut response = self.zone.respond(query, ResponseCode::ServFail);
-            encode(&mut response, u16::MAX).unwrap_or_default()
-        })
+        let response = loop {
+            lookup = match lookup {
+                ZoneLookup::Local(answer) => break respond(answer),
+                ZoneLookup::Upstream => break self.upstreams().query(&bytes, limit).await,
+                ZoneLookup::Engine { fallback: None } => {
+                    break ask_engine(ENGINE_FORWARD_TIMEOUT).await;
+                }
+                ZoneLookup::Engine {
+                    fallback: Some(fallback),
+                } => match ask_engine(ENGINE_LOOKUP_TIMEOUT).await {
+                    Some(response) if engine_has_name(&response) => break Some(response),
+                    _ => *fallback,
+                },
+                ZoneLookup::Delegate { name, fallback } => match (
+                    self.query_delegate(&query, name, limit.transport).await,
+                    fallback,
+                ) {
+                    (Some(response), Some(fallback)) if is_nxdomain(&response) => *fallback,
+                    (response, _) => break response.and_then(|response| encode(response, limit)),
+                },
+            };
+        };
+        let response = response.or_else(|| respond(LocalAnswer::Error(ResponseCode::ServFail)));
+        truncate(response.unwrap_or_default(), limit)
     }
 
-    /// Queries the forward zone. If the name does not exist there, it can be a node's or an upstream name.
-    async fn query_delegate_or_fall_back(
-        &self,
-        query_bytes: &[u8],
-        query: &Message,
-        name: &Name,
-        transport: DnsTransport,
-    ) -> Option<Vec<u8>> {
-        let response = self
-            .query_delegate(query_bytes, query, name, transport)
-            .await?;
-        if !delegation::is_nxdomain(&response) {
-            return Some(response);
-        }
-        match self.fallback_reply(query) {
-            Some(ZoneReply::Respond(mut response)) => encode(&mut response, u16::MAX),
-            Some(ZoneReply::Forward) => self.upstreams.query(query_bytes, transport).await,
-            _ => Some(response),
-        }
-    }
-
+    /// Queries the forward zone. Accepts a response of any size, because it is encoded again for the client.
     async fn query_delegate(
         &self,
-        query_bytes: &[u8],
         query: &Message,
-        name: &Name,
+        name: Name,
         transport: DnsTransport,
-    ) -> Option<Vec<u8>> {
-        match delegation::delegated_query(query, name) {
-            None => self.delegate.query(query_bytes, transport).await,
-            Some(mut delegated) => {
-                let delegated = encode(&mut delegated, u16::MAX)?;
-                let response = self.delegate.query(&delegated, transport).await?;
-                encode(
-                    &mut delegation::restore_query_name(&response, query)?,
-                    u16::MAX,
-                )
-            }
-        }
+    ) -> Option<Message> {
+        let delegated = delegation::delegated_query(query, name)?.to_vec().ok()?;
+        let limit = ResponseLimit {
+            transport,
+            bytes: u16::MAX.into(),
+        };
+        delegation::restore_query_name(&self.delegate.query(&delegated, limit).await?, query)
     }
 
     /// Resolves a name of the domain, with or without the domain as suffix.
@@ -238,7 +243,7 @@ impl QueryHandler {
             name.set_fqdn(true);
             let mut query = Message::query();
             query.add_query(Query::query(name, RecordType::A));
-            let ips = a_record_ips(self.look_up(&query).await.as_ref());
+            let ips = a_record_ips(self.answer_in_domain(&query).await.as_ref());
             if !ips.is_empty() {
                 return ips;
             }
@@ -246,26 +251,38 @@ impl QueryHandler {
         Vec::new()
     }
 
-    /// Answers a query for a name of the domain.
-    async fn look_up(&self, query: &Message) -> Option<Message> {
-        let name = match self.reply(query, None) {
-            ZoneReply::Respond(response) => return Some(response),
-            ZoneReply::Ignore | ZoneReply::Forward => return None,
-            ZoneReply::Delegate(name) => name,
-        };
-        let query_bytes = query.to_vec().ok()?;
-        // Uses TCP, because the addresses may not fit into a datagram.
-        let response = self
-            .query_delegate(&query_bytes, query, &name, DnsTransport::Tcp)
-            .await?;
-        if !delegation::is_nxdomain(&response) {
-            return Message::from_vec(&response).ok();
+    /// Answers a query of this host without the upstream resolvers.
+    async fn answer_in_domain(&self, query: &Message) -> Option<Message> {
+        let mut lookup = self.look_up(query, DnsClient::Address(None));
+        if let ZoneLookup::Delegate { name, fallback } = lookup {
+            // Uses TCP, because the addresses may not fit into a datagram.
+            let response = self.query_delegate(query, name, DnsTransport::Tcp).await?;
+            if !is_nxdomain(&response) {
+                return Some(response);
+            }
+            lookup = *fallback?;
         }
-        match self.fallback_reply(query)? {
-            ZoneReply::Respond(response) => Some(response),
+        match lookup {
+            ZoneLookup::Local(answer) => Some(self.zone.respond(query, answer)),
             _ => None,
         }
     }
+}
+
+fn is_nxdomain(response: &Message) -> bool {
+    response.metadata.response_code == ResponseCode::NXDomain
+}
+
+/// Whether a container engine has resolved a name. Docker can send NODATA for unknown names, so that counts for AAAA only.
+fn engine_has_name(response: &[u8]) -> bool {
+    Message::from_vec(response).is_ok_and(|response| {
+        let is_aaaa = response
+            .queries
+            .iter()
+            .all(|query| query.query_type() == RecordType::AAAA);
+        response.metadata.response_code == ResponseCode::NoError
+            && (is_aaaa || response.metadata.truncation || !response.answers.is_empty())
+    })
 }
 
 fn a_record_ips(response: Option<&Message>) -> Vec<Ipv4Addr> {

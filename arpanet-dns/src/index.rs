@@ -4,23 +4,38 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use arpanet_core::discovery::{Health, Instance, Member, MemberState, NameScope};
+use arpanet_core::discovery::{
+    Health, Instance, Member, MemberState, NameForm, NameRank, NameScope,
+};
 use arpanet_core::watch::Change;
 use arpanet_core::{AppNet, InstanceId, NodeAddr, SystemSubnet};
 
-/// An instance that is published in DNS.
+use crate::client::DnsClient;
+use crate::search_list::SearchList;
+
+/// The number of SRV records that fit into the smallest datagram.
+const MAX_SMALL_SERVICE: usize = 10;
+/// 2^32 divided by the golden ratio. Its multiples are spread evenly, also if a client sees only some of them.
+const GOLDEN_STEP: u32 = 0x9e37_79b9;
+
+/// An instance under one of its names.
 #[derive(Debug, Clone)]
 pub(crate) struct IndexedInstance {
     pub(crate) ip: Ipv4Addr,
     pub(crate) port: u16,
     id: InstanceId,
     net: Option<AppNet>,
-    network_scoped: bool,
+    is_service: bool,
+    /// Whether reverse lookups return this name.
+    is_first_name: bool,
+    /// `Suspended` while its node is unreachable.
+    health: Health,
     tags: BTreeSet<Box<str>>,
 }
 
+/// The instances with one name.
 #[derive(Debug, Default)]
-struct Service {
+struct NameEntry {
     /// Sorted by id.
     targets: Vec<IndexedInstance>,
     /// The number of instances whose address an earlier one has, too.
@@ -32,9 +47,12 @@ struct Service {
 /// The instances that match a query.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MatchingInstances<'a> {
-    service: Option<&'a Service>,
+    entry: Option<&'a NameEntry>,
     tag: Option<&'a str>,
     scope: NameScope<'a>,
+    /// The best rank of all instances that the client can see.
+    rank: Option<NameRank>,
+    /// The number of instances with that rank.
     count: usize,
 }
 
@@ -44,16 +62,17 @@ pub(crate) struct Index {
     /// All instances, including unhealthy ones.
     instances: HashMap<InstanceId, Instance>,
     members: BTreeMap<NodeAddr, Member>,
-    /// Services with at least one published instance.
-    services: HashMap<Box<str>, Service>,
+    /// The names of services and containers, including unavailable ones.
+    names: HashMap<Box<str>, NameEntry>,
     /// Reachable nodes by name.
     nodes_by_name: HashMap<Box<str>, NodeAddr>,
-    /// For each address, its services and the number of their instances with this address.
-    services_by_ip: HashMap<Ipv4Addr, BTreeMap<Box<str>, usize>>,
+    /// For each address, its names and the number of their instances with this address.
+    names_by_ip: HashMap<Ipv4Addr, BTreeMap<Box<str>, usize>>,
     /// The networks of instances by their first address, with the number of instances. Networks do not overlap.
     nets: BTreeMap<Ipv4Addr, (AppNet, usize)>,
     /// The networks of this host's containers, by each address of a container.
     client_networks: HashMap<Ipv4Addr, Vec<AppNet>>,
+    pub(crate) search_list: SearchList,
 }
 
 impl Index {
@@ -146,87 +165,134 @@ impl Index {
         }
     }
 
-    /// Publishes an instance if it is healthy and its node is reachable.
+    /// Adds an instance under all its names.
     fn publish(&mut self, instance: &Instance) {
-        let is_published = instance.health == Health::Passing
-            && self.members.get(&instance.node).is_some_and(is_reachable);
-        if !is_published {
-            return;
+        let health = match self.members.get(&instance.node).is_some_and(is_reachable) {
+            true => instance.health,
+            false => Health::Suspended,
+        };
+        for (number, name) in instance.names().enumerate() {
+            let entry = self.names.entry(name.into()).or_default();
+            let Err(position) = entry.position(&instance.id) else {
+                continue;
+            };
+            let target = IndexedInstance {
+                ip: instance.ip,
+                port: instance.port,
+                id: instance.id.clone(),
+                net: instance.net,
+                is_service: instance.is_service(),
+                is_first_name: number == 0,
+                health,
+                tags: instance
+                    .tags
+                    .iter()
+                    .map(|tag| tag.as_str().into())
+                    .collect(),
+            };
+            entry.targets.insert(position, target);
+            let names = self.names_by_ip.entry(instance.ip).or_default();
+            let count = names.entry(name.into()).or_default();
+            entry.duplicate_ips += usize::from(*count > 0);
+            *count += 1;
         }
-        let name = instance.service.as_str();
-        let service = self.services.entry(name.into()).or_default();
-        let Err(position) = service.position(&instance.id) else {
-            return;
-        };
-        let tags = instance.tags.iter().map(|tag| tag.as_str().into());
-        let target = IndexedInstance {
-            ip: instance.ip,
-            port: instance.port,
-            id: instance.id.clone(),
-            net: instance.net,
-            network_scoped: instance.network_scoped,
-            tags: tags.collect(),
-        };
-        service.targets.insert(position, target);
-        let names = self.services_by_ip.entry(instance.ip).or_default();
-        let count = names.entry(name.into()).or_default();
-        service.duplicate_ips += usize::from(*count > 0);
-        *count += 1;
     }
 
-    /// Removes an instance from DNS if it is published.
+    /// Removes an instance from all its names.
     fn unpublish(&mut self, instance: &Instance) {
-        let name = instance.service.as_str();
-        let Some(service) = self.services.get_mut(name) else {
-            return;
-        };
-        let Ok(position) = service.position(&instance.id) else {
-            return;
-        };
-        service.targets.remove(position);
-        if let Some(names) = self.services_by_ip.get_mut(&instance.ip)
-            && let Some(count) = names.get_mut(name)
-        {
-            service.duplicate_ips -= usize::from(*count > 1);
-            *count -= 1;
-            if *count == 0 {
-                names.remove(name);
+        for name in instance.names() {
+            let Some(entry) = self.names.get_mut(name) else {
+                continue;
+            };
+            let Ok(position) = entry.position(&instance.id) else {
+                continue;
+            };
+            entry.targets.remove(position);
+            if let Some(names) = self.names_by_ip.get_mut(&instance.ip)
+                && let Some(count) = names.get_mut(name)
+            {
+                entry.duplicate_ips -= usize::from(*count > 1);
+                *count -= 1;
+                if *count == 0 {
+                    names.remove(name);
+                }
+                if names.is_empty() {
+                    self.names_by_ip.remove(&instance.ip);
+                }
             }
-            if names.is_empty() {
-                self.services_by_ip.remove(&instance.ip);
+            if entry.targets.is_empty() {
+                self.names.remove(name);
             }
-        }
-        if service.targets.is_empty() {
-            self.services.remove(name);
         }
     }
 
-    /// Returns the instances of a service that a client can use, optionally only those with a tag. Instances in a container's
-    /// own networks take precedence, see [`NameScope`].
+    /// Looks up a name without the domain, such as `web` or `db.internal`.
+    pub(crate) fn bare_name<'a>(
+        &'a self,
+        name: &str,
+        client: DnsClient<'a>,
+    ) -> MatchingInstances<'a> {
+        self.matching(name, None, NameForm::Bare, client)
+    }
+
+    /// Looks up `[TAG.]NAME.service.DOMAIN`.
     pub(crate) fn service<'a>(
         &'a self,
         name: &str,
         tag: Option<&'a str>,
-        client_ip: Option<Ipv4Addr>,
+        client: DnsClient<'a>,
     ) -> MatchingInstances<'a> {
-        let all = MatchingInstances {
-            service: self.services.get(name),
-            tag,
-            scope: NameScope::All,
-            count: 0,
+        let form = match client {
+            DnsClient::Address(_) => NameForm::Expanded,
+            DnsClient::Container(_) => NameForm::Service,
         };
-        let client = client_ip.and_then(|client_ip| self.networks_of_client(client_ip));
-        let scope = NameScope::new(client, all.targets().map(|target| target.net));
-        MatchingInstances { scope, ..all }.with_count()
+        self.matching(name, tag, form, client)
     }
 
-    /// Returns the networks of the container with this address. `None` for hosts and plugins, which reach all networks.
-    fn networks_of_client(&self, ip: Ipv4Addr) -> Option<&[AppNet]> {
+    fn matching<'a>(
+        &'a self,
+        name: &str,
+        tag: Option<&'a str>,
+        form: NameForm,
+        client: DnsClient<'a>,
+    ) -> MatchingInstances<'a> {
+        let mut matching = MatchingInstances {
+            entry: self.names.get(name),
+            tag,
+            scope: NameScope {
+                networks: self.networks_of_client(client),
+                form,
+            },
+            rank: None,
+            count: 0,
+        };
+        for (rank, _) in matching.ranked() {
+            if matching.rank.is_none_or(|best| rank < best) {
+                (matching.rank, matching.count) = (Some(rank), 0);
+            }
+            matching.count += usize::from(matching.rank == Some(rank));
+        }
+        matching
+    }
+
+    /// Returns the networks of a container. `None` for hosts and plugins, which see the names of all networks.
+    pub(crate) fn networks_of_client<'a>(&'a self, client: DnsClient<'a>) -> Option<&'a [AppNet]> {
+        let ip = match client {
+            DnsClient::Container(container) => return Some(&container.networks),
+            DnsClient::Address(ip) => ip?,
+        };
         if ip.is_loopback() || SystemSubnet::containing(ip).is_some() {
             return None;
         }
         let known = self.client_networks.get(&ip).map(Vec::as_slice);
         Some(known.unwrap_or_else(|| self.network_of(ip).map_or(&[], std::slice::from_ref)))
+    }
+
+    /// Whether a member has this name, even if it is unreachable.
+    pub(crate) fn is_member(&self, name: &str) -> bool {
+        self.members
+            .values()
+            .any(|member| member.name.as_str() == name)
     }
 
     /// Returns the reachable node with this name.
@@ -242,20 +308,25 @@ impl Index {
             .map(|member| member.name.as_str())
     }
 
-    /// Returns the services with this address that a client can use.
-    pub(crate) fn services_at(
-        &self,
+    /// Returns the names for a reverse lookup: those of services in the form `Service`, otherwise the name of the container.
+    pub(crate) fn names_at<'a>(
+        &'a self,
         ip: Ipv4Addr,
-        client_ip: Option<Ipv4Addr>,
-    ) -> impl Iterator<Item = &str> {
+        form: NameForm,
+        client: DnsClient<'a>,
+    ) -> impl Iterator<Item = &'a str> {
         let names = self
-            .services_by_ip
+            .names_by_ip
             .get(&ip)
             .into_iter()
             .flat_map(BTreeMap::keys);
         names.map(|name| &**name).filter(move |name| {
-            let mut targets = self.service(name, None, client_ip).targets();
-            targets.any(|target| target.ip == ip)
+            let mut targets = self.matching(name, None, form, client).targets();
+            targets.any(|target| {
+                target.ip == ip
+                    && target.is_first_name
+                    && target.is_service == (form == NameForm::Service)
+            })
         })
     }
 
@@ -266,7 +337,7 @@ impl Index {
     }
 }
 
-impl Service {
+impl NameEntry {
     /// Returns the position of an instance, or where to insert it.
     fn position(&self, id: &InstanceId) -> Result<usize, usize> {
         self.targets.binary_search_by(|target| target.id.cmp(id))
@@ -274,41 +345,68 @@ impl Service {
 }
 
 impl<'a> MatchingInstances<'a> {
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.count == 0
+    /// Whether there is no address to return.
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.rank.is_some_and(NameRank::is_available)
+    }
+
+    /// Whether the client can see instances of the name, even unavailable ones.
+    pub(crate) const fn is_known(&self) -> bool {
+        self.rank.is_some()
+    }
+
+    /// Whether the name belongs to the client's networks.
+    pub(crate) fn is_own_network(&self) -> bool {
+        self.rank.is_some_and(NameRank::is_own_network)
+    }
+
+    /// Whether Consul's DNS would miss instances. It knows neither aliases nor starting instances.
+    pub(crate) fn needs_local_answer(&self) -> bool {
+        self.rank == Some(NameRank::OwnUnavailable)
+            || self
+                .targets()
+                .any(|target| !target.is_service || target.health == Health::Starting)
     }
 
     /// Whether several instances can have the same address.
     pub(crate) fn has_duplicate_ips(&self) -> bool {
-        self.service
-            .is_some_and(|service| service.duplicate_ips > 0)
+        self.entry.is_some_and(|entry| entry.duplicate_ips > 0)
     }
 
     /// Iterates over all instances, and starts with another one each time.
+    ///
+    /// In a large service, the start jumps far. A client that receives only a subset therefore sees all instances after few queries.
     pub(crate) fn round_robin(&self) -> impl Iterator<Item = &'a IndexedInstance> + use<'a> {
-        let turn = self.service.map_or(0, |service| {
-            service.next_start.fetch_add(1, Ordering::Relaxed)
-        });
-        let first = usize::try_from(turn).unwrap_or_default() % self.count.max(1);
-        let after = self.targets().skip(first);
-        after.chain(self.targets().take(first))
-    }
-
-    fn with_count(mut self) -> Self {
-        self.count = match (self.tag, self.scope) {
-            (None, NameScope::All) => self.service.map_or(0, |service| service.targets.len()),
-            _ => self.targets().count(),
+        let turn = self
+            .entry
+            .map_or(0, |entry| entry.next_start.fetch_add(1, Ordering::Relaxed));
+        let first = match self.count {
+            ..=MAX_SMALL_SERVICE => turn as usize % self.count.max(1),
+            count => {
+                ((u64::from(turn.wrapping_mul(GOLDEN_STEP)) * count as u64) >> u32::BITS) as usize
+            }
         };
-        self
+        self.targets().skip(first).chain(self.targets().take(first))
     }
 
     fn targets(&self) -> impl Iterator<Item = &'a IndexedInstance> + use<'a> {
+        let best = self.rank.filter(|rank| rank.is_available());
+        self.ranked()
+            .filter_map(move |(rank, target)| (Some(rank) == best).then_some(target))
+    }
+
+    fn ranked(&self) -> impl Iterator<Item = (NameRank, &'a IndexedInstance)> + use<'a> {
         let Self { tag, scope, .. } = *self;
-        self.service
-            .into_iter()
-            .flat_map(|service| &service.targets)
+        let targets = self.entry.map_or(&[][..], |entry| &entry.targets);
+        targets
+            .iter()
             .filter(move |target| tag.is_none_or(|tag| target.tags.contains(tag)))
-            .filter(move |target| scope.includes(target.net, target.network_scoped))
+            .filter_map(move |target| {
+                Some((
+                    scope.rank(target.net, target.is_service, target.health)?,
+                    target,
+                ))
+            })
     }
 }
 

@@ -2,15 +2,19 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod batch;
+mod client;
 mod config;
 mod delegation;
+mod encoding;
 mod fair_semaphore;
 mod fast_path;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod handler;
 mod index;
+mod listener;
 mod query_name;
+mod search_list;
 mod server;
 mod tcp;
 #[cfg(any(test, fuzzing))]
@@ -21,5 +25,7 @@ mod udp;
 mod upstream;
 mod zone;
 
+pub use self::client::{ContainerClient, EngineNames, EngineResolver};
 pub use self::config::DnsConfig;
+pub use self::search_list::SearchList;
 pub use self::server::DnsServer;

@@ -9,7 +9,7 @@ use hickory_proto::rr::Name;
 /// The meaning of a name in a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryName<'a> {
-    /// The domain itself.
+    /// The domain itself, or `10.in-addr.arpa`.
     Apex,
     /// A name that only has subdomains (RFC 8499).
     EmptyNonTerminal,
@@ -112,7 +112,11 @@ pub(crate) fn normalize_label(label: &mut [u8]) {
     }
 }
 
-fn strip_domain<'a, 'b>(labels: &'a [&'b str], domain: &[String]) -> Option<&'a [&'b str]> {
+/// Returns the labels before a domain. `None` if the name is not in it.
+pub(crate) fn strip_domain<'a, 'b>(
+    labels: &'a [&'b str],
+    domain: &[String],
+) -> Option<&'a [&'b str]> {
     let (below, suffix) = labels.split_at_checked(labels.len().checked_sub(domain.len())?)?;
     suffix
         .iter()
@@ -132,6 +136,7 @@ fn parse_name_in_domain<'a>(labels: &[&'a str]) -> QueryName<'a> {
                 tag => service(&name[1..], Some(tag)),
             }
         }
+        [tag, "service"] if tag.starts_with('_') => QueryName::EmptyNonTerminal,
         [name, "service"] => service(name, None),
         [tag, name, "service"] => service(name, Some(tag)),
         [name, "node"] => QueryName::Node(name),
@@ -147,20 +152,21 @@ fn parse_name_in_domain<'a>(labels: &[&'a str]) -> QueryName<'a> {
 /// Parses the labels before `in-addr.arpa`. Addresses outside of the overlay are external.
 fn parse_reverse_name<'a>(labels: &[&str]) -> QueryName<'a> {
     let mut octets = [0; 4];
-    if labels.len() != octets.len() {
+    if labels.len() > octets.len() {
         return QueryName::External;
     }
-    for (octet, label) in octets.iter_mut().rev().zip(labels) {
+    for (octet, label) in octets.iter_mut().zip(labels.iter().rev()) {
         match label.parse() {
             Ok(value) => *octet = value,
             Err(_) => return QueryName::External,
         }
     }
     let ip = Ipv4Addr::from(octets);
-    if OVERLAY.contains(&ip) {
-        QueryName::Reverse(ip)
-    } else {
-        QueryName::External
+    match labels.len() {
+        _ if !OVERLAY.contains(&ip) => QueryName::External,
+        1 => QueryName::Apex,
+        4 => QueryName::Reverse(ip),
+        _ => QueryName::EmptyNonTerminal,
     }
 }
 
@@ -227,12 +233,12 @@ mod tests {
     }
 
     #[test]
-    fn treats_incomplete_and_other_reverse_names_as_external() {
+    fn treats_other_reverse_names_as_external() {
         let overlay_address = QueryName::Reverse([10, 255, 0, 1].into());
         assert_eq!(parse("consul", "1.0.255.10.in-addr.arpa."), overlay_address);
         for name in [
             "1.0.168.192.in-addr.arpa.",
-            "255.10.in-addr.arpa.",
+            "in-addr.arpa.",
             "x.0.255.10.in-addr.arpa.",
         ] {
             assert_eq!(parse("consul", name), QueryName::External, "{name}");

@@ -11,18 +11,17 @@ use arpanet_core::discovery::{Member, Selector};
 use arpanet_core::watch::Watch;
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, InstanceId, NodeAddr, Result};
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::fair_semaphore::FairSemaphore;
 use crate::handler::QueryHandler;
 use crate::index::Index;
-use crate::{DnsConfig, tcp, udp};
+use crate::listener::{ClientLimits, DnsListener};
+use crate::{ContainerClient, DnsConfig, EngineResolver, SearchList, tcp, udp};
 
 /// Tasks per UDP socket: one can work while another is in a system call.
 const TASKS_PER_SOCKET: usize = 2;
-/// Concurrently forwarded queries per address of the server, for all clients together.
-const MAX_FORWARDED_QUERIES: usize = 256;
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A DNS server for the names of a [`Discovery`]. The caller binds the sockets, in any network namespace.
@@ -30,6 +29,9 @@ const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The server stops when it is dropped.
 pub struct DnsServer {
     handler: Arc<QueryHandler>,
+    /// The addresses of the shared sockets.
+    addresses: Mutex<Vec<SocketAddr>>,
+    container_limits: ClientLimits,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -59,6 +61,8 @@ impl DnsServer {
         watches.apply_snapshots(handler.index()).await;
         let server = Self {
             handler: Arc::clone(&handler),
+            addresses: Mutex::default(),
+            container_limits: ClientLimits::default(),
             tasks: Mutex::default(),
         };
         for (udp, tcp) in sockets {
@@ -74,28 +78,89 @@ impl DnsServer {
     /// # Errors
     /// Same as [`start`](Self::start).
     pub fn listen(&self, udp: std::net::UdpSocket, tcp: std::net::TcpListener) -> Result<()> {
-        let unusable = |source: std::io::Error| {
-            Error::new(ErrorKind::Internal, "can't use a DNS socket").with_source(source)
-        };
-        let convert = || {
-            udp.set_nonblocking(true)?;
-            tcp.set_nonblocking(true)?;
-            let local_addresses = [udp.local_addr()?, tcp.local_addr()?];
-            Ok((
-                Arc::new(UdpSocket::from_std(udp)?),
-                TcpListener::from_std(tcp)?,
-                local_addresses,
-            ))
-        };
-        let (udp, tcp, local_addresses) = convert().map_err(unusable)?;
-        self.handler.check_not_self(&local_addresses)?;
-        let forwarding = FairSemaphore::new(MAX_FORWARDED_QUERIES);
+        let (udp, tcp, addresses) = register_sockets(udp, tcp)?;
+        self.check_not_self(&addresses)?;
+        self.addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .extend(addresses);
+        let listener = Arc::new(DnsListener {
+            handler: Arc::clone(&self.handler),
+            limits: ClientLimits::default(),
+            container: None,
+        });
         for _ in 0..TASKS_PER_SOCKET {
-            let (udp, handler) = (Arc::clone(&udp), Arc::clone(&self.handler));
-            self.spawn(udp::serve(udp, handler, forwarding.clone()));
+            self.spawn(udp::serve(Arc::clone(&udp), Arc::clone(&listener)));
         }
-        self.spawn(tcp::serve(tcp, Arc::clone(&self.handler), forwarding));
+        self.spawn(tcp::serve(tcp, listener));
         Ok(())
+    }
+
+    /// Fails if an upstream or the forward zone is one of these sockets.
+    fn check_not_self(&self, addresses: &[SocketAddr]) -> Result<()> {
+        for (servers, role, hint) in [
+            (
+                &*self.handler.upstreams(),
+                "upstream resolver",
+                "use the resolvers of the host, as in /etc/resolv.conf",
+            ),
+            (
+                &self.handler.delegate,
+                "server of the forward zone",
+                "set another server, or none",
+            ),
+        ] {
+            if let Some(address) = servers
+                .resolvers()
+                .iter()
+                .find(|server| reaches_any(**server, addresses))
+            {
+                let message = format!("the {role} {address} is this DNS server itself");
+                return Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint));
+            }
+        }
+        Ok(())
+    }
+
+    /// Serves sockets inside a container until the future is dropped. All queries count as those of `client`.
+    ///
+    /// All containers together have the limits of one pair of sockets in [`listen`](Self::listen).
+    ///
+    /// # Errors
+    /// [`Internal`](ErrorKind::Internal) if a socket can't be used.
+    pub async fn serve_container(
+        &self,
+        (udp, tcp): (std::net::UdpSocket, std::net::TcpListener),
+        client: watch::Receiver<ContainerClient>,
+        engine: Arc<dyn EngineResolver>,
+    ) -> Result<()> {
+        let (udp, tcp, _) = register_sockets(udp, tcp)?;
+        let listener = Arc::new(DnsListener {
+            handler: Arc::clone(&self.handler),
+            limits: self.container_limits.clone(),
+            container: Some((client, engine)),
+        });
+        tokio::join!(
+            udp::serve(udp, Arc::clone(&listener)),
+            tcp::serve(tcp, listener)
+        );
+        Ok(())
+    }
+
+    /// Replaces the resolvers for names outside of the domain. Ignores addresses of this server, which would cause a loop.
+    pub fn set_upstreams(&self, mut upstreams: Vec<SocketAddr>) {
+        let addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        upstreams.retain(|upstream| !reaches_any(*upstream, &addresses));
+        self.handler.set_upstreams(upstreams);
+    }
+
+    /// Replaces the search domains that containers inherit from their host.
+    pub fn set_search_list(&self, search_list: SearchList) {
+        let index = self.handler.index().write();
+        index.unwrap_or_else(PoisonError::into_inner).search_list = search_list;
     }
 
     /// Sets the networks of this host's containers, by each address of a container. Replaces earlier ones. Other containers are
@@ -187,10 +252,32 @@ async fn keep_index_current(
     }
 }
 
-/// Whether a query to the address `to` reaches a socket that is bound to `bound`.
-pub(crate) fn reaches_socket(to: SocketAddr, bound: SocketAddr) -> bool {
-    let (to_ip, bound_ip) = (to.ip().to_canonical(), bound.ip().to_canonical());
-    let is_local_wildcard =
-        bound_ip.is_unspecified() && (to_ip.is_loopback() || to_ip.is_unspecified());
-    to.port() == bound.port() && (to_ip == bound_ip || is_local_wildcard)
+/// Registers sockets with Tokio. Also returns their addresses.
+fn register_sockets(
+    udp: std::net::UdpSocket,
+    tcp: std::net::TcpListener,
+) -> Result<(Arc<UdpSocket>, TcpListener, [SocketAddr; 2])> {
+    let register = || {
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        let addresses = [udp.local_addr()?, tcp.local_addr()?];
+        Ok((
+            Arc::new(UdpSocket::from_std(udp)?),
+            TcpListener::from_std(tcp)?,
+            addresses,
+        ))
+    };
+    register().map_err(|source: std::io::Error| {
+        Error::new(ErrorKind::Internal, "can't use a DNS socket").with_source(source)
+    })
+}
+
+/// Whether a query to the address `to` reaches a socket that is bound to one of these addresses.
+fn reaches_any(to: SocketAddr, addresses: &[SocketAddr]) -> bool {
+    addresses.iter().any(|bound| {
+        let (to_ip, bound_ip) = (to.ip().to_canonical(), bound.ip().to_canonical());
+        let is_local_wildcard =
+            bound_ip.is_unspecified() && (to_ip.is_loopback() || to_ip.is_unspecified());
+        to.port() == bound.port() && (to_ip == bound_ip || is_local_wildcard)
+    })
 }

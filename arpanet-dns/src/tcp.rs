@@ -1,5 +1,6 @@
 //! Serves DNS over TCP, for responses that do not fit into a datagram.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,43 +9,32 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::fair_semaphore::FairSemaphore;
+use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
-use crate::handler::{HandledQuery, QueryHandler};
-use crate::udp::client_ip;
-use crate::upstream::DnsTransport;
+use crate::handler::HandledQuery;
+use crate::listener::DnsListener;
 
-/// Concurrent connections per socket, for all clients together.
-const MAX_CONNECTIONS: usize = 128;
 /// Timeout for receiving a query and for sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves a socket until the task is aborted, which also closes its connections. Each forwarded query needs one of the permits
-/// in `forwarding`.
-pub(crate) async fn serve(
-    listener: TcpListener,
-    handler: Arc<QueryHandler>,
-    forwarding: FairSemaphore,
-) {
-    let connection_permits = FairSemaphore::new(MAX_CONNECTIONS);
+/// Serves a socket until the future is dropped, which also closes its connections.
+pub(crate) async fn serve(socket: TcpListener, listener: Arc<DnsListener>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        match listener.accept().await {
+        match socket.accept().await {
             Ok((stream, peer)) => {
-                let client_ip = client_ip(peer.ip());
+                let client_ip = listener.with_client(peer.ip(), |client| client.ip());
                 // Closes excess connections of a client immediately. In the kernel's queue, they would delay those of other
                 // clients.
-                let Some(permit) = connection_permits.try_acquire(client_ip) else {
+                let Some(permit) = listener.limits.connections.try_acquire(client_ip) else {
                     tracing::debug!(%peer, "rejecting a DNS connection: the client has too many");
                     continue;
                 };
-                let (handler, forwarding) = (Arc::clone(&handler), forwarding.clone());
+                let listener = Arc::clone(&listener);
                 connections.spawn(async move {
                     let _slot = permit;
-                    if let Err(error) =
-                        handle_connection(stream, client_ip, &handler, &forwarding).await
-                    {
+                    if let Err(error) = handle_connection(stream, peer.ip(), &listener).await {
                         tracing::trace!(%error, %peer, "a DNS connection was closed");
                     }
                 });
@@ -59,9 +49,8 @@ pub(crate) async fn serve(
 
 async fn handle_connection(
     mut stream: TcpStream,
-    client: Option<std::net::Ipv4Addr>,
-    handler: &QueryHandler,
-    forwarding: &FairSemaphore,
+    source: IpAddr,
+    listener: &DnsListener,
 ) -> std::io::Result<()> {
     let mut message = Vec::new();
     let mut buffer = ResponseBuffer::default();
@@ -72,15 +61,27 @@ async fn handle_connection(
             stream.read_exact(&mut message).await
         };
         timeout(IDLE_TIMEOUT, read).await??;
-        let response = match handler.handle(&message, client, DnsTransport::Tcp, &mut buffer) {
+        let (handled, client_ip) = listener.with_client(source, |client| {
+            (
+                listener
+                    .handler
+                    .handle(&message, client, DnsTransport::Tcp, &mut buffer),
+                client.ip(),
+            )
+        });
+        let response = match handled {
             HandledQuery::Responded => std::mem::take(&mut buffer.response),
             HandledQuery::Ignored => return Ok(()),
-            HandledQuery::Forward { query, target, .. } => {
-                let permit = forwarding.try_acquire(client);
-                let forwarded =
-                    handler.forward(&message, &query, permit, DnsTransport::Tcp, target);
-                forwarded.await
-            }
+            HandledQuery::Forward(query) => match listener.limits.forwarding.try_acquire(client_ip)
+            {
+                Some(permit) => {
+                    listener
+                        .handler
+                        .forward(*query, permit, listener.engine())
+                        .await
+                }
+                None => listener.handler.server_failure(&query),
+            },
         };
         let length = u16::try_from(response.len()).map_err(std::io::Error::other)?;
         let mut frame = Vec::with_capacity(2 + response.len());

@@ -8,9 +8,10 @@ use arpanet_core::roster::Role;
 use arpanet_core::watch::Change;
 
 use crate::DnsConfig;
+use crate::client::DnsClient;
+use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
 use crate::handler::{HandledQuery, QueryHandler};
-use crate::upstream::DnsTransport;
 
 /// Creates a handler with node1 and these services: `web` in two networks and on a host, `blue` and the container `db` in one
 /// network, `twice` with one address under two ids, and `many` with 100 instances.
@@ -30,7 +31,9 @@ pub(crate) fn test_handler(config: DnsConfig) -> QueryHandler {
             node,
         );
         instance.net = net.map(|net| net.parse().unwrap());
-        instance = instance.network_scoped(service == "db");
+        if service == "db" {
+            instance.aliases = vec!["db".parse().unwrap()];
+        }
         instance = instance.tagged(tag.map(|tag| tag.parse().unwrap()));
         index.apply_instances(Change::Upsert(instance.id.clone(), instance));
     };
@@ -59,8 +62,8 @@ pub(crate) fn respond(
     transport: DnsTransport,
 ) -> Option<Vec<u8>> {
     let mut buffer = ResponseBuffer::default();
-    match handler.handle(message, client, transport, &mut buffer) {
+    match handler.handle(message, DnsClient::Address(client), transport, &mut buffer) {
         HandledQuery::Responded => Some(buffer.response),
-        HandledQuery::Forward { .. } | HandledQuery::Ignored => None,
+        HandledQuery::Forward(_) | HandledQuery::Ignored => None,
     }
 }

@@ -10,10 +10,11 @@ use proptest::prelude::{
 };
 
 use crate::DnsConfig;
+use crate::client::DnsClient;
+use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
 use crate::handler::{HandledQuery, QueryHandler};
 use crate::test_handler::{respond, test_handler};
-use crate::upstream::DnsTransport;
 
 fn query(name: &str, kind: RecordType) -> Message {
     let mut message = Message::query();
@@ -48,10 +49,10 @@ fn resolves_container_names_only_in_their_networks() {
     // A queries use the fast path, SRV queries the full path.
     for kind in [RecordType::A, RecordType::SRV] {
         for name in ["db.", "db.service.consul."] {
-            // A container in the same network, and a host.
-            for from in ["10.2.0.99", "10.255.0.2"] {
-                assert_eq!(ips(&query_from(&handler, name, kind, from)), db, "{from}");
-            }
+            assert_eq!(ips(&query_from(&handler, name, kind, "10.2.0.99")), db);
+            // Hosts find containers, but not as services.
+            let on_host = ips(&query_from(&handler, name, kind, "10.255.0.2"));
+            assert_eq!(on_host == db, name == "db.");
             // Another network, an unknown network, and Docker's bridge.
             for from in ["10.1.0.99", "10.3.0.1", "172.17.0.2"] {
                 let answer = query_from(&handler, name, kind, from);
@@ -142,6 +143,33 @@ fn preserves_the_case_of_the_query_name() {
             }
         }
     }
+}
+
+#[test]
+fn answers_empty_non_terminals_with_nodata() {
+    let handler = test_handler(DnsConfig::default());
+    for (name, zone) in [
+        ("_tcp.service.consul.", "consul."),
+        ("10.in-addr.arpa.", "10.in-addr.arpa."),
+        ("0.1.10.in-addr.arpa.", "10.in-addr.arpa."),
+    ] {
+        let response = query_from(&handler, name, RecordType::A, "10.1.0.99");
+        assert_eq!(
+            response.metadata.response_code,
+            ResponseCode::NoError,
+            "{name}"
+        );
+        assert_eq!(response.authorities[0].name.to_string(), zone);
+    }
+}
+
+#[test]
+fn copies_no_flags_for_unknown_opcodes() {
+    let handler = test_handler(DnsConfig::default());
+    // Opcode 15 with RD and CD.
+    let header = [0, 7, 0x79, 0x10, 0, 0, 0, 0, 0, 0, 0, 0];
+    let response = respond(&handler, &header, None, DnsTransport::Udp).unwrap();
+    assert_eq!(response[2..4], [0xf8, 4]);
 }
 
 #[test]
@@ -292,8 +320,8 @@ proptest! {
         let [one, two] = [config.clone(), config].map(test_handler);
         let by = if stream { DnsTransport::Tcp } else { DnsTransport::Udp };
         let [mut fast, mut full] = [ResponseBuffer::default(), ResponseBuffer::default()];
-        if one.try_fast_path(&message, client, by, &mut fast) {
-            let answered = two.full_path(&message, client, by, &mut full);
+        if one.try_fast_path(&message, DnsClient::Address(client), by, &mut fast) {
+            let answered = two.full_path(&message, DnsClient::Address(client), by, &mut full);
             prop_assert!(matches!(answered, HandledQuery::Responded));
             let [fast, full] =
                 [fast, full].map(|buffer| Message::from_vec(&buffer.response).unwrap());

@@ -1,25 +1,18 @@
 //! Serves DNS over UDP.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::UdpSocket;
 
 use crate::batch::DatagramBatch;
-use crate::fair_semaphore::FairSemaphore;
+use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
-use crate::handler::{HandledQuery, QueryHandler};
-use crate::upstream::{DnsTransport, truncate_response};
+use crate::handler::HandledQuery;
+use crate::listener::DnsListener;
 
-/// A task yields after this many batches.
-const MAX_BATCHES_PER_WAKEUP: usize = 4;
-
-/// Serves a socket until the task is aborted. Each forwarded query needs one of the permits in `forwarding`.
-pub(crate) async fn serve(
-    socket: Arc<UdpSocket>,
-    handler: Arc<QueryHandler>,
-    forwarding: FairSemaphore,
-) {
+/// Serves a socket until the future is dropped.
+pub(crate) async fn serve(socket: Arc<UdpSocket>, listener: Arc<DnsListener>) {
     let mut batch = DatagramBatch::new();
     let mut buffer = ResponseBuffer::default();
     loop {
@@ -27,44 +20,51 @@ pub(crate) async fn serve(
             tracing::error!(%error, "a DNS socket failed");
             return;
         }
-        for _ in 0..MAX_BATCHES_PER_WAKEUP {
-            match batch.receive(&socket) {
-                Ok(()) => handle_batch(&socket, &handler, &forwarding, &mut batch, &mut buffer),
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
-                // The kernel reports that an earlier response could not be delivered.
-                Err(error) => tracing::trace!(%error, "can't receive DNS queries"),
-            }
+        match batch.receive(&socket) {
+            Ok(()) => handle_batch(&socket, &listener, &mut batch, &mut buffer),
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
+            // The kernel reports that an earlier response could not be delivered.
+            Err(error) => tracing::trace!(%error, "can't receive DNS queries"),
         }
+        // `readable` never yields during a flood, which would starve all other tasks.
+        tokio::task::yield_now().await;
     }
 }
 
 fn handle_batch(
     socket: &Arc<UdpSocket>,
-    handler: &Arc<QueryHandler>,
-    forwarding: &FairSemaphore,
+    listener: &Arc<DnsListener>,
     batch: &mut DatagramBatch,
     buffer: &mut ResponseBuffer,
 ) {
     for number in 0..batch.len() {
-        let (message, client) = batch.query(number);
-        let source = client_ip(client.ip());
-        match handler.handle(message, source, DnsTransport::Udp, buffer) {
-            HandledQuery::Responded => batch.push_response(&mut buffer.response, client),
+        let (message, source) = batch.query(number);
+        let (handled, client_ip) = listener.with_client(source.ip(), |client| {
+            (
+                listener
+                    .handler
+                    .handle(message, client, DnsTransport::Udp, buffer),
+                client.ip(),
+            )
+        });
+        match handled {
+            HandledQuery::Responded => batch.push_response(&mut buffer.response, source),
             HandledQuery::Ignored => {}
-            HandledQuery::Forward {
-                query,
-                limit,
-                target,
-            } => {
-                let query_bytes = message.to_vec();
-                let socket = Arc::clone(socket);
-                let handler = Arc::clone(handler);
-                let permit = forwarding.try_acquire(source);
+            HandledQuery::Forward(query) => {
+                let Some(permit) = listener.limits.forwarding.try_acquire(client_ip) else {
+                    batch.push_response(&mut listener.handler.server_failure(&query), source);
+                    continue;
+                };
+                // A pending query must not keep the port in use after the server has stopped.
+                let (socket, listener) = (Arc::downgrade(socket), Arc::clone(listener));
                 tokio::spawn(async move {
-                    let response = handler
-                        .forward(&query_bytes, &query, permit, DnsTransport::Udp, target)
+                    let response = listener
+                        .handler
+                        .forward(*query, permit, listener.engine())
                         .await;
-                    send_response(&socket, &truncate_response(response, limit), client);
+                    if let Some(socket) = socket.upgrade() {
+                        send_response(&socket, &response, source);
+                    }
                 });
             }
         }
@@ -76,13 +76,5 @@ fn handle_batch(
 fn send_response(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
     if let Err(error) = socket.try_send_to(bytes, to) {
         tracing::trace!(%error, %to, "can't send a DNS response");
-    }
-}
-
-/// Returns the client's IPv4 address.
-pub(crate) fn client_ip(ip: IpAddr) -> Option<std::net::Ipv4Addr> {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => Some(ip),
-        IpAddr::V6(_) => None,
     }
 }

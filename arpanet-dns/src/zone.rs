@@ -1,40 +1,57 @@
 //! Answers parsed queries from the index, without I/O.
+//!
+//! Start at [`Zone::look_up`]. It returns either the answer, or the servers that the handler must query.
 
 use std::collections::HashSet;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use arpanet_core::addr::OVERLAY;
+use arpanet_core::discovery::NameForm;
 use arpanet_core::{NodeAddr, SystemSubnet};
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Message, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 
+use crate::client::{DnsClient, EngineNames};
+use crate::encoding::response_edns;
 use crate::fast_path::NegativeAnswer;
 use crate::index::{Index, MatchingInstances};
 use crate::query_name::{Domain, QueryName, normalized_labels};
 
 /// Responses must not be cached, because instances can change at any time.
 const TTL: u32 = 0;
-/// The UDP payload that all networks can carry (DNS flag day 2020).
-pub(crate) const MAX_EDNS_DATAGRAM_BYTES: u16 = 1232;
-/// The UDP payload for clients without EDNS (RFC 1035).
-pub(crate) const MAX_PLAIN_DATAGRAM_BYTES: u16 = 512;
-pub(crate) const HEADER_BYTES: usize = 12;
-/// Compressed name, type, class, TTL, length and IPv4 address.
-const MIN_RECORD_BYTES: usize = 16;
+/// The number of labels in `10.in-addr.arpa`.
+const REVERSE_ZONE_LABELS: usize = 3;
 
-/// How a query is handled.
+/// The source of the response to a query.
 #[derive(Debug)]
-pub(crate) enum ZoneReply {
-    /// Send this response.
-    Respond(Message),
-    /// Forward the query to the upstream resolvers.
-    Forward,
-    /// Send the query to the server of the forward zone, with this name.
-    Delegate(Name),
-    /// Send nothing, because the message is not a query.
-    Ignore,
+pub(crate) enum ZoneLookup {
+    /// This server.
+    Local(LocalAnswer),
+    /// The upstream resolvers.
+    Upstream,
+    /// The server of the forward zone, with this name. The fallback applies if the name does not exist there.
+    Delegate {
+        name: Name,
+        fallback: Option<Box<Self>>,
+    },
+    /// The client's container engine. The fallback applies if the engine does not resolve the name.
+    Engine { fallback: Option<Box<Self>> },
 }
+
+/// The content of a response of this server.
+#[derive(Debug)]
+pub(crate) enum LocalAnswer {
+    /// Answers and additional records. Without answers, the name has no records of this type (NODATA).
+    Records(Vec<Record>, Vec<Record>),
+    /// The name does not exist (NXDOMAIN).
+    NoSuchName,
+    Error(ResponseCode),
+}
+
+const NO_DATA: ZoneLookup = records(Vec::new());
+const NO_SUCH_NAME: ZoneLookup = ZoneLookup::Local(LocalAnswer::NoSuchName);
 
 /// The domain that this server answers for.
 #[derive(Debug)]
@@ -43,7 +60,7 @@ pub(crate) struct Zone {
     soa: Record,
     /// The encoded SOA record for the fast path.
     negative_answer: Option<NegativeAnswer>,
-    has_upstreams: bool,
+    has_upstreams: AtomicBool,
     /// Whether another server answers for the domain ([`DnsConfig::forward_zone`](crate::DnsConfig::forward_zone)).
     is_delegated: bool,
 }
@@ -71,7 +88,7 @@ impl Zone {
             negative_answer,
             domain,
             soa,
-            has_upstreams,
+            has_upstreams: has_upstreams.into(),
             is_delegated: false,
         }
     }
@@ -90,25 +107,26 @@ impl Zone {
         self.negative_answer.as_ref()
     }
 
-    pub(crate) const fn has_upstreams(&self) -> bool {
-        self.has_upstreams
+    pub(crate) fn has_upstreams(&self) -> bool {
+        self.has_upstreams.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_has_upstreams(&self, has_upstreams: bool) {
+        self.has_upstreams.store(has_upstreams, Ordering::Relaxed);
     }
 
     pub(crate) const fn is_delegated(&self) -> bool {
         self.is_delegated
     }
 
-    /// Decides how to handle a parsed message.
-    pub(crate) fn reply(
+    /// Decides how to answer a query.
+    pub(crate) fn look_up(
         &self,
         index: &Index,
         query: &Message,
-        client: Option<Ipv4Addr>,
-    ) -> ZoneReply {
-        if query.metadata.message_type != MessageType::Query {
-            return ZoneReply::Ignore;
-        }
-        let fail = |code| ZoneReply::Respond(self.respond(query, code));
+        client: DnsClient<'_>,
+    ) -> ZoneLookup {
+        let fail = |code| ZoneLookup::Local(LocalAnswer::Error(code));
         if query.metadata.op_code != OpCode::Query {
             return fail(ResponseCode::NotImp);
         }
@@ -118,159 +136,242 @@ impl Zone {
         if query.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
             return fail(ResponseCode::BADVERS);
         }
-        if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
+        if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY)
+            || matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR)
+        {
             return fail(ResponseCode::NotImp);
         }
-        self.reply_with(query, self.look_up(index, question, client))
-    }
-
-    /// Handles a query whose name does not exist in the forward zone. `None` if it is not a single label.
-    pub(crate) fn fallback_reply(&self, index: &Index, query: &Message) -> Option<ZoneReply> {
-        let [question] = query.queries.as_slice() else {
-            return None;
-        };
-        let labels = normalized_labels(question.name());
-        let [label] = labels.as_slice() else {
-            return None;
-        };
-        let result = self.look_up_node(index, question, label);
-        Some(self.reply_with(query, result))
-    }
-
-    fn reply_with(&self, query: &Message, result: ZoneLookup) -> ZoneReply {
-        let fail = |code| ZoneReply::Respond(self.respond(query, code));
-        match result {
-            ZoneLookup::Delegated(name) => ZoneReply::Delegate(name),
-            ZoneLookup::External if self.has_upstreams => ZoneReply::Forward,
-            ZoneLookup::External => fail(ResponseCode::ServFail),
-            ZoneLookup::NoSuchName => {
-                ZoneReply::Respond(self.negative_response(query, ResponseCode::NXDomain))
-            }
-            ZoneLookup::Records(records, _) if records.is_empty() => {
-                ZoneReply::Respond(self.negative_response(query, ResponseCode::NoError))
-            }
-            ZoneLookup::Records(answers, additionals) => {
-                let mut response = self.respond(query, ResponseCode::NoError);
-                response.metadata.authoritative = true;
-                response.answers = answers;
-                response.additionals = additionals;
-                ZoneReply::Respond(response)
-            }
+        ZoneQuery {
+            zone: self,
+            index,
+            question,
+            client,
         }
+        .look_up()
     }
 
-    /// Creates a response without records.
-    pub(crate) fn respond(&self, query: &Message, code: ResponseCode) -> Message {
+    /// Creates the response to a query.
+    pub(crate) fn respond(&self, query: &Message, answer: LocalAnswer) -> Message {
         let mut response = Message::response(query.metadata.id, query.metadata.op_code);
-        response.metadata = Metadata::response_from_request(&query.metadata);
-        response.metadata.response_code = code;
-        response.metadata.recursion_available = self.has_upstreams;
+        // The flags have no meaning for other opcodes (RFC 8906, 8.1.4).
+        if query.metadata.op_code == OpCode::Query {
+            response.metadata = Metadata::response_from_request(&query.metadata);
+            response.metadata.recursion_available = self.has_upstreams();
+        }
         response.queries.clone_from(&query.queries);
-        if query.edns.is_some() {
-            let mut edns = Edns::new();
-            edns.set_max_payload(MAX_EDNS_DATAGRAM_BYTES);
-            response.edns = Some(edns);
+        response.edns = response_edns(query);
+        match answer {
+            LocalAnswer::Records(answers, additionals) => {
+                (response.answers, response.additionals) = (answers, additionals)
+            }
+            LocalAnswer::NoSuchName => response.metadata.response_code = ResponseCode::NXDomain,
+            LocalAnswer::Error(code) => {
+                response.metadata.response_code = code;
+                return response;
+            }
         }
-        response
-    }
-
-    /// Creates an NXDOMAIN or NODATA response. Its SOA record limits caching (RFC 2308).
-    fn negative_response(&self, query: &Message, code: ResponseCode) -> Message {
-        let mut response = self.respond(query, code);
         response.metadata.authoritative = true;
-        response.authorities.push(self.soa.clone());
+        if response.answers.is_empty()
+            && let Some(question) = query.queries.first()
+        {
+            // Limits the caching of negative responses (RFC 2308).
+            response.authorities.push(self.soa_for(question.name()));
+        }
         response
     }
 
-    fn look_up(&self, index: &Index, question: &Query, client: Option<Ipv4Addr>) -> ZoneLookup {
-        let name = question.name();
-        let kind = question.query_type();
-        let labels = normalized_labels(name);
+    /// Returns the SOA record of the reverse zone if it contains the name, and otherwise that of the domain.
+    fn soa_for(&self, name: &Name) -> Record {
+        let reverse_zone = Name::from(OVERLAY.network()).trim_to(REVERSE_ZONE_LABELS);
+        let mut soa = self.soa.clone();
+        if reverse_zone.zone_of(name) {
+            soa.name = reverse_zone;
+        }
+        soa
+    }
+}
+
+/// A valid query, with everything that its answer depends on.
+struct ZoneQuery<'a> {
+    zone: &'a Zone,
+    index: &'a Index,
+    question: &'a Query,
+    client: DnsClient<'a>,
+}
+
+impl ZoneQuery<'_> {
+    fn look_up(&self) -> ZoneLookup {
+        let Self {
+            zone,
+            index,
+            question,
+            client,
+        } = *self;
+        let labels = normalized_labels(question.name());
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        let query_name = self.domain.parse_name(&labels);
-        if self.is_delegated
-            && let Some(name) = self.delegated_name(index, name, query_name)
-        {
-            return ZoneLookup::Delegated(name);
-        }
-        match query_name {
-            QueryName::External => ZoneLookup::External,
-            QueryName::Invalid => ZoneLookup::NoSuchName,
-            QueryName::EmptyNonTerminal => ZoneLookup::no_data(),
-            QueryName::Apex if matches!(kind, RecordType::SOA | RecordType::ANY) => {
-                ZoneLookup::Records(vec![self.soa.clone()], Vec::new())
+        let delegate = |name| ZoneLookup::Delegate {
+            name,
+            fallback: None,
+        };
+        match zone.domain.parse_name(&labels) {
+            QueryName::SingleLabel(label) => self.single_label(label),
+            // A container can have the name of the domain, such as `consul`.
+            QueryName::Apex if index.bare_name(&labels.join("."), client).is_own_network() => {
+                self.dotted_name(&labels)
             }
-            QueryName::Apex => ZoneLookup::no_data(),
-            QueryName::Addr(ip) => a_records(name, kind, [ip]),
-            QueryName::Node(node) => match index.node(node) {
-                Some(node) => a_records(name, kind, [node.overlay()]),
-                None => ZoneLookup::NoSuchName,
-            },
-            QueryName::Service { name: service, tag } => {
-                self.service_records(name, kind, index.service(service, tag, client))
-            }
-            QueryName::SingleLabel(label) => {
-                let instances = index.service(label, None, client);
-                if !instances.is_empty() {
-                    return self.service_records(name, kind, instances);
+            QueryName::Apex
+                if question.query_type().is_ip_addr() && client.engine_names().is_some() =>
+            {
+                ZoneLookup::Engine {
+                    fallback: Some(NO_DATA.into()),
                 }
-                self.look_up_node(index, question, label)
             }
-            QueryName::Reverse(ip) => self.ptr_records(index, name, kind, ip, client),
+            QueryName::External => self.dotted_name(&labels),
+            QueryName::Reverse(ip) => self.reverse_name(ip),
+            QueryName::Service { name, tag } => {
+                let instances = index.service(name, tag, client);
+                match (self.delegated_name(name, instances), tag) {
+                    (None, _) => self.instance_records(instances),
+                    (Some(name), None) => delegate(name),
+                    (Some(_), Some(_)) => delegate(question.name().clone()),
+                }
+            }
+            // The forward zone has other addresses for nodes.
+            QueryName::Node(name) if index.node(name).is_some() => {
+                self.a_records(index.node(name).map(NodeAddr::overlay))
+            }
+            QueryName::EmptyNonTerminal => NO_DATA,
+            _ if zone.is_delegated && zone.domain.name().zone_of(question.name()) => {
+                delegate(question.name().clone())
+            }
+            QueryName::Node(_) | QueryName::Invalid => NO_SUCH_NAME,
+            QueryName::Apex if self.asks_for(RecordType::SOA) => {
+                records(vec![zone.soa_for(question.name())])
+            }
+            QueryName::Apex => NO_DATA,
+            QueryName::Addr(ip) => self.a_records([ip]),
         }
     }
 
-    /// Returns the name of a query in the forward zone. `None` if this server answers itself: the forward zone can have other
-    /// addresses for nodes.
-    fn delegated_name(
-        &self,
-        index: &Index,
-        name: &Name,
-        query_name: QueryName<'_>,
-    ) -> Option<Name> {
-        match query_name {
-            QueryName::External => None,
-            QueryName::Service {
-                name: service,
-                tag: None,
-            }
-            | QueryName::SingleLabel(service) => self.domain.subdomain(&[service, "service"]),
-            QueryName::Node(node) if index.node(node).is_some() => None,
-            QueryName::Reverse(ip) if SystemSubnet::containing(ip).is_some() => None,
-            _ => Some(name.clone()),
+    fn asks_for(&self, kind: RecordType) -> bool {
+        [kind, RecordType::ANY].contains(&self.question.query_type())
+    }
+
+    /// Returns the name of a service in the forward zone. `None` if this server answers itself.
+    fn delegated_name(&self, service: &str, instances: MatchingInstances<'_>) -> Option<Name> {
+        if !self.zone.is_delegated || instances.needs_local_answer() {
+            return None;
+        }
+        self.zone.domain.subdomain(&[service, "service"])
+    }
+
+    /// Tries the client's networks, its container engine, services, nodes and the upstream resolvers, in this order.
+    fn single_label(&self, label: &str) -> ZoneLookup {
+        let instances = self.index.bare_name(label, self.client);
+        let is_known = instances.is_known() || self.index.is_member(label);
+        let without_instances = match self.index.node(label) {
+            Some(node) if !instances.is_own_network() => self.a_records([node.overlay()]),
+            _ if is_known || !self.zone.has_upstreams() => NO_SUCH_NAME,
+            // The engine has already tried the servers that this container may use.
+            _ if self.client.engine_names() == Some(EngineNames::All) => NO_SUCH_NAME,
+            _ => ZoneLookup::Upstream,
+        };
+        let in_cluster = match self.delegated_name(label, instances) {
+            Some(name) => ZoneLookup::Delegate {
+                name,
+                fallback: Some(without_instances.into()),
+            },
+            None if instances.is_empty() => without_instances,
+            None => self.instance_records(instances),
+        };
+        match self.client.engine_names() {
+            Some(EngineNames::Unregistered) if is_known => in_cluster,
+            Some(_) if !instances.is_own_network() => ZoneLookup::Engine {
+                fallback: Some(in_cluster.into()),
+            },
+            _ => in_cluster,
         }
     }
 
-    /// Resolves a single label that is not a service.
-    fn look_up_node(&self, index: &Index, question: &Query, label: &str) -> ZoneLookup {
-        match index.node(label) {
-            Some(node) => a_records(question.name(), question.query_type(), [node.overlay()]),
-            None if self.has_upstreams => ZoneLookup::External,
-            None => ZoneLookup::NoSuchName,
+    /// Resolves a name with several labels outside of the domain. An alias can override it only in its own network.
+    fn dotted_name(&self, labels: &[&str]) -> ZoneLookup {
+        let instances = self.index.bare_name(&labels.join("."), self.client);
+        if instances.is_own_network() {
+            return self.instance_records(instances);
+        }
+        let mut originals = self.index.search_list.original_names(labels);
+        originals
+            .find_map(|original| self.stop_search(original))
+            .unwrap_or_else(|| {
+                self.external(ZoneLookup::Local(LocalAnswer::Error(
+                    ResponseCode::ServFail,
+                )))
+            })
+    }
+
+    /// Returns a negative answer if a container's resolver may have appended a search domain to `original`, a name of the cluster.
+    ///
+    /// A resolver that has found an address of `api` ends its search. A query for `api.example.com` is then intended, and is forwarded.
+    fn stop_search(&self, original: &[&str]) -> Option<ZoneLookup> {
+        let Self { index, client, .. } = *self;
+        let networks = index.networks_of_client(client)?;
+        let bare = index.bare_name(&original.join("."), client);
+        let was_found = match self.zone.domain.parse_name(original) {
+            QueryName::SingleLabel(name) if bare.is_known() => match client {
+                DnsClient::Container(_) => !bare.is_empty() && !index.search_list.is_searched_first,
+                // The first search domain of attached containers is `service.DOMAIN`.
+                DnsClient::Address(_) => {
+                    !networks.is_empty() && !index.service(name, None, client).is_empty()
+                }
+            },
+            // This is usually the real name of the node's host.
+            QueryName::SingleLabel(name) if index.node(name).is_some() => return None,
+            QueryName::SingleLabel(name) | QueryName::Node(name) if index.is_member(name) => false,
+            QueryName::Service { name, .. } if index.service(name, None, client).is_known() => {
+                false
+            }
+            QueryName::External if bare.is_own_network() => {
+                !bare.is_empty() && !index.search_list.is_searched_first
+            }
+            _ => return None,
+        };
+        match was_found {
+            false => Some(NO_SUCH_NAME),
+            // The cluster has no IPv6 addresses, and glibc continues its search after NODATA.
+            true => (self.question.query_type() == RecordType::AAAA).then_some(NO_DATA),
         }
     }
 
-    fn service_records(
-        &self,
-        name: &Name,
-        kind: RecordType,
-        instances: MatchingInstances<'_>,
-    ) -> ZoneLookup {
-        if instances.is_empty() {
-            return ZoneLookup::NoSuchName;
+    /// Forwards a name that does not belong to the cluster.
+    fn external(&self, without_upstreams: ZoneLookup) -> ZoneLookup {
+        let upstream = match self.zone.has_upstreams() {
+            true => ZoneLookup::Upstream,
+            false => without_upstreams,
+        };
+        match self.client.engine_names() {
+            Some(EngineNames::All) => ZoneLookup::Engine { fallback: None },
+            Some(EngineNames::Unknown) => ZoneLookup::Engine {
+                fallback: Some(upstream.into()),
+            },
+            Some(EngineNames::Unregistered) | None => upstream,
         }
-        match kind {
-            RecordType::SRV => {}
-            RecordType::A | RecordType::ANY => {
-                return a_records(
-                    name,
-                    kind,
-                    instances.round_robin().map(|instance| instance.ip),
-                );
-            }
+    }
+
+    fn instance_records(&self, instances: MatchingInstances<'_>) -> ZoneLookup {
+        let ips = || instances.round_robin().map(|instance| instance.ip);
+        match self.question.query_type() {
+            _ if instances.is_empty() => NO_SUCH_NAME,
+            RecordType::A => self.a_records(ips()),
+            // Responses to ANY are minimal (RFC 8482).
+            RecordType::ANY => self.a_records(ips().take(1)),
+            RecordType::SRV => self.srv_records(instances),
             // Resolvers of libc query AAAA together with A. Such a query must not advance the round-robin order.
-            _ => return ZoneLookup::no_data(),
+            _ => NO_DATA,
         }
+    }
+
+    fn srv_records(&self, instances: MatchingInstances<'_>) -> ZoneLookup {
+        let name = self.question.name();
         let mut answers = Vec::new();
         let mut additionals = Vec::new();
         let mut additional_ips = HashSet::new();
@@ -279,7 +380,7 @@ impl Zone {
             .filter(|instance| instance.port != 0)
         {
             let hex = format!("{:08x}", u32::from(instance.ip));
-            let Some(host) = self.domain.subdomain(&[&hex, "addr"]) else {
+            let Some(host) = self.zone.domain.subdomain(&[&hex, "addr"]) else {
                 continue;
             };
             if additional_ips.insert(instance.ip) {
@@ -288,129 +389,62 @@ impl Zone {
             let data = RData::SRV(SRV::new(1, 1, instance.port, host));
             answers.push(Record::from_rdata(name.clone(), TTL, data));
         }
-        ZoneLookup::Records(answers, additionals)
+        ZoneLookup::Local(LocalAnswer::Records(answers, additionals))
     }
 
-    fn ptr_records(
-        &self,
-        index: &Index,
-        name: &Name,
-        kind: RecordType,
-        ip: Ipv4Addr,
-        client: Option<Ipv4Addr>,
-    ) -> ZoneLookup {
-        let node = NodeAddr::owner_of(ip)
-            .and_then(|(node, _)| index.node_name(node))
-            .and_then(|node| self.domain.subdomain(&[node, "node"]));
-        let services = index
-            .services_at(ip, client)
-            .filter_map(|service| self.domain.subdomain(&[service, "service"]));
-        let names: Vec<Name> = node.into_iter().chain(services).collect();
-        if names.is_empty() {
-            // The host's own network can be in 10.0.0.0/8, but not in a system subnet.
-            return if self.has_upstreams && SystemSubnet::containing(ip).is_none() {
-                ZoneLookup::External
-            } else {
-                ZoneLookup::NoSuchName
+    fn a_records(&self, ips: impl IntoIterator<Item = Ipv4Addr>) -> ZoneLookup {
+        if !self.asks_for(RecordType::A) {
+            return NO_DATA;
+        }
+        let mut seen = HashSet::new();
+        let unique = ips.into_iter().filter(|ip| seen.insert(*ip));
+        records(
+            unique
+                .map(|ip| a_record(self.question.name(), ip))
+                .collect(),
+        )
+    }
+
+    fn reverse_name(&self, ip: Ipv4Addr) -> ZoneLookup {
+        let Self {
+            zone,
+            index,
+            question,
+            client,
+        } = *self;
+        let is_system_address = SystemSubnet::containing(ip).is_some();
+        let aliases = index.names_at(ip, NameForm::Bare, client);
+        let mut names: Vec<Name> = aliases
+            .filter_map(|alias| Name::from_ascii(format!("{alias}.")).ok())
+            .collect();
+        if zone.is_delegated && !is_system_address && names.is_empty() {
+            return ZoneLookup::Delegate {
+                name: question.name().clone(),
+                fallback: None,
             };
         }
-        if !matches!(kind, RecordType::PTR | RecordType::ANY) {
-            return ZoneLookup::no_data();
+        let node = NodeAddr::owner_of(ip).and_then(|(node, _)| index.node_name(node));
+        names.extend(node.and_then(|node| zone.domain.subdomain(&[node, "node"])));
+        let services = index.names_at(ip, NameForm::Service, client);
+        names.extend(services.filter_map(|service| zone.domain.subdomain(&[service, "service"])));
+        let record =
+            |target| Record::from_rdata(question.name().clone(), TTL, RData::PTR(PTR(target)));
+        match names.is_empty() {
+            true if is_system_address => NO_SUCH_NAME,
+            // The host's own network can be in 10.0.0.0/8, but not in a system subnet.
+            true => self.external(NO_SUCH_NAME),
+            false if self.asks_for(RecordType::PTR) => {
+                records(names.into_iter().map(record).collect())
+            }
+            false => NO_DATA,
         }
-        let record = |target| Record::from_rdata(name.clone(), TTL, RData::PTR(PTR(target)));
-        ZoneLookup::Records(names.into_iter().map(record).collect(), Vec::new())
     }
 }
 
-enum ZoneLookup {
-    /// Answers and additional records. Without answers, the name has no records of this type (NODATA).
-    Records(Vec<Record>, Vec<Record>),
-    /// The name does not exist (NXDOMAIN).
-    NoSuchName,
-    /// The name belongs to another domain.
-    External,
-    /// The forward zone has the name, possibly in another form.
-    Delegated(Name),
-}
-
-impl ZoneLookup {
-    const fn no_data() -> Self {
-        Self::Records(Vec::new(), Vec::new())
-    }
+const fn records(answers: Vec<Record>) -> ZoneLookup {
+    ZoneLookup::Local(LocalAnswer::Records(answers, Vec::new()))
 }
 
 fn a_record(name: &Name, ip: Ipv4Addr) -> Record {
     Record::from_rdata(name.clone(), TTL, RData::A(A(ip)))
-}
-
-fn a_records(name: &Name, kind: RecordType, ips: impl IntoIterator<Item = Ipv4Addr>) -> ZoneLookup {
-    if !matches!(kind, RecordType::A | RecordType::ANY) {
-        return ZoneLookup::no_data();
-    }
-    let mut seen = HashSet::new();
-    let records = ips
-        .into_iter()
-        .filter(|ip| seen.insert(*ip))
-        .map(|ip| a_record(name, ip))
-        .collect();
-    ZoneLookup::Records(records, Vec::new())
-}
-
-/// Returns the maximum size of a UDP response to this query.
-pub(crate) fn datagram_limit(query: &Message) -> u16 {
-    query
-        .edns
-        .as_ref()
-        .map_or(MAX_PLAIN_DATAGRAM_BYTES, |edns| {
-            edns.max_payload()
-                .clamp(MAX_PLAIN_DATAGRAM_BYTES, MAX_EDNS_DATAGRAM_BYTES)
-        })
-}
-
-/// Encodes a message in at most `limit` bytes. If it does not fit, it is truncated to as many answers as possible.
-pub(crate) fn encode(message: &mut Message, limit: u16) -> Option<Vec<u8>> {
-    let limit = usize::from(limit);
-    // Far too many answers are not encoded at all.
-    let max_answers = limit / MIN_RECORD_BYTES;
-    let is_truncated = message.answers.len() > max_answers;
-    if !is_truncated {
-        let bytes = emit(message)?;
-        if bytes.len() <= limit {
-            return Some(bytes);
-        }
-    }
-    message.metadata.truncation = true;
-    message.additionals.clear();
-    let answers = std::mem::take(&mut message.answers);
-    let mut best = (0, emit(message)?);
-    let mut upper_bound = answers.len().min(max_answers) + 1;
-    while best.0 + 1 < upper_bound {
-        let count = usize::midpoint(best.0, upper_bound);
-        message.answers = answers[..count].to_vec();
-        let bytes = emit(message)?;
-        if bytes.len() <= limit {
-            best = (count, bytes);
-        } else {
-            upper_bound = count;
-        }
-    }
-    Some(best.1)
-}
-
-fn emit(message: &Message) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(usize::from(MAX_PLAIN_DATAGRAM_BYTES));
-    message.emit(&mut BinEncoder::new(&mut bytes)).ok()?;
-    Some(bytes)
-}
-
-/// Creates a `FORMERR` response to a malformed query. `None` if it has no complete header or is a response.
-pub(crate) fn format_error(bytes: &[u8]) -> Option<Vec<u8>> {
-    let header = bytes.get(..HEADER_BYTES)?;
-    let is_response = header[2] & 0x80 != 0;
-    (!is_response).then(|| {
-        let opcode_and_rd = header[2] & 0x79;
-        let mut answer = vec![header[0], header[1], 0x80 | opcode_and_rd, 1];
-        answer.resize(HEADER_BYTES, 0);
-        answer
-    })
 }

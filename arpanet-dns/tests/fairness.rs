@@ -100,3 +100,24 @@ async fn idle_connections_of_one_client_do_not_block_others() {
     let answer = timeout(TIMEOUT, ask_stream(server.at, &question)).await;
     assert_eq!(ips(&answer.unwrap()), [Ipv4Addr::new(10, 1, 0, 5)]);
 }
+
+#[tokio::test]
+async fn a_flood_does_not_starve_other_tasks() {
+    const QUERIES: usize = 200;
+    let server = test_server::TestServer::new().await;
+    let query = test_server::question("node1.node.consul.", RecordType::A)
+        .to_vec()
+        .unwrap();
+    let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    client.set_nonblocking(true).unwrap();
+    for _ in 0..QUERIES {
+        client.send_to(&query, server.at).unwrap();
+    }
+    // The server runs on this thread. This task must get a turn before the queue is empty.
+    let mut responses = 0;
+    while responses == 0 {
+        tokio::task::yield_now().await;
+        responses = std::iter::from_fn(|| client.recv(&mut [0; 512]).ok()).count();
+    }
+    assert!(responses < QUERIES);
+}

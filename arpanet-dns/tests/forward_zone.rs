@@ -71,7 +71,7 @@ async fn translates_service_names_for_the_forward_zone() {
     let server = authority.server(&upstream).await;
     for (name, forwarded_name) in [
         ("web.service.consul.", "web.service.consul."),
-        ("WEB.Service.consul.", "WEB.Service.consul."),
+        ("WEB.Service.consul.", "web.service.consul."),
         ("web.", "web.service.consul."),
         ("shop_web_1.service.consul.", "shop-web-1.service.consul."),
         ("Shop_Web_1.", "shop-web-1.service.consul."),

@@ -39,8 +39,8 @@ fn with_edns(kind: RecordType, size: u16) -> Message {
 }
 
 #[tokio::test]
-async fn truncates_udp_responses_to_the_clients_limit() {
-    let server = server_with_instances(150).await;
+async fn fills_udp_responses_to_the_clients_limit() {
+    let server = server_with_instances(600).await;
     for kind in [RecordType::A, RecordType::SRV] {
         let cases = [
             (question(NAME, kind), 512),
@@ -48,15 +48,14 @@ async fn truncates_udp_responses_to_the_clients_limit() {
             (with_edns(kind, 512), 512),
             (with_edns(kind, 900), 900),
             (with_edns(kind, 1232), 1232),
-            // Larger payloads are limited, because not all networks carry them.
-            (with_edns(kind, 4096), 1232),
-            (with_edns(kind, u16::MAX), 1232),
+            (with_edns(kind, 4096), 4096),
+            (with_edns(kind, 8192), 8192),
         ];
         for (question, limit) in cases {
             let bytes = exchange(server.at, &question.to_vec().unwrap()).await;
             assert!(bytes.len() <= limit, "{} of {limit}", bytes.len());
             let answer = Message::from_vec(&bytes).unwrap();
-            assert!(answer.metadata.truncation && answer.metadata.authoritative);
+            assert!(!answer.metadata.truncation && answer.metadata.authoritative);
             assert_eq!(answer.queries, question.queries);
             assert_eq!(answer.edns.is_some(), question.edns.is_some());
             // The response must contain as many answers as possible.
@@ -65,31 +64,41 @@ async fn truncates_udp_responses_to_the_clients_limit() {
 
             let tcp_response = ask_stream(server.at, &question).await;
             assert!(!tcp_response.metadata.truncation);
-            assert_eq!(tcp_response.answers.len(), 150, "{kind}");
+            assert_eq!(tcp_response.answers.len(), 600, "{kind}");
+            for (answer, address) in tcp_response.answers.iter().zip(&tcp_response.additionals) {
+                assert!(answer.data.to_string().ends_with(&address.name.to_string()));
+            }
         }
     }
 }
 
 #[tokio::test]
-async fn truncated_responses_cover_all_instances_over_time() {
+async fn few_partial_responses_cover_all_instances() {
     let server = server_with_instances(150).await;
     let mut seen = BTreeSet::new();
-    for _ in 0..150 {
+    for _ in 0..13 {
         let answer = server.ask(NAME, RecordType::A).await;
-        assert!(answer.metadata.truncation && answer.answers.len() < 40);
+        assert!(answer.answers.len() < 40);
         seen.extend(ips(&answer));
     }
     assert_eq!(seen.len(), 150);
 }
 
 #[tokio::test]
-async fn does_not_truncate_a_response_that_fits_exactly() {
-    // 12 bytes of header, 24 of question and 16 for each of 29 addresses are at most 512.
-    for (count, is_truncated) in [(29, false), (30, true)] {
-        let server = server_with_instances(count).await;
-        let answer = server.ask(NAME, RecordType::A).await;
-        assert_eq!(answer.metadata.truncation, is_truncated, "{count}");
-        assert_eq!(answer.answers.len(), 29);
+async fn compresses_all_records_of_large_responses() {
+    let server = server_with_instances(3_000).await;
+    for (kind, expected) in [
+        (RecordType::A, 3_000),
+        (RecordType::SRV, 1_637),
+        (RecordType::ANY, 1),
+    ] {
+        // The flag selects the full path.
+        let mut question = with_edns(kind, 1232);
+        question.edns.as_mut().unwrap().set_dnssec_ok(true);
+        assert_eq!(
+            ask_stream(server.at, &question).await.answers.len(),
+            expected
+        );
     }
 }
 

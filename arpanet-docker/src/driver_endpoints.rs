@@ -1,9 +1,9 @@
 //! Addresses that containers have in networks of our driver.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 
 use arpanet_core::runtime::{Container, NetRequest};
-use arpanet_core::{AppAddr, Result, ServiceName};
+use arpanet_core::{AppAddr, HostName, Result};
 use bollard::models::{
     ContainerInspectResponse, EndpointSettings, EventMessage, EventMessageTypeEnum,
 };
@@ -12,22 +12,31 @@ use parking_lot::Mutex;
 use crate::client::EngineClient;
 use crate::driver::DRIVER_NAME;
 use crate::error::if_found;
+use crate::spec::SHORT_ID_LENGTH;
 
 /// An endpoint of a container in a network of our driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DriverEndpoint {
     addr: AppAddr,
     /// DNS names of the container in this network.
-    dns_names: BTreeSet<ServiceName>,
+    dns_names: Vec<HostName>,
 }
 
 /// Networks in which engines do not resolve container names.
 const NETWORKS_WITHOUT_DNS: [&str; 4] = ["bridge", "host", "none", "podman"];
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NetworkKind {
+    Ours,
+    /// Created with `--internal`.
+    OursInternal,
+    OtherDriver,
+}
+
 /// Cache of whether a network belongs to our driver. The driver of a network never changes.
 #[derive(Debug, Default)]
 pub(crate) struct DriverNetworkCache {
-    cache: Mutex<HashMap<String, bool>>,
+    cache: Mutex<HashMap<String, NetworkKind>>,
 }
 
 impl DriverNetworkCache {
@@ -38,9 +47,9 @@ impl DriverNetworkCache {
         inspected: &ContainerInspectResponse,
     ) -> Result<Vec<DriverEndpoint>> {
         let mut endpoints = Vec::new();
-        for settings in networks(inspected).map(|(_, settings)| settings) {
-            if let Some((network, endpoint)) = parse_endpoint(inspected, settings)
-                && self.is_driver_network(client, network).await?
+        for (name, settings) in networks(inspected) {
+            if let Some((network, endpoint)) = parse_endpoint(inspected, name, settings)
+                && self.kind(client, network).await? != NetworkKind::OtherDriver
             {
                 endpoints.push(endpoint);
             }
@@ -49,35 +58,59 @@ impl DriverNetworkCache {
         Ok(endpoints)
     }
 
-    /// Whether the container is in a network in which the engine resolves names.
-    pub(crate) async fn uses_engine_dns(
+    /// Whether the container has its own DNS servers, or is in a network of another driver in which the engine resolves names.
+    /// Also true if all its networks are internal, because the engine then blocks external names.
+    pub(crate) async fn needs_engine_dns(
         &self,
         client: &EngineClient,
         inspected: &ContainerInspectResponse,
     ) -> Result<bool> {
+        let mut is_internal = true;
         for (name, settings) in networks(inspected) {
             let id = settings.network_id.as_deref().unwrap_or_default();
-            if !NETWORKS_WITHOUT_DNS.contains(&name.as_str())
-                && !self.is_driver_network(client, id).await?
-            {
-                return Ok(true);
+            if NETWORKS_WITHOUT_DNS.contains(&name.as_str()) {
+                is_internal = false;
+                continue;
+            }
+            match self.kind(client, id).await? {
+                NetworkKind::OtherDriver => return Ok(true),
+                NetworkKind::Ours => is_internal = false,
+                NetworkKind::OursInternal => {}
             }
         }
-        Ok(false)
+        Ok(is_internal || has_custom_dns(inspected))
     }
 
-    async fn is_driver_network(&self, client: &EngineClient, network: &str) -> Result<bool> {
+    async fn kind(&self, client: &EngineClient, network: &str) -> Result<NetworkKind> {
         if let Some(cached) = self.cache.lock().get(network) {
             return Ok(*cached);
         }
         let Some(inspected) = if_found(client.inspect_network(network).await)? else {
             // The network was removed after its last container.
-            return Ok(false);
+            return Ok(NetworkKind::OtherDriver);
         };
-        let is_ours = inspected.driver.as_deref() == Some(DRIVER_NAME);
-        self.cache.lock().insert(network.to_owned(), is_ours);
-        Ok(is_ours)
+        let kind = match (inspected.driver.as_deref(), inspected.internal) {
+            (Some(DRIVER_NAME), Some(true)) => NetworkKind::OursInternal,
+            (Some(DRIVER_NAME), _) => NetworkKind::Ours,
+            _ => NetworkKind::OtherDriver,
+        };
+        self.cache.lock().insert(network.to_owned(), kind);
+        Ok(kind)
     }
+}
+
+/// Whether the container's creator has set DNS servers.
+pub(crate) fn has_custom_dns(inspected: &ContainerInspectResponse) -> bool {
+    let servers = inspected
+        .host_config
+        .as_ref()
+        .and_then(|config| config.dns.as_ref());
+    servers.is_some_and(|servers| !servers.is_empty())
+}
+
+/// Whether the container is in a user-defined network, where its DNS server is 127.0.0.11.
+pub(crate) fn has_embedded_dns(inspected: &ContainerInspectResponse) -> bool {
+    networks(inspected).any(|(name, _)| !NETWORKS_WITHOUT_DNS.contains(&name.as_str()))
 }
 
 fn networks(
@@ -103,30 +136,37 @@ pub(crate) fn joined_container(event: &EventMessage) -> Option<&str> {
 /// Parses an endpoint that may belong to our driver. Also returns the id of its network.
 fn parse_endpoint<'a>(
     container: &ContainerInspectResponse,
+    network_name: &str,
     settings: &'a EndpointSettings,
 ) -> Option<(&'a str, DriverEndpoint)> {
     let network = settings.network_id.as_deref()?;
     let ip = settings.ip_address.as_deref().filter(|ip| !ip.is_empty())?;
     let addr = format!("{ip}/{}", settings.ip_prefix_len?).parse().ok()?;
-    let id = container.id.as_deref().unwrap_or_default();
-    let aliases = settings.aliases.iter().flatten();
-    // The engine adds the short id to the aliases.
-    let aliases = aliases.filter(|alias| !id.starts_with(alias.as_str()));
-    let name = container.name.as_deref().unwrap_or_default();
-    let name = name.strip_prefix('/').unwrap_or(name);
-    let names = aliases.map(String::as_str).chain([name]);
-    Some((
-        network,
-        DriverEndpoint {
-            addr,
-            dns_names: names.filter_map(to_dns_name).collect(),
-        },
-    ))
-}
-
-/// Converts a container name to a DNS name, if possible. Underscores become hyphens, as in queries to the DNS server.
-fn to_dns_name(name: &str) -> Option<ServiceName> {
-    name.replace('_', "-").parse().ok()
+    // The same names as in Docker's own DNS.
+    let name = container
+        .name
+        .as_deref()
+        .map(|name| name.trim_start_matches('/'));
+    let aliases = settings.aliases.iter().flatten().map(String::as_str);
+    let host_name = container
+        .config
+        .as_ref()
+        .and_then(|config| config.hostname.as_deref());
+    let short_id = container
+        .id
+        .as_deref()
+        .and_then(|id| id.get(..SHORT_ID_LENGTH));
+    let mut seen = HashSet::new();
+    let dns_names = name
+        .into_iter()
+        .chain(aliases)
+        .chain(host_name)
+        .chain(short_id)
+        .flat_map(|name| [format!("{name}.{network_name}").parse(), name.parse()])
+        .flatten()
+        .filter(|name: &HostName| seen.insert(name.clone()))
+        .collect();
+    Some((network, DriverEndpoint { addr, dns_names }))
 }
 
 /// Adds the endpoints to the networks of a container, so that the cluster claims and registers their addresses.
@@ -136,8 +176,9 @@ pub(crate) fn add_to_container(container: &mut Container, endpoints: Vec<DriverE
         if !container.spec.nets.contains(&request) {
             container.spec.nets.push(request);
         }
-        let names = container.names_by_ip.entry(endpoint.addr.ip()).or_default();
-        names.extend(endpoint.dns_names);
+        container
+            .names_by_ip
+            .insert(endpoint.addr.ip(), endpoint.dns_names);
     }
 }
 
@@ -157,8 +198,9 @@ mod tests {
             ip_prefix_len: Some(prefix),
             aliases: Some(vec![
                 "web".to_owned(),
-                "6a9c03".to_owned(),
-                "shop_web".to_owned(),
+                "not valid".to_owned(),
+                "db.internal".to_owned(),
+                "WEB".to_owned(),
             ]),
             ..EndpointSettings::default()
         }
@@ -194,7 +236,7 @@ mod tests {
     fn has_an_address_and_only_valid_dns_names() {
         let settings_of_endpoint = settings("10.1.0.5", 16);
         let (network, endpoint) =
-            parse_endpoint(&container("proj_Web_1"), &settings_of_endpoint).unwrap();
+            parse_endpoint(&container("proj_Web_1"), "shop", &settings_of_endpoint).unwrap();
         assert_eq!(network, "n1");
         let name = "w1".parse::<ContainerName>().unwrap();
         let spec = ContainerSpec::image("nginx");
@@ -207,20 +249,24 @@ mod tests {
             [NetRequest::Addr("10.1.0.5/16".parse().unwrap())]
         );
         let ip = "10.1.0.5".parse().unwrap();
-        let names: Vec<&str> = shop.names_by_ip[&ip]
-            .iter()
-            .map(ServiceName::as_str)
-            .collect();
-        assert_eq!(names, ["proj-web-1", "shop-web", "web"]);
+        let names: Vec<&str> = shop.names_by_ip[&ip].iter().map(HostName::as_str).collect();
+        assert_eq!(
+            names,
+            [
+                "proj-web-1.shop",
+                "proj-web-1",
+                "web.shop",
+                "web",
+                "db.internal.shop",
+                "db.internal"
+            ]
+        );
         for (ip, prefix) in [("", 0), ("172.17.0.2", 16), ("10.254.0.1", 16)] {
             assert_eq!(
-                parse_endpoint(&container("x"), &settings(ip, prefix)),
+                parse_endpoint(&container("x"), "shop", &settings(ip, prefix)),
                 None,
                 "{ip}"
             );
         }
-        // A DNS label cannot contain a dot.
-        let (_, endpoint) = parse_endpoint(&container("web.shop"), &settings_of_endpoint).unwrap();
-        assert_eq!(endpoint.dns_names.len(), 2);
     }
 }

@@ -327,7 +327,8 @@ fn changed_container(event: EventMessage) -> Option<String> {
     }
     match event.typ {
         Some(EventMessageTypeEnum::NETWORK) => None,
-        _ => actor.id,
+        // The id of a `prune` event is empty.
+        _ => actor.id.filter(|id| !id.is_empty()),
     }
 }
 
@@ -347,11 +348,12 @@ mod tests {
             ("exec_create: sh -c true", false),
             ("exec_die", false),
             ("attach", false),
+            ("prune", false),
         ] {
             let event = EventMessage {
                 action: Some(action.to_owned()),
                 actor: Some(EventActor {
-                    id: Some("0123".to_owned()),
+                    id: Some(if action == "prune" { "" } else { "0123" }.to_owned()),
                     ..EventActor::default()
                 }),
                 ..EventMessage::default()

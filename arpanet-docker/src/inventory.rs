@@ -22,7 +22,7 @@ use crate::spec::{InspectedContainer, container_name, from_inspection};
 pub(crate) struct ContainerInventory {
     pub(crate) client: EngineClient,
     pub(crate) label_store: Arc<LabelStore>,
-    pub(crate) driver_networks: DriverNetworkCache,
+    driver_networks: DriverNetworkCache,
     /// Ids of containers without any settings of arpanet2. They are inspected again only if a label changes, or if they join a
     /// network of our driver.
     unmanaged: Mutex<BTreeSet<String>>,
@@ -139,7 +139,13 @@ impl ContainerInventory {
             .driver_networks
             .endpoints(&self.client, inspected)
             .await?;
-        container.is_managed |= !endpoints.is_empty();
+        if !endpoints.is_empty() {
+            container.is_managed = true;
+            let needs_engine_dns = self
+                .driver_networks
+                .needs_engine_dns(&self.client, inspected);
+            container.container.needs_engine_dns = needs_engine_dns.await?;
+        }
         driver_endpoints::add_to_container(&mut container.container, endpoints);
         Ok(container)
     }

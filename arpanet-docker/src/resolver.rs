@@ -1,4 +1,4 @@
-//! DNS settings of containers.
+//! DNS settings of containers that are attached by labels.
 //!
 //! At each start of a container, the engine writes a file and mounts it as `/etc/resolv.conf`. This module changes the file in
 //! place, because a new file would not be the mounted one. The original lines are kept in comments, so that they can be
@@ -13,6 +13,7 @@ use arpanet_core::runtime::ResolverConfig;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 
+use crate::driver_endpoints::{has_custom_dns, has_embedded_dns};
 use crate::error::{backend_error, file_error, if_found};
 use crate::inventory::ContainerInventory;
 
@@ -40,15 +41,15 @@ pub(crate) async fn set(
         let message = format!("the container {name} is not running");
         return Err(backend_error(ErrorKind::Unavailable, message));
     }
-    let (networks, client) = (&inventory.driver_networks, &inventory.client);
-    let uses_engine_dns = networks.uses_engine_dns(client, &inspected).await?;
-    let config = inspected.host_config.unwrap_or_default();
-    let has_custom_servers = config.dns.is_some_and(|servers| !servers.is_empty());
+    let keeps_servers = has_embedded_dns(&inspected) || has_custom_dns(&inspected);
     let file = inspected.resolv_conf_path.unwrap_or_default();
-    if uses_engine_dns || has_custom_servers || file.is_empty() {
+    if keeps_servers || file.is_empty() {
         return Ok(false);
     }
-    let domains = config.dns_search.unwrap_or_default();
+    let domains = inspected
+        .host_config
+        .and_then(|config| config.dns_search)
+        .unwrap_or_default();
     run_blocking(move || update_file(file.as_ref(), resolver.as_ref(), &domains)).await
 }
 

@@ -435,7 +435,7 @@ impl Runtime for DockerRuntime {
     }
 
     /// Changes the file that the engine mounts as `/etc/resolv.conf`, and writes again at each start. Containers in
-    /// user-defined networks of other drivers keep the engine's resolver.
+    /// user-defined networks keep 127.0.0.11.
     async fn set_resolver(
         &self,
         name: &ContainerName,

@@ -35,8 +35,8 @@ struct SpecLabel {
     requested_at: SystemTime,
 }
 
-/// Length of the id prefix that replaces an invalid container name.
-const SHORT_ID_LENGTH: usize = 12;
+/// Length of the short id of a container.
+pub(crate) const SHORT_ID_LENGTH: usize = 12;
 
 /// Rejects specs that Docker cannot run. Returns the container's name.
 pub(crate) fn validate(spec: &ContainerSpec) -> Result<&ContainerName> {
@@ -304,8 +304,11 @@ fn apply_label_changes(
     labels
 }
 
-/// Returns the result of the engine's own health check.
+/// Returns the result of the engine's own health check, or that the container is paused.
 fn engine_health(state: &bollard::models::ContainerState) -> Option<EngineHealth> {
+    if state.paused == Some(true) {
+        return Some(EngineHealth::Paused);
+    }
     match state.health.as_ref()?.status? {
         HealthStatusEnum::STARTING => Some(EngineHealth::Starting),
         HealthStatusEnum::HEALTHY => Some(EngineHealth::Healthy),

@@ -8,7 +8,9 @@ use std::net::Ipv4Addr;
 
 use arpanet_core::discovery::{Health, Instance, Member, Record, RecordKey};
 use arpanet_core::watch::WatchHub;
-use arpanet_core::{AppNet, Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName, Tag};
+use arpanet_core::{
+    AppNet, Error, ErrorKind, HostName, InstanceId, NodeAddr, Result, ServiceName, Tag,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +30,8 @@ struct EncodedInstance {
     port: u16,
     net: Option<AppNet>,
     tags: Vec<Tag>,
-    network_scoped: bool,
-    is_critical: bool,
+    aliases: Vec<HostName>,
+    health: Health,
 }
 
 pub(crate) fn instance_key(id: &InstanceId) -> String {
@@ -65,8 +67,8 @@ pub(crate) fn encode_instance(instance: &Instance) -> Bytes {
         port: instance.port,
         net: instance.net,
         tags: instance.tags.iter().cloned().collect(),
-        network_scoped: instance.network_scoped,
-        is_critical: instance.health == Health::Critical,
+        aliases: instance.aliases.clone(),
+        health: instance.health,
     })
     .into()
 }
@@ -76,16 +78,14 @@ fn decode_instance(node: NodeAddr, id: &InstanceId, record: &Record) -> Option<I
     let encoded: EncodedInstance = decode(&record.value)?;
     let health = if record.suspended {
         Health::Suspended
-    } else if encoded.is_critical {
-        Health::Critical
     } else {
-        Health::Passing
+        encoded.health
     };
     let instance = Instance::new(id.clone(), encoded.service, encoded.ip, encoded.port, node);
     Some(
         instance
             .in_net(encoded.net)
-            .network_scoped(encoded.network_scoped)
+            .aliases(encoded.aliases)
             .tagged(encoded.tags)
             .health(health),
     )

@@ -21,8 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::bridge_filter::{accept_only_from, local_links};
-
-pub(crate) const DNS_PORT: u16 = 53;
+use crate::resolv_conf::DNS_PORT;
 
 /// Retry interval for a port that is in use, and for errors of the engine. Neither sends an event when it recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

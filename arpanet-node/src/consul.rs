@@ -30,8 +30,8 @@ use self::key_rotation::ConsulKeyRotation;
 use self::rejoin::rejoin_servers;
 use crate::config::HostConfig;
 use crate::consul_settings::ConsulSettings;
-use crate::host;
 use crate::port_forward::{AllowedUsers, forward_port};
+use crate::resolv_conf::ResolvConf;
 
 /// Consul's port for requests to servers.
 const RPC_PORT: u16 = 8300;
@@ -73,9 +73,7 @@ impl ConsulBackend {
             // `members` detects failures faster than Consul.
             .node_health(false);
         client.watch_connections = WATCH_CONNECTIONS;
-        let recursors = host::upstream_resolvers()
-            .into_iter()
-            .map(|server| server.ip());
+        let recursors = ResolvConf::for_containers().servers;
         let mut agent = ConsulAgentConfig::new(installation.program(), paths.consul_dir(), socket)
             .domain(domain)
             .recursors(recursors);

@@ -1,7 +1,10 @@
 //! The DNS server of the node.
 //!
-//! It listens in the router namespace, for attached containers and for this host, and on the bridge of Docker for all other
-//! containers ([`bridge_dns`](crate::bridge_dns)).
+//! It listens in three places:
+//!
+//! - inside the containers of the network driver ([`sandbox_dns`](crate::sandbox_dns))
+//! - in the router namespace, for hosts and for containers that are attached by labels
+//! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::bridge_dns))
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -16,19 +19,24 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::bridge_dns::{BridgeDns, DNS_PORT};
+use crate::bridge_dns::BridgeDns;
 use crate::consul::AnonymousAccess;
 use crate::dns_clients;
 use crate::overlay::RouterHost;
+use crate::resolv_conf::{self, DNS_PORT};
+use crate::sandbox_dns::SandboxDns;
 use crate::settings::DnsKind;
 
 /// Serves DNS on 169.254.1.1 for containers, and on 10.253.A.B for hosts.
 #[derive(Debug)]
 pub(crate) struct ClusterDns {
     config: DnsConfig,
+    /// Whether the upstream resolvers are those of the host, instead of those in `config`.
+    uses_host_resolvers: bool,
     router: Arc<dyn RouterHost>,
     runtime: Arc<dyn Runtime>,
     server: Mutex<Option<Arc<DnsServer>>>,
+    sandboxes: Mutex<Option<Arc<SandboxDns>>>,
     bridge_address: watch::Sender<Option<Ipv4Addr>>,
     tasks: Mutex<JoinSet<()>>,
     /// Set if queries are forwarded to a Consul with ACLs.
@@ -39,15 +47,18 @@ impl ClusterDns {
     /// Starts nothing. `has_acls` adds a check after the start whether Consul's ACLs allow DNS queries.
     pub(crate) fn new(
         config: DnsConfig,
+        uses_host_resolvers: bool,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
         has_acls: bool,
     ) -> Self {
         Self {
             config,
+            uses_host_resolvers,
             router,
             runtime,
             server: Mutex::new(None),
+            sandboxes: Mutex::new(None),
             bridge_address: watch::Sender::default(),
             tasks: Mutex::default(),
             anonymous_access: has_acls.then(AnonymousAccess::default),
@@ -62,6 +73,11 @@ impl ClusterDns {
     /// The address on the bridge of Docker, while DNS is served there.
     pub(crate) fn bridge_address(&self) -> watch::Receiver<Option<Ipv4Addr>> {
         self.bridge_address.subscribe()
+    }
+
+    /// Returns `None` while the server is not running.
+    pub(crate) fn sandboxes(&self) -> Option<Arc<SandboxDns>> {
+        self.sandboxes.lock().clone()
     }
 
     /// Resolves a name like a DNS query of this host.
@@ -110,8 +126,15 @@ impl Subsystem for ClusterDns {
             context.clone(),
             self.bridge_address.clone(),
         );
-        let clients = dns_clients::update_clients(Arc::clone(&self.runtime), Arc::clone(&server));
+        let sandboxes = Arc::new(SandboxDns::new(Arc::clone(&server), context.clone()));
+        *self.sandboxes.lock() = Some(Arc::clone(&sandboxes));
+        let clients =
+            dns_clients::update_clients(Arc::clone(&self.runtime), Arc::clone(&server), sandboxes);
         let mut tasks = self.tasks.lock();
+        tasks.spawn(resolv_conf::follow(
+            Arc::clone(&server),
+            self.uses_host_resolvers,
+        ));
         tasks.spawn(bridge.run());
         tasks.spawn(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
@@ -124,6 +147,7 @@ impl Subsystem for ClusterDns {
     async fn stop(&self) -> Result<()> {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
+        self.sandboxes.lock().take();
         self.bridge_address.send_replace(None);
         let server = self.server.lock().take();
         if let Some(server) = server {

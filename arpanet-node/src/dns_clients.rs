@@ -7,13 +7,19 @@ use std::sync::Arc;
 
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::watch::Change;
-use arpanet_core::{AppNet, Cluster, ContainerName, Runtime};
+use arpanet_core::{Cluster, ContainerName, Runtime};
 use arpanet_dns::DnsServer;
+
+use crate::sandbox_dns::{InspectedClient, SandboxDns};
 
 type Containers = BTreeMap<ContainerName, Container>;
 
 /// Updates the DNS server until the runtime ends the watch.
-pub(crate) async fn update_clients(runtime: Arc<dyn Runtime>, server: Arc<DnsServer>) {
+pub(crate) async fn update_clients(
+    runtime: Arc<dyn Runtime>,
+    server: Arc<DnsServer>,
+    sandboxes: Arc<SandboxDns>,
+) {
     let mut watch = match runtime.watch().await {
         Ok(watch) => watch,
         Err(error) => {
@@ -33,29 +39,39 @@ pub(crate) async fn update_clients(runtime: Arc<dyn Runtime>, server: Arc<DnsSer
             }
             _ => continue,
         }
-        server.set_client_networks(networks_by_address(&containers));
+        let clients = clients_by_address(&containers);
+        server.set_client_networks(
+            clients
+                .iter()
+                .map(|(ip, client)| (*ip, client.networks.clone()))
+                .collect(),
+        );
+        sandboxes.set_inspected(clients);
     }
 }
 
-/// Maps the addresses of running containers to all networks of the container. Omits addresses that several containers claim,
+/// Maps the addresses of running containers to their settings. Omits addresses that several containers claim,
 /// because only one of them has it.
-fn networks_by_address(containers: &Containers) -> HashMap<Ipv4Addr, Vec<AppNet>> {
-    let mut networks = HashMap::new();
+fn clients_by_address(containers: &Containers) -> HashMap<Ipv4Addr, InspectedClient> {
+    let mut clients = HashMap::new();
     let mut disputed = BTreeSet::new();
     let is_running = |container: &&Container| {
         container.namespace.is_some() && !matches!(container.state, ContainerState::Exited { .. })
     };
     for container in containers.values().filter(is_running) {
         let addresses = Cluster::container_addresses(container);
-        let nets: Vec<AppNet> = addresses.iter().filter_map(|addr| addr.net()).collect();
+        let client = InspectedClient {
+            networks: addresses.iter().filter_map(|addr| addr.net()).collect(),
+            needs_engine_dns: container.needs_engine_dns,
+        };
         for ip in addresses.iter().map(|addr| addr.ip()) {
-            if networks.insert(ip, nets.clone()).is_some() {
+            if clients.insert(ip, client.clone()).is_some() {
                 disputed.insert(ip);
             }
         }
     }
-    networks.retain(|ip, _| !disputed.contains(ip));
-    networks
+    clients.retain(|ip, _| !disputed.contains(ip));
+    clients
 }
 
 #[cfg(test)]
@@ -86,10 +102,10 @@ mod tests {
         let created = created.state(ContainerState::Created).namespace(None);
         let first = container("first", &["10.1.0.7/16"]);
         let second = container("second", &["10.1.0.7/16", "10.3.0.7/16"]);
-        let table = networks_by_address(&[both, (name, created), first, second].into());
+        let table = clients_by_address(&[both, (name, created), first, second].into());
         let mut addresses: Vec<String> = table.keys().map(ToString::to_string).collect();
         addresses.sort();
         assert_eq!(addresses, ["10.1.0.5", "10.2.0.5", "10.3.0.7"]);
-        assert_eq!(table[&"10.1.0.5".parse().unwrap()].len(), 2);
+        assert_eq!(table[&"10.1.0.5".parse().unwrap()].networks.len(), 2);
     }
 }

@@ -4,10 +4,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT, ROUTER_ADDRESS};
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::discovery::Instance;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
+use arpanet_netlink::nftables::OwnedTable;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::docker_certificates::DockerCertificates;
 use crate::overlay::RouterHost;
+use crate::published_ports;
 
 /// Serves the API of the local engine with the certificates of the cluster, and optionally also without TLS.
 #[derive(Debug)]
@@ -31,6 +34,7 @@ pub(crate) struct DockerApiSubsystem {
 struct RunningDockerApis {
     apis: Arc<[DockerApi]>,
     _dns_updates: AbortOnDropHandle<()>,
+    _published_ports: Option<[OwnedTable; 2]>,
 }
 
 impl DockerApiSubsystem {
@@ -95,7 +99,17 @@ impl Subsystem for DockerApiSubsystem {
         let dns = self.config.dns.clone();
         let dns_updates = update_bridge_dns(Arc::clone(&apis), dns, self.bridge_address.clone());
         let _dns_updates = AbortOnDropHandle::new(tokio::spawn(dns_updates));
-        *self.running.lock() = Some(RunningDockerApis { apis, _dns_updates });
+        let router = self.router.router_namespace().await?;
+        let tables = run_blocking(move || published_ports::install(node, &router)).await;
+        if let Err(error) = &tables {
+            let cause = error.message_with_causes();
+            context.warn(format!("published ports are unreachable over the overlay, which needs nftables of Linux 5.12: {cause}"));
+        }
+        *self.running.lock() = Some(RunningDockerApis {
+            apis,
+            _dns_updates,
+            _published_ports: tables.ok(),
+        });
         let instance = Instance::new(
             format!("{node}:docker").parse()?,
             "docker".parse()?,

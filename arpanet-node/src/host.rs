@@ -1,7 +1,7 @@
 //! DNS servers, programs and ports of this host.
 
 use std::fs::Metadata;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -9,31 +9,12 @@ use arpanet_consul::agent::find_program;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{TransportProtocol, process_using_port};
 
+use crate::resolv_conf::ResolvConf;
+
 /// Returns the DNS servers in `/etc/resolv.conf`.
 #[must_use]
 pub fn host_resolvers() -> Vec<IpAddr> {
-    read_resolv_conf(Path::new("/etc/resolv.conf"))
-}
-
-fn read_resolv_conf(path: &Path) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    text.lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        .filter_map(|rest| rest.split_whitespace().next()?.parse().ok())
-        .collect()
-}
-
-/// Returns the DNS servers for other domains. With systemd-resolved, these are its upstream servers.
-pub(crate) fn upstream_resolvers() -> Vec<SocketAddr> {
-    let systemd_resolved = Path::new("/run/systemd/resolve/resolv.conf");
-    let mut servers = host_resolvers();
-    if servers.iter().all(IpAddr::is_loopback) && systemd_resolved.exists() {
-        servers = read_resolv_conf(systemd_resolved);
-    }
-    servers
-        .into_iter()
-        .map(|ip| SocketAddr::new(ip, 53))
-        .collect()
+    ResolvConf::of_host().servers
 }
 
 /// Returns the path of this program, to run its other commands.
@@ -105,24 +86,5 @@ pub(crate) fn require_free_port(transport: TransportProtocol, port: u16) -> Resu
             Err(Error::new(ErrorKind::Conflict, message)
                 .with_hint("stop that process, or choose another port with --port"))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_only_valid_nameserver_lines() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("resolv.conf");
-        std::fs::write(&path, "# nameserver 1.1.1.1\nsearch lan\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\n").unwrap();
-        assert_eq!(
-            read_resolv_conf(&path),
-            [
-                "192.168.8.1".parse::<IpAddr>().unwrap(),
-                "::1".parse().unwrap()
-            ]
-        );
     }
 }

@@ -27,7 +27,12 @@ pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, Api
         }
     }
     let instances = Family::<Labels, Gauge>::default();
-    for instance in cluster.instances().await? {
+    for instance in cluster
+        .instances()
+        .await?
+        .iter()
+        .filter(|instance| instance.is_service())
+    {
         let label = vec![
             ("service", instance.service.to_string()),
             ("passing", (instance.health == Health::Passing).to_string()),

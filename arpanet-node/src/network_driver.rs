@@ -24,8 +24,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::HostConfig;
-use crate::host;
+use crate::dns::ClusterDns;
 use crate::paths::Paths;
+use crate::{host, sandbox_dns};
 
 const PROXY_START_TIMEOUT: Duration = Duration::from_secs(5);
 const PROXY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,6 +34,7 @@ const PROXY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Implements the requests of the driver.
 #[derive(Debug)]
 struct ClusterNetworkBackend {
+    dns: Arc<ClusterDns>,
     cluster: Arc<OnceLock<Cluster>>,
     /// Empty until the driver has restored its networks.
     sync: Arc<OnceLock<NetworkSync>>,
@@ -49,7 +51,9 @@ impl ClusterNetworkBackend {
 #[async_trait]
 impl NetworkBackend for ClusterNetworkBackend {
     async fn find_free_network(&self) -> Result<AppNet> {
-        self.cluster()?.find_free_network()
+        let networks = self.sync.get().into_iter().flat_map(NetworkSync::networks);
+        let taken: Vec<AppNet> = networks.map(|(net, _)| net).collect();
+        self.cluster()?.find_free_network(&taken)
     }
 
     async fn add_network(&self, net: AppNet) -> Result<()> {
@@ -62,10 +66,6 @@ impl NetworkBackend for ClusterNetworkBackend {
 
     async fn remove_network(&self, net: AppNet) -> Result<()> {
         if let Some(sync) = self.sync.get() {
-            // If it is not listed any more, another host has removed it.
-            if sync.contains(net) {
-                self.cluster()?.check_unused_by_other_nodes(net)?;
-            }
             sync.remove_network(net).await?;
         }
         Ok(())
@@ -87,6 +87,12 @@ impl NetworkBackend for ClusterNetworkBackend {
         self.cluster()?.overlay().delete_endpoint(endpoint).await
     }
 
+    async fn update_sandbox(&self, path: &Path, addresses: Vec<AppAddr>) {
+        if let Some(sandboxes) = self.dns.sandboxes() {
+            sandboxes.update(path, addresses).await;
+        }
+    }
+
     async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>> {
         self.cluster()?.overlay().container_endpoints().await
     }
@@ -97,6 +103,7 @@ impl NetworkBackend for ClusterNetworkBackend {
 pub(crate) struct NetworkDriverSubsystem {
     paths: Paths,
     engine_socket: PathBuf,
+    dns: Arc<ClusterDns>,
     cluster: Arc<OnceLock<Cluster>>,
     running: Mutex<Option<RunningNetworkDriver>>,
 }
@@ -112,10 +119,11 @@ struct RunningNetworkDriver {
 
 impl NetworkDriverSubsystem {
     /// Creates the driver for the Docker engine at this socket. Starts nothing.
-    pub(crate) fn new(paths: &Paths, engine_socket: PathBuf) -> Self {
+    pub(crate) fn new(paths: &Paths, engine_socket: PathBuf, dns: Arc<ClusterDns>) -> Self {
         Self {
             paths: paths.clone(),
             engine_socket,
+            dns,
             cluster: Arc::default(),
             running: Mutex::default(),
         }
@@ -126,7 +134,12 @@ impl NetworkDriverSubsystem {
         let _ = self.cluster.set(cluster.clone());
     }
 
-    /// Returns the networks that all Docker engines of the cluster have, with their names.
+    /// Lets containers use Docker's own DNS until the node starts again.
+    pub(crate) async fn restore_docker_dns(&self) -> Result<()> {
+        restore_docker_dns(&self.paths).await
+    }
+
+    /// Returns the Docker networks of the cluster, with their names.
     pub(crate) fn networks(&self) -> Vec<(AppNet, String)> {
         let running = self.running.lock();
         let sync = running.as_ref().and_then(|running| running.sync.get());
@@ -147,6 +160,7 @@ impl Subsystem for NetworkDriverSubsystem {
         ensure_proxy(&self.paths).await?;
         let sync = Arc::new(OnceLock::new());
         let backend = Arc::new(ClusterNetworkBackend {
+            dns: Arc::clone(&self.dns),
             cluster: Arc::clone(&self.cluster),
             sync: Arc::clone(&sync),
         });
@@ -194,12 +208,22 @@ impl Subsystem for NetworkDriverSubsystem {
     }
 }
 
+async fn restore_docker_dns(paths: &Paths) -> Result<()> {
+    for sandbox in driver::stored_sandboxes(paths.driver_state())? {
+        sandbox_dns::remove_redirect(&sandbox).await;
+    }
+    Ok(())
+}
+
 /// Removes the networks of the driver from the Docker engine, and ends the proxy. If the engine is not running, its networks
 /// remain, and containers in them cannot start.
 ///
 /// # Errors
 /// If the plugin socket cannot be removed.
 pub(crate) async fn remove_driver(config: &HostConfig) -> Result<()> {
+    if let Err(error) = restore_docker_dns(&config.paths()).await {
+        tracing::warn!(%error, "could not restore Docker's DNS in containers");
+    }
     let plugin_socket = Path::new(driver::PLUGIN_SOCKET);
     if driver::proxy_version(plugin_socket).await.is_some()
         && let Err(error) = driver::remove_networks(&config.docker_config().socket).await

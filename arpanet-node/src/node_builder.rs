@@ -79,6 +79,7 @@ impl NodeParts {
         let has_acls = settings.dns == DnsKind::Consul && config.consul_token_file.is_some();
         let dns = ClusterDns::new(
             dns_config,
+            config.upstreams.is_none(),
             overlay.router.clone(),
             runtime.clone(),
             has_acls,
@@ -90,7 +91,11 @@ impl NodeParts {
             RuntimeKind::Process => None,
             RuntimeKind::Docker => {
                 let engine = config.docker_config().socket;
-                Some(Arc::new(NetworkDriverSubsystem::new(&paths, engine)))
+                Some(Arc::new(NetworkDriverSubsystem::new(
+                    &paths,
+                    engine,
+                    Arc::clone(&dns),
+                )))
             }
         };
         if docker_networks.is_some() && !is_new {
@@ -169,8 +174,7 @@ impl NodeParts {
 }
 
 fn dns_config(config: &HostConfig, node: &NodeSpec) -> DnsConfig {
-    let upstreams = config.upstreams.clone();
-    let upstreams = upstreams.unwrap_or_else(host::upstream_resolvers);
+    let upstreams = config.upstreams.clone().unwrap_or_default();
     let mut dns = DnsConfig::default().upstreams(upstreams);
     if let Some(domain) = &config.domain {
         dns = dns.domain(domain);

@@ -188,6 +188,7 @@ async fn serve_until_shutdown(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let cluster = parts.cluster.clone();
+    let docker_networks = parts.docker_networks.clone();
     let (shutdown_requests, mut receiver) = mpsc::channel(1);
     let api = api::router(parts, shutdown_requests);
     let server = tokio::spawn(async move { axum::serve(listener, api).await });
@@ -202,8 +203,12 @@ async fn serve_until_shutdown(
         Shutdown::Leave => cluster.leave().await,
         Shutdown::Reset => cluster.decommission().await,
     };
+    let restored = match (shutdown, docker_networks) {
+        (Shutdown::Leave, Some(networks)) => networks.restore_docker_dns().await,
+        _ => Ok(()),
+    };
     server.abort();
-    result
+    result.and(restored)
 }
 
 /// Does nothing if systemd has not started the agent.

@@ -14,10 +14,19 @@ use crate::output::{or_dash, table};
 pub(crate) async fn ps(context: &CommandContext) -> Result<()> {
     let containers = context.client()?.containers().await?;
     context.print(&containers, |containers| {
-        table(
+        let table = table(
             &["NAME", "STATE", "HEALTH", "ADDRESSES", "SERVICE", "COMMAND"],
             containers.iter().map(row),
-        )
+        );
+        let problems = containers
+            .iter()
+            .flat_map(|ListedContainer { container, .. }| {
+                container
+                    .problems
+                    .iter()
+                    .map(|problem| format!("warning: {}: {problem}", container.name))
+            });
+        std::iter::once(table).chain(problems).join("\n")
     })
 }
 

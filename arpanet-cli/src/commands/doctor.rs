@@ -82,6 +82,10 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     findings.extend(weave::findings(context, is_running).await?);
     findings.extend(check_consul(context));
     findings.extend(check_privileges(context, is_running).await);
+    if is_running {
+        findings.extend(check_path_mtus(context).await);
+        findings.extend(check_split_networks(context).await);
+    }
     findings.push(match is_running {
         true => Finding::pass("agent", "the agent is running"),
         false => Finding::pass("agent", "no agent is running"),
@@ -126,6 +130,44 @@ fn check_consul(context: &CommandContext) -> Option<Finding> {
         Ok(program) => Finding::pass("consul", format!("the program is {}", program.display())),
         Err(error) => Finding::from_error("consul", &error),
     })
+}
+
+/// Reports the paths on which the agent's full-size probes are lost.
+async fn check_path_mtus(context: &CommandContext) -> Option<Finding> {
+    let nodes = context.client().ok()?.nodes().await.ok()?;
+    let reduced = nodes
+        .iter()
+        .filter_map(|node| {
+            Some(format!(
+                "{} (reduced to {} bytes)",
+                node.address, node.path_mtu?
+            ))
+        })
+        .join(", ");
+    Some(match reduced.is_empty() {
+        true => Finding::pass(
+            "mtu",
+            "the agent's probes found no path that drops full-size packets",
+        ),
+        false => Finding::note(
+            "mtu",
+            format!("full-size packets are lost on the way to these nodes: {reduced}"),
+            "the overlay has adapted; for other traffic, set the MTU of the hosts' links to that of their network",
+        ),
+    })
+}
+
+/// Finds Docker networks that were created again with another subnet, while other hosts still used the old one.
+async fn check_split_networks(context: &CommandContext) -> Option<Finding> {
+    let networks = context.client().ok()?.networks().await.ok()?;
+    let of_docker = networks.iter().filter(|network| network.driver.is_some());
+    let split = of_docker
+        .map(|network| &network.name)
+        .duplicates()
+        .join(", ");
+    let message = format!("networks with different subnets on different hosts: {split}");
+    let hint = "their containers cannot reach each other: remove the newer network, and create it with the other subnet in arpanet2 networks";
+    (!split.is_empty()).then(|| Finding::fail("networks", message, hint))
 }
 
 /// Lists the containers that reach all hosts.

@@ -162,3 +162,23 @@ fn reset_restores_the_host(lab: TestLab) {
         }
     }
 }
+
+#[test]
+fn names_do_not_flap_while_a_host_cannot_send() {
+    let Some(lab) = TestLab::start(3) else { return };
+    lab.create_cluster();
+    let hosts = ["node1", "node2", "node3"];
+    for host in hosts {
+        lab.arpanet2(host, "register web");
+    }
+    let counts = || hosts.map(|host| lab.resolve(host, "web").len());
+    wait_for_eq([3, 3, 3], counts);
+    lab.run("node3", "iptables -A OUTPUT -o eth0 -j DROP");
+    wait_for_eq([2, 2, 1], counts);
+    let started = std::time::Instant::now();
+    while started.elapsed().as_secs() < 15 {
+        assert_eq!(counts(), [2, 2, 1], "after {:?}", started.elapsed());
+    }
+    lab.run("node3", "iptables -F OUTPUT");
+    wait_for_eq([3, 3, 3], counts);
+}

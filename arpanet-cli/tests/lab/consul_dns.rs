@@ -105,3 +105,29 @@ fn containers_reach_consul_dns_but_no_port_of_consul() {
     // The same connection succeeds on the host.
     lab.run("node2", "busybox nc -w 2 10.253.0.2 8500 -e true");
 }
+
+/// Consul runs in the router's namespace. docs/guides/consul.md lists the addresses that its own checks can use.
+#[test]
+fn checks_of_consul_reach_the_host_and_local_containers() {
+    let Some(lab) = TestLab::start_with_docker_and_consul(1) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.docker_run_web("node1", "w1", "web");
+    lab.docker("node1", "run -d -p 8085:80 arpanet2-lab httpd -f -p 80");
+    lab.docker(
+        "node1",
+        "run -d --network host arpanet2-lab httpd -f -p 8086",
+    );
+    let container = format!("{}:80", lab.wait_for_addresses("node1", "web", 1)[0]);
+    for (name, address) in [
+        ("container", &*container),
+        ("published", "10.255.0.1:8085"),
+        ("host", "10.255.0.1:8086"),
+    ] {
+        let service = serde_json::json!({"service": {"name": name, "check": {"tcp": address, "interval": "1s"}}});
+        lab.shell("node1", &format!("echo '{service}' > /run/service.json"));
+        lab.arpanet2("node1", "consul services register /run/service.json");
+        lab.wait_for_addresses("node1", name, 1);
+    }
+}

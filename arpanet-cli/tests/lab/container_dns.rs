@@ -162,7 +162,7 @@ fn other_containers_use_the_bridge() {
     run_remotely("0.2");
     assert_eq!(
         resolv_conf(&lab, "node2", "plain"),
-        ["search service.consul", "nameserver 172.17.0.1"]
+        ["nameserver 172.17.0.1"]
     );
     wait_for_lookup(&lab, "node2", "plain", "web", "10.1.");
     wait_for_lookup(
@@ -205,10 +205,6 @@ fn containers_resolve_names_of_their_docker_networks() {
         return;
     };
     lab.create_cluster();
-    let address = |host: &str, container: &str, network: &str| {
-        let format = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
-        lab.docker(host, &format!("inspect -f {format} {container}"))
-    };
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
 
     // Docker Compose starts one service on each host.
@@ -231,11 +227,11 @@ fn containers_resolve_names_of_their_docker_networks() {
         );
         lab.run(host, &compose);
     }
-    let addresses =
-        placement.map(|(host, service)| address(host, &format!("proj_{service}_1"), "shop"));
+    let addresses = placement
+        .map(|(host, service)| lab.container_ip(host, &format!("proj_{service}_1"), "shop"));
     for (host, service) in placement {
         let container = format!("proj_{service}_1");
-        wait_for_server(&lab, host, &container, ROUTER);
+        wait_for_server(&lab, host, &container, "127.0.0.11");
         for ((_, other), ip) in placement.iter().zip(&addresses) {
             wait_for_lookup(&lab, host, &container, other, ip);
             wait_for_lookup(&lab, host, &container, &format!("proj_{other}_1"), ip);
@@ -247,8 +243,8 @@ fn containers_resolve_names_of_their_docker_networks() {
     // Names and aliases of a container disappear with it.
     let front = "proj_front_1";
     lab.docker_run_idle("node2", "Cache", "--network shop --network-alias memory");
-    let cache = address("node2", "Cache", "shop");
-    for name in ["cache", "memory", "memory.service.consul"] {
+    let cache = lab.container_ip("node2", "Cache", "shop");
+    for name in ["cache", "memory", "memory.shop"] {
         wait_for_lookup(&lab, "node1", front, name, &cache);
     }
     lab.docker("node2", "rm -f Cache");
@@ -266,7 +262,8 @@ fn containers_resolve_names_of_their_docker_networks() {
     lab.create_docker_network("node3", "other", "10.2.0.0/16");
     lab.docker_run_idle("node3", "both", "--network other --network-alias front");
     lab.docker("node3", "network connect --alias front2 shop both");
-    let [in_shop, in_other] = ["shop", "other"].map(|network| address("node3", "both", network));
+    let [in_shop, in_other] =
+        ["shop", "other"].map(|network| lab.container_ip("node3", "both", network));
     wait_for_lookup(&lab, "node1", front, "front2", &in_shop);
     let response = lookup("front");
     assert!(response.contains(&addresses[0]), "{response}");
@@ -274,9 +271,9 @@ fn containers_resolve_names_of_their_docker_networks() {
         !response.contains(&in_shop) && !response.contains(&in_other),
         "{response}"
     );
-    wait_for_server(&lab, "node3", "both", ROUTER);
+    wait_for_server(&lab, "node3", "both", "127.0.0.11");
     lab.docker_run_idle("node1", "solo", "--network other");
-    let solo = address("node1", "solo", "other");
+    let solo = lab.container_ip("node1", "solo", "other");
     wait_for_lookup(&lab, "node3", "both", "solo", &solo);
     wait_for_lookup(&lab, "node3", "both", "back", &addresses[1]);
     let response = lookup("solo");

@@ -5,7 +5,7 @@ use std::path::Path;
 use arpanet_testkit::prerequisites;
 use serde_json::Value;
 
-use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains};
+use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains, wait_for_eq};
 
 /// Starts a web server for the files in the directory `DIR`.
 const WEB_SERVER: &str = "mkdir -p DIR && exec busybox httpd -f -p 80 -h DIR";
@@ -53,18 +53,20 @@ fn test_all_checks(lab: &TestLab, image: &str, directory: &str) {
     let check = format!("cmd:test -e {directory}/healthy || (echo the file is missing; false)");
     run("j1", "jobs", "0", &check, IDLE);
 
-    // DNS returns a container only after its checks have passed.
+    // DNS returns starting containers, because their services have no other instances.
     lab.wait_for_addresses("node2", "db", 1);
     for (container, service) in [("w1", "web"), ("j1", "jobs")] {
-        assert!(lab.resolve("node2", service).is_empty());
+        lab.wait_for_addresses("node2", service, 1);
         assert_eq!(health(lab, container)["state"], "starting");
-        assert_eq!(instance(lab, "node2", service)["health"], "critical");
+        assert_eq!(instance(lab, "node2", service)["health"], "starting");
     }
     exec("w1", "touch", "health");
     exec("j1", "touch", "healthy");
-    lab.wait_for_addresses("node2", "web", 1);
-    lab.wait_for_addresses("node2", "jobs", 1);
-    assert_eq!(instance(lab, "node2", "web")["health"], "passing");
+    for service in ["web", "jobs", "db"] {
+        wait_for_eq("passing", || {
+            instance(lab, "node2", service)["health"].clone()
+        });
+    }
 
     exec("w1", "rm", "health");
     exec("j1", "rm", "healthy");

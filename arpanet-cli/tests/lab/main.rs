@@ -50,6 +50,7 @@ mod attacks;
 mod bad_input;
 mod chaos;
 mod churn;
+mod clients;
 mod cluster;
 mod commands;
 mod consul;
@@ -80,6 +81,8 @@ mod observation;
 #[path = "../../../arpanet-router/src/testing/packet_loss_probe.rs"]
 mod packet_loss_probe;
 mod password;
+mod path_mtu;
+mod published_ports;
 mod pull;
 #[path = "../../../arpanet-docker/tests/registry/mod.rs"]
 mod registry;

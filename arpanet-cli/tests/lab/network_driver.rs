@@ -2,17 +2,10 @@
 
 use std::thread;
 
-use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq};
+use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_text};
 
 const CREATE_NETWORK: &str =
     "network create -d arpanet --ipam-driver arpanet --subnet 10.1.0.0/16 --label a=b shop";
-
-fn networks(lab: &TestLab, host: &str) -> String {
-    lab.docker(
-        host,
-        "network ls --filter driver=arpanet --format {{.Name}}",
-    )
-}
 
 #[track_caller]
 fn wait_for_container_ping(lab: &TestLab, host: &str, container: &str, ip: &str) {
@@ -31,9 +24,9 @@ fn connects_containers_on_all_engines(lab: TestLab) {
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
     lab.docker("node1", CREATE_NETWORK);
-    wait_for_eq("shop", || networks(&lab, "node2"));
+    wait_for_eq("shop", || lab.docker_networks("node2"));
     lab.arpanet2("node3", "client 0.14 Apples 0.1 192.168.8.120");
-    wait_for_eq("shop", || networks(&lab, "node3"));
+    wait_for_eq("shop", || lab.docker_networks("node3"));
     let overlapping = "network create -d arpanet --ipam-driver arpanet --subnet 10.1.7.0/24 bad";
     let rejected = lab.try_docker("node3", overlapping);
     assert_eq!(rejected.code, Some(1), "{rejected:?}");
@@ -81,12 +74,16 @@ fn connects_containers_on_all_engines(lab: TestLab) {
     lab.docker("node1", "rm -f c1");
     lab.docker("node2", "network rm shop");
     for host in ["node1", "node3"] {
-        wait_for("the removal", || networks(&lab, host), String::is_empty);
+        wait_for(
+            "the removal",
+            || lab.docker_networks(host),
+            String::is_empty,
+        );
     }
     lab.docker("node2", CREATE_NETWORK);
     for host in ["node1", "node2", "node3"] {
         lab.arpanet2(host, "reset");
-        assert_eq!(networks(&lab, host), "", "{host}");
+        assert_eq!(lab.docker_networks(host), "", "{host}");
         lab.assert_no_state(host);
         assert_eq!(
             lab.try_run(host, "ls /run/docker/plugins").out,
@@ -94,4 +91,111 @@ fn connects_containers_on_all_engines(lab: TestLab) {
             "{host}"
         );
     }
+}
+
+#[test]
+fn engines_retain_a_removed_network_for_their_containers() {
+    let Some(lab) = TestLab::start_with_docker(3) else {
+        return;
+    };
+    lab.create_cluster();
+    let wait_for_networks = |expected: [&str; 3]| {
+        wait_for_eq(expected, || {
+            ["node1", "node2", "node3"].map(|host| lab.docker_networks(host))
+        });
+    };
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    lab.docker_run_idle("node2", "db", "--network shop");
+    lab.docker("node1", "network rm shop");
+    wait_for_networks(["", "shop", ""]);
+    wait_for_text("shop", || lab.arpanet2("node1", "networks"));
+
+    lab.docker(
+        "node1",
+        "network create -d arpanet --ipam-driver arpanet shop",
+    );
+    wait_for_text("different subnets on different hosts: shop", || {
+        lab.try_arpanet2("node1", "doctor").out
+    });
+    lab.docker("node1", "network rm shop");
+    wait_for_networks(["", "shop", ""]);
+
+    // A network with the same subnet is the same network.
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    lab.docker("node3", "run --rm --network shop arpanet2-lab ping -c1 db");
+
+    lab.docker("node2", "stop -t 0 db");
+    lab.docker("node1", "network prune -f");
+    wait_for_networks(["", "shop", ""]);
+    lab.restart_agent("node2");
+    wait_for_text("shop", || lab.arpanet2("node2", "networks"));
+    lab.docker("node2", "start db");
+
+    lab.docker("node2", "stop -t 0 db");
+    lab.docker("node2", "container prune -f");
+    wait_for_networks([""; 3]);
+    wait_for(
+        "the removal",
+        || lab.arpanet2("node1", "networks"),
+        |list| !list.contains("shop"),
+    );
+    let log = lab.log("node2");
+    assert!(!log.contains("cannot inspect"), "{log}");
+
+    // A retained subnet gets its new name when the engine no longer needs the old one.
+    lab.create_docker_network("node1", "old", "10.1.0.0/16");
+    lab.docker_run_idle("node2", "db", "--network old");
+    lab.docker("node1", "network rm old");
+    lab.docker("node1", CREATE_NETWORK);
+    wait_for_networks(["shop", "old", "shop"]);
+    lab.docker("node2", "rm -f db");
+    wait_for_networks(["shop"; 3]);
+}
+
+#[test]
+fn containers_keep_a_fixed_address_across_restarts() {
+    let Some(lab) = TestLab::start_with_docker(2) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    lab.docker_run_idle("node2", "client", "--network shop");
+    lab.docker(
+        "node1",
+        "run -d --name crash --restart always --network shop --ip 10.1.9.101 arpanet2-lab sleep 1",
+    );
+    lab.docker_run_idle("node1", "db", "--network shop --ip 10.1.9.100");
+    for _ in 0..15 {
+        lab.docker("node1", "restart -t 0 db");
+        wait_for_container_ping(&lab, "node2", "client", "db");
+    }
+    lab.docker_run_idle("node1", "web", "--network shop");
+    wait_for_text("is assigned to web", || {
+        lab.try_arpanet2("node2", "why client web").out
+    });
+    let restarts = || {
+        lab.docker("node1", "inspect -f {{.RestartCount}} crash")
+            .parse::<u32>()
+            .unwrap()
+    };
+    wait_for("restarts", restarts, |count| *count >= 6);
+}
+
+#[test]
+fn ps_omits_an_address_that_was_lost_in_a_partition() {
+    let Some(lab) = TestLab::start_with_docker(2) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    lab.cut("node2");
+    let hosts = ["node1", "node2"];
+    for host in hosts {
+        lab.docker_run_idle(host, "db", "--network shop --ip 10.1.0.5");
+    }
+    lab.heal();
+    let lists = || hosts.map(|host| lab.arpanet2(host, "ps")).concat();
+    wait_for("one holder", lists, |text| {
+        text.matches("10.1.0.5").count() == 1 && text.contains("lost its address to db on node")
+    });
 }

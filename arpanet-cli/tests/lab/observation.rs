@@ -144,7 +144,7 @@ pub(crate) fn query_dns(
         socket.connect(format!("10.253.{node}:53"))?;
         let mut answers = BTreeMap::new();
         for name in names {
-            let full_name = Name::from_ascii(format!("{name}.service.consul.")).unwrap();
+            let full_name = Name::from_ascii(format!("{name}.")).unwrap();
             let mut query = Message::query();
             query.add_query(Query::query(full_name, RecordType::A));
             socket.send(&query.to_vec().unwrap())?;

@@ -389,6 +389,21 @@ impl TestLab {
         Namespace::open(process.path().join("ns/net")).unwrap()
     }
 
+    /// Returns the address of a container in a Docker network.
+    #[track_caller]
+    pub(crate) fn container_ip(&self, host: &str, container: &str, network: &str) -> String {
+        let format = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
+        self.docker(host, &format!("inspect -f {format} {container}"))
+    }
+
+    /// Returns the names of the driver's networks on an engine, one per line.
+    pub(crate) fn docker_networks(&self, host: &str) -> String {
+        self.docker(
+            host,
+            "network ls --filter driver=arpanet --format {{.Name}}",
+        )
+    }
+
     /// Returns the last lines of the agent's log.
     pub(crate) fn log(&self, host: &str) -> String {
         self.try_run(host, "tail -n 40 /var/lib/arpanet2/agent.log")

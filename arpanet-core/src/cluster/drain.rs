@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::node_view::NodeView;
 use super::{Cluster, record};
-use crate::runtime::Container;
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,17 +40,6 @@ impl NodeView {
     pub(super) fn is_drained(&self, node: NodeAddr) -> bool {
         self.drain_version(node)
             .is_some_and(|version| version.drained)
-    }
-
-    /// Whether a container of this node should receive traffic.
-    pub(super) fn should_receive_traffic(
-        &self,
-        local_node: NodeAddr,
-        container: &Container,
-    ) -> bool {
-        let health = self.health(container);
-        let is_healthy = health.is_none_or(|health| health.is_passing());
-        is_healthy && !self.is_drained(local_node)
     }
 }
 

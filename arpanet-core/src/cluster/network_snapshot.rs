@@ -1,6 +1,7 @@
 //! Collects the state that packet tracing needs.
 
 use super::Cluster;
+use super::ipam::is_reservation;
 use crate::Result;
 use crate::overlay::AttachAddr;
 use crate::why::NetworkSnapshot;
@@ -31,6 +32,14 @@ impl Cluster {
             .members
             .extend(members.map(|member| (member.node, member.state)));
         snapshot.claims = view.records.winning_claims();
+        // A container replaces the reservation that it uses.
+        for claim in view.records.claims() {
+            if let Some(winner) = snapshot.claims.get_mut(&claim.addr.ip())
+                && is_reservation(claim.node, winner)
+            {
+                winner.clone_from(claim);
+            }
+        }
         Ok(snapshot)
     }
 }

@@ -12,8 +12,9 @@ use crate::discovery::{Instance, MemberState, Selector};
 use crate::health::ContainerHealth;
 use crate::overlay::PeerState;
 use crate::roster::Role;
+use crate::runtime::Container;
 use crate::watch::Change;
-use crate::{AppAddr, ContainerName, NodeAddr, NodeName, Result};
+use crate::{AppAddr, Claim, ContainerName, NodeAddr, NodeName, Result};
 
 /// The status of a node, from discovery and the overlay.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -35,6 +36,8 @@ pub struct NodeStatus {
     pub connection: Option<PeerState>,
     /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
+    /// The MTU of the path to the node, in bytes, if it is less than the MTU of the overlay.
+    pub path_mtu: Option<u16>,
     /// Whether the node is drained. Lookups do not return its instances.
     #[serde(default)]
     pub drained: bool,
@@ -76,13 +79,14 @@ impl Cluster {
                         .or_else(|| peer.and_then(|peer| peer.endpoint)),
                     connection: peer.map(|peer| peer.state),
                     round_trip: peer.and_then(|peer| peer.round_trip),
+                    path_mtu: peer.and_then(|peer| peer.path_mtu),
                     drained: view.is_drained(member.node),
                 }
             })
             .collect())
     }
 
-    /// Returns all instances of all services, whether healthy or not.
+    /// Returns all instances, whether healthy or not. Includes those with the [aliases](Instance::aliases) of containers.
     ///
     /// # Errors
     /// Those of [`Discovery::watch`](crate::Discovery::watch).
@@ -138,6 +142,22 @@ impl Cluster {
             unhealthy.extend(addresses.chain(plugin).map(|ip| (ip, health.clone())));
         }
         unhealthy
+    }
+
+    /// Returns the claims of other containers that have taken addresses from a running container of this node.
+    ///
+    /// This happens if both sides of a partition have assigned the same address.
+    #[must_use]
+    pub fn lost_addresses(&self, container: &Container) -> Vec<Claim> {
+        let view = self.node.view();
+        let winner = |addr: AppAddr| {
+            let key = super::record::claim_key(addr.ip(), &container.name);
+            view.superseding_claim(view.records.claim(self.node.addr, &key)?)
+        };
+        Self::container_addresses(container)
+            .into_iter()
+            .filter_map(winner)
+            .collect()
     }
 
     /// Returns the members that are not known to be down.

@@ -26,7 +26,7 @@ use crate::runtime::EngineHealth;
 pub enum ContainerHealth {
     /// The container receives traffic.
     Passing,
-    /// The checks have not passed yet. The container receives no traffic.
+    /// The checks have not passed yet. The container receives traffic only if no instance of its service passes.
     Starting {
         /// The reason of the last failure, if any.
         why: Option<String>,
@@ -50,6 +50,9 @@ impl ContainerHealth {
         match health {
             EngineHealth::Healthy => Self::Passing,
             EngineHealth::Starting => Self::Starting { why: None },
+            EngineHealth::Paused => Self::Failing {
+                why: "the container is paused".to_owned(),
+            },
             EngineHealth::Unhealthy => Self::Failing {
                 why: "the container engine's health check fails".to_owned(),
             },

@@ -218,4 +218,6 @@ pub enum EngineHealth {
     Healthy,
     /// The check fails.
     Unhealthy,
+    /// The processes of the container are frozen. The kernel still accepts connections for them.
+    Paused,
 }

@@ -8,7 +8,7 @@ mod host;
 mod pull;
 mod spec;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::SystemTime;
@@ -30,7 +30,7 @@ pub use self::spec::{ContainerSpec, Environment, NetRequest, RestartPolicy, Serv
 
 use crate::overlay::NetNamespace;
 use crate::watch::Watch;
-use crate::{ContainerName, Error, Result, ServiceName};
+use crate::{ContainerName, Error, HostName, Result};
 
 /// The optional features of a runtime backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -172,7 +172,11 @@ pub struct Container {
     /// DNS names for single addresses, assigned by the container engine's networks. [Aliases](ContainerSpec::aliases),
     /// in contrast, apply to all addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub names_by_ip: BTreeMap<Ipv4Addr, BTreeSet<ServiceName>>,
+    pub names_by_ip: BTreeMap<Ipv4Addr, Vec<HostName>>,
+    /// Whether only the container engine can resolve all names for the container. This applies to containers with their own DNS
+    /// servers, and in the engine's own networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_engine_dns: bool,
 }
 
 impl Container {
@@ -194,18 +198,8 @@ impl Container {
             health: None,
             problems: Vec::new(),
             names_by_ip: BTreeMap::new(),
+            needs_engine_dns: false,
         }
-    }
-
-    /// Adds DNS names for one address.
-    #[must_use]
-    pub fn with_names(
-        mut self,
-        ip: Ipv4Addr,
-        names: impl IntoIterator<Item = ServiceName>,
-    ) -> Self {
-        self.names_by_ip.entry(ip).or_default().extend(names);
-        self
     }
 }
 

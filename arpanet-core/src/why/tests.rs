@@ -132,7 +132,7 @@ fn resolves_names_to_healthy_instances_nearby() {
         instance("web", "10.2.0.1", blue, Health::Passing),
         instance("web", "10.1.0.2", red, Health::Passing),
         instance("ill", "10.1.0.3", red, Health::Suspended),
-        instance("db", "10.2.0.4", blue, Health::Passing).network_scoped(true),
+        instance("db", "10.2.0.4", blue, Health::Passing).aliases(vec!["db".parse().unwrap()]),
     ];
     let net = |text: Option<&str>| text.map(|net| net.parse().unwrap());
     let chosen = |name: &str, from| trace_name(name, net(from), &all).1;

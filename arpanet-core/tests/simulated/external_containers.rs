@@ -172,17 +172,33 @@ async fn reports_privileged_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn aliases_resolve_to_the_container() {
-    let (world, _nodes) = World::with_clusters(2).await;
-    let mut spec = web("w1").alias("shop".parse().unwrap());
-    spec.aliases.push("web".parse().unwrap());
+async fn aliases_are_not_services_and_ignore_health_checks() {
+    use arpanet_core::discovery::Health::{Critical, Passing, Starting};
+    let (world, nodes) = World::with_clusters(2).await;
+    let spec = web("w1")
+        .alias("shop".parse().unwrap())
+        .alias("web".parse().unwrap());
     world.start_external("0.2", &spec).unwrap();
-    world.settle().await;
-    assert_eq!(
-        lookup_ips(&world, "0.1", "shop"),
-        lookup_ips(&world, "0.1", "web")
-    );
-    assert_eq!(lookup_ips(&world, "0.1", "shop").len(), 1);
+    for (engine, of_service, of_alias) in [
+        (EngineHealth::Starting, Starting, Passing),
+        (EngineHealth::Healthy, Passing, Passing),
+        (EngineHealth::Unhealthy, Critical, Passing),
+        (EngineHealth::Paused, Critical, Critical),
+    ] {
+        world.set_health("0.2", &name("w1"), Some(engine)).unwrap();
+        world.settle().await;
+        let instances = nodes[0].instances().await.unwrap();
+        let names: Vec<_> = instances
+            .iter()
+            .filter(|instance| instance.net.is_some())
+            .flat_map(|instance| instance.names().map(|name| (name, instance.health)))
+            .collect();
+        assert_eq!(
+            names,
+            [("web", of_service), ("shop", of_alias), ("web", of_service)]
+        );
+        assert!(lookup_ips(&world, "0.1", "shop").is_empty());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -130,7 +130,7 @@ async fn a_failing_container_leaves_lookups_until_it_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_instance_is_critical_until_its_first_pass() {
+async fn a_new_instance_is_starting_until_its_first_pass() {
     let (world, nodes) = World::with_clusters(2).await;
     // The service starts slowly.
     let check = check("http:/").with_interval(Duration::from_secs(60));
@@ -141,7 +141,7 @@ async fn a_new_instance_is_critical_until_its_first_pass() {
     let mut web = all
         .iter()
         .filter(|instance| instance.service.as_str() == "web");
-    assert_eq!(web.next().unwrap().health, Health::Critical);
+    assert_eq!(web.next().unwrap().health, Health::Starting);
     assert!(matches!(
         nodes[1].health()[&name("w1")],
         ContainerHealth::Starting { why: Some(_) }

@@ -18,7 +18,7 @@ async fn containers_start_on_any_of_170_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes minutes and several gigabytes: just simulate-1000"]
+#[ignore = "takes seven minutes in a release build: just simulate-1000"]
 async fn containers_start_on_each_of_1000_nodes() {
     start_containers(1_000, 1).await;
 }

@@ -43,17 +43,9 @@ async fn reserves_only_free_addresses() {
     let overlapping = one.check_no_overlap("10.1.7.0/24".parse().unwrap());
     assert_eq!(overlapping.unwrap_err().kind(), ErrorKind::Conflict);
     one.check_no_overlap(net).unwrap();
-    let used = one.check_unused_by_other_nodes(net).unwrap_err();
-    assert_eq!(used.kind(), ErrorKind::Conflict);
-    // A reservation also counts as a use of the network.
-    world.settle().await;
-    two.check_unused_by_other_nodes(net).unwrap_err();
-    for addr in [first, second] {
-        one.release(addr).await.unwrap();
-    }
-    world.settle().await;
-    two.check_unused_by_other_nodes(net).unwrap();
-    assert!(!one.find_free_network().unwrap().overlaps(net));
+    let free = one.find_free_network(&[]).unwrap();
+    assert!(!free.overlaps(net));
+    assert_ne!(one.find_free_network(&[free]).unwrap(), free);
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ pub struct ContainerDns {
     pub overlay_servers: Vec<Ipv4Addr>,
     /// Name servers for all other containers, on the engine's bridge. If empty, the engine's defaults apply.
     pub bridge_servers: Vec<Ipv4Addr>,
-    /// Search domains for short names.
+    /// Search domains for containers with an address of the overlay, unless they are in a user-defined network.
     pub search_domains: Vec<String>,
 }
 

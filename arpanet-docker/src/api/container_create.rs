@@ -35,11 +35,9 @@ pub(super) fn image_to_inspect(body: &CreateRequest) -> Option<&str> {
     image.filter(|_| requests_overlay_address(body, &ImageDefaults::default()))
 }
 
-/// Adds DNS settings to the request. Returns `None` if it does not change. `on_overlay` is whether the container's network is
-/// on the overlay.
+/// Adds DNS settings to the request. Returns `None` if it does not change.
 pub(super) fn with_dns(
     mut body: CreateRequest,
-    on_overlay: bool,
     image: &ImageDefaults,
     dns: &ContainerDns,
 ) -> Option<Vec<u8>> {
@@ -48,13 +46,18 @@ pub(super) fn with_dns(
         Some(Value::Object(host_config)) => host_config.clone(),
         Some(_) => return None,
     };
-    let is_on_overlay = on_overlay || requests_overlay_address(&body, image);
+    let is_on_overlay = requests_overlay_address(&body, image);
     let servers = reachable_servers(&body, &host_config, is_on_overlay, dns);
     if servers.is_empty() || !is_empty_list(get_field(&host_config, "Dns")) {
         return None;
     }
     set_field(&mut host_config, "Dns", json!(servers));
-    if is_empty_list(get_field(&host_config, "DnsSearch")) && !dns.search_domains.is_empty() {
+    // A search domain would hide links and the names of Docker's own networks.
+    let adds_search = is_on_overlay && custom_network(&body).is_none();
+    if adds_search
+        && is_empty_list(get_field(&host_config, "DnsSearch"))
+        && !dns.search_domains.is_empty()
+    {
         set_field(&mut host_config, "DnsSearch", json!(dns.search_domains));
     }
     set_field(&mut body, "HostConfig", Value::Object(host_config));
@@ -141,12 +144,12 @@ mod tests {
             .bridge_servers([BRIDGE])
             .search_domains(["service.consul".to_owned()]);
         let body = parse(&serde_json::to_vec(body).unwrap())?;
-        let changed = with_dns(body, false, image, &dns)?;
+        let changed = with_dns(body, image, &dns)?;
         let mut changed: Value = serde_json::from_slice(&changed).unwrap();
         let host_config = changed["HostConfig"].as_object_mut().unwrap();
         let dns = host_config.remove("Dns").unwrap();
-        let search = host_config.remove("DnsSearch").unwrap();
-        assert_eq!(search, json!(["service.consul"]));
+        let search = (dns == json!([ROUTER])).then(|| json!(["service.consul"]));
+        assert_eq!(host_config.remove("DnsSearch"), search);
         Some(dns)
     }
 
@@ -207,7 +210,6 @@ mod tests {
         assert_eq!(
             with_dns(
                 CreateRequest::new(),
-                true,
                 &ImageDefaults::default(),
                 &ContainerDns::default()
             ),
@@ -226,7 +228,6 @@ mod tests {
             .search_domains(["service.consul".to_owned()]);
         let changed = with_dns(
             parse(&serde_json::to_vec(&body).unwrap()).unwrap(),
-            false,
             &ImageDefaults::default(),
             &dns,
         )

@@ -26,7 +26,7 @@ use crate::image::ImageDefaults;
 pub fn docker_requests(input: &[u8]) {
     if let Some((max_read, bytes)) = input.split_first() {
         check_forwarding(bytes, usize::from(*max_read));
-        check_container_create(bytes, max_read % 2 == 0);
+        check_container_create(bytes);
     }
 }
 
@@ -101,15 +101,16 @@ impl AsyncRead for ChunkedReader<'_> {
 }
 
 /// Adds DNS settings to a create request. Nothing else may change.
-fn check_container_create(bytes: &[u8], on_overlay: bool) {
+fn check_container_create(bytes: &[u8]) {
     let _ = container_create::is_detached_exec(bytes);
     let Some(body) = container_create::parse(bytes) else {
         return;
     };
     let _ = container_create::custom_network(&body);
     let _ = container_create::image_to_inspect(&body);
-    let (image, dns) = (ImageDefaults::default(), ContainerDns::default());
-    if let Some(changed) = container_create::with_dns(body.clone(), on_overlay, &image, &dns) {
+    let image = ImageDefaults::default();
+    let dns = ContainerDns::default().bridge_servers([[172, 17, 0, 1].into()]);
+    if let Some(changed) = container_create::with_dns(body.clone(), &image, &dns) {
         let mut changed = container_create::parse(&changed).unwrap();
         let mut body = body;
         for body in [&mut body, &mut changed] {

@@ -235,10 +235,12 @@ impl<'a, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RequestForwarder<'a, R, W>
     async fn with_dns(&self, body: &[u8]) -> Option<Vec<u8>> {
         let body = container_create::parse(body)?;
         let engine = EngineClient::new(self.context.config.engine_socket.clone());
-        let on_overlay = match container_create::custom_network(&body) {
-            Some(name) => is_on_overlay(&engine, name).await,
-            None => false,
-        };
+        // In networks of our driver, 127.0.0.11 resolves the names of the cluster.
+        if let Some(name) = container_create::custom_network(&body)
+            && is_on_overlay(&engine, name).await
+        {
+            return None;
+        }
         let image = match container_create::image_to_inspect(&body) {
             Some(name) => {
                 let defaults = timeout(INSPECTION_TIMEOUT, inspect_defaults_by_name(&engine, name));
@@ -246,7 +248,7 @@ impl<'a, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RequestForwarder<'a, R, W>
             }
             None => ImageDefaults::default(),
         };
-        container_create::with_dns(body, on_overlay, &image, &self.context.dns())
+        container_create::with_dns(body, &image, &self.context.dns())
     }
 
     /// Reads a whole body. Returns its data and the received bytes, or `None` if it is too long, incomplete or malformed. In

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::path::Path;
 
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
@@ -29,7 +30,7 @@ pub trait NetworkBackend: fmt::Debug + Send + Sync + 'static {
     /// Removes a network that the engine of this host is about to remove.
     ///
     /// # Errors
-    /// If the cluster still needs the network.
+    /// If the change cannot be stored.
     async fn remove_network(&self, net: AppNet) -> Result<()>;
 
     /// Reserves an address for this host: `ip`, or any free one. Reserving an address again has no effect.
@@ -57,6 +58,13 @@ pub trait NetworkBackend: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Errors of the overlay.
     async fn delete_endpoint(&self, endpoint: &EndpointId) -> Result<()>;
+
+    /// Reports the addresses in a sandbox, the network namespace of a container. Without addresses, the container has left all networks.
+    ///
+    /// Before version 28, Docker creates the namespace at `path` only after this call.
+    async fn update_sandbox(&self, path: &Path, addresses: Vec<AppAddr>) {
+        let _ = (path, addresses);
+    }
 
     /// Returns all endpoints with a link; see [`Overlay::container_endpoints`](arpanet_core::Overlay::container_endpoints).
     ///

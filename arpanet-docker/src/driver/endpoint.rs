@@ -74,7 +74,17 @@ impl NetworkDriver {
     pub(super) async fn remove_endpoint(&self, id: &EndpointId) -> Result<()> {
         self.backend.delete_endpoint(id).await?;
         let removed = self.state.change(|state| state.endpoints.remove(id));
-        removed.await.map(drop)
+        if let Some(sandbox) = removed.await?.and_then(|endpoint| endpoint.sandbox) {
+            self.report_sandbox(&sandbox).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn report_sandbox(&self, sandbox: &str) {
+        let addresses = self.state.get().addresses_in(sandbox);
+        self.backend
+            .update_sandbox(sandbox.as_ref(), addresses)
+            .await;
     }
 
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Value> {
@@ -88,6 +98,7 @@ impl NetworkDriver {
             has_routes
         });
         let has_routes = updated.await?;
+        self.report_sandbox(&request.sandbox).await;
         // The engine rejects a second route to the same destination. If the first endpoint leaves, the routes of the overlay's
         // attachment remain, which have a higher metric.
         let mut routes = Vec::new();
@@ -110,12 +121,12 @@ impl NetworkDriver {
 
     pub(super) async fn leave(&self, request: EndpointRef) -> Result<Value> {
         if let Ok(id) = request.endpoint_id.parse::<EndpointId>() {
-            let updated = self.state.change(|state| {
-                if let Some(endpoint) = state.endpoints.get_mut(&id) {
-                    endpoint.sandbox = None;
-                }
-            });
-            updated.await?;
+            let left = self
+                .state
+                .change(|state| state.endpoints.get_mut(&id)?.sandbox.take());
+            if let Some(sandbox) = left.await? {
+                self.report_sandbox(&sandbox).await;
+            }
         }
         Ok(json!({}))
     }

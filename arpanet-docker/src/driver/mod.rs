@@ -92,6 +92,9 @@ impl NetworkDriver {
     /// Restores the state of an earlier process in the cluster: reserves the addresses again, and removes links without an
     /// endpoint. Failures are only logged, because the cluster repairs them later.
     async fn restore(&self) {
+        for sandbox in self.state.get().sandboxes() {
+            self.report_sandbox(sandbox).await;
+        }
         self.release_unused_addresses().await;
         let state = self.state.get();
         for addr in state.leases.values().map(|lease| lease.addr) {
@@ -179,6 +182,15 @@ impl NetworkDriver {
             _ => return Ok(static_response(method)),
         }))
     }
+}
+
+/// Returns the paths of the network namespaces that have an endpoint, according to the driver's state file. Blocks while it reads.
+///
+/// # Errors
+/// If the file exists but cannot be read.
+pub fn stored_sandboxes(state: impl Into<PathBuf>) -> Result<Vec<PathBuf>> {
+    let state = state::open(state.into())?.get();
+    Ok(state.sandboxes().into_iter().map(PathBuf::from).collect())
 }
 
 fn parse<Request: DeserializeOwned>(body: &[u8]) -> Result<Request> {

@@ -99,6 +99,22 @@ impl DriverState {
             .find(|other| other.overlaps(net))
     }
 
+    /// Returns the sandboxes that have an endpoint.
+    pub(super) fn sandboxes(&self) -> BTreeSet<&str> {
+        self.endpoints
+            .values()
+            .filter_map(|endpoint| endpoint.sandbox.as_deref())
+            .collect()
+    }
+
+    pub(super) fn addresses_in(&self, sandbox: &str) -> Vec<AppAddr> {
+        let joined = self
+            .endpoints
+            .values()
+            .filter(|endpoint| endpoint.sandbox.as_deref() == Some(sandbox));
+        joined.map(|endpoint| endpoint.addr).collect()
+    }
+
     /// Whether another endpoint has already added the overlay routes to a container.
     pub(super) fn has_overlay_routes(&self, sandbox: &str, except: &EndpointId) -> bool {
         self.endpoints

@@ -137,6 +137,31 @@ fn reports_members_that_only_others_reach() {
 }
 
 #[test]
+fn members_do_not_flap_while_packets_pass_in_one_direction() {
+    let cannot_send = [(3, 1), (3, 2)];
+    let cannot_receive = [(1, 3), (2, 3)];
+    for (seed, cuts) in (0..8).zip([cannot_send, cannot_receive].into_iter().cycle()) {
+        let mut world = GossipWorld::connected(seed, 3);
+        let reaches = |world: &GossipWorld| {
+            [(1, 2), (2, 1), (1, 3), (2, 3), (3, 1), (3, 2)]
+                .map(|(at, of)| world.hosts[&at].members[&addr(of)].reachable)
+        };
+        world.run(secs(1));
+        for (from, to) in cuts {
+            world.cut_one_way(from, to);
+        }
+        world.run(secs(5));
+        for _ in 0..600 {
+            world.run(ms(50));
+            let expected = [true, true, false, false, false, false];
+            assert_eq!(reaches(&world), expected, "{cuts:?} at {:?}", world.now);
+        }
+        world.heal();
+        world.run_until(secs(2), "reachable", |world| reaches(world) == [true; 6]);
+    }
+}
+
+#[test]
 fn restarts_in_any_order_with_new_addresses_and_clocks() {
     for (seed, order) in [[1, 2, 3], [3, 2, 1], [2, 3, 1]].into_iter().enumerate() {
         let mut world = GossipWorld::with_joined(seed as u64, 3);

@@ -77,6 +77,7 @@ impl SimulatedNode {
         let paths = Paths::new(directory.path().into(), directory.path().into());
         let dns = ClusterDns::new(
             DnsConfig::default(),
+            false,
             Arc::new(NoRouter),
             Arc::new(host.runtime()),
             false,

@@ -18,6 +18,7 @@ fn to_listed_node(node: NodeStatus) -> ListedNode {
         drained: node.drained,
         version: node.version,
         endpoint: node.endpoint,
+        path_mtu: node.path_mtu,
         // Rounded to microseconds.
         rtt_ms: node
             .round_trip

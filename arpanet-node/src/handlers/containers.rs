@@ -26,9 +26,17 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
     let mut containers = cluster.runtime()?.list().await?;
     let mut health = cluster.health();
     for container in &mut containers {
+        let lost = cluster.lost_addresses(container);
+        container.problems.extend(lost.iter().map(|winner| {
+            format!(
+                "lost its address to {} on node {}",
+                winner.container, winner.node
+            )
+        }));
         // The specification has the addresses of the start, without later changes.
         container.spec.nets = Cluster::container_addresses(container)
             .into_iter()
+            .filter(|addr| lost.iter().all(|winner| winner.addr.ip() != addr.ip()))
             .map(NetRequest::Addr)
             .collect();
         // Values of environment variables can be secrets.

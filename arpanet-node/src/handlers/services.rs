@@ -32,10 +32,12 @@ pub(crate) fn to_listed_services(
         reason: failures
             .get(&instance.ip)
             .filter(|_| {
-                instance.node == cluster.local_node() && instance.health == Health::Critical
+                instance.node == cluster.local_node()
+                    && matches!(instance.health, Health::Starting | Health::Critical)
             })
             .map(ToString::to_string),
     };
+    instances.retain(Instance::is_service);
     instances.sort_by(|a, b| (&a.service, &a.id).cmp(&(&b.service, &b.id)));
     let groups = instances.chunk_by(|a, b| a.service == b.service);
     let services = groups.map(|instances| ListedService {

@@ -18,6 +18,8 @@ use crate::api_error::ApiResult;
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first packet can get lost while it establishes a connection.
 const PING_COUNT: usize = 2;
+/// Exceeds the MTU of all common links, so the kernel sends full-size fragments.
+const LARGE_PING_BYTES: u16 = 9_000;
 
 pub(crate) async fn diagnose_path(
     State(cluster): State<Cluster>,
@@ -91,11 +93,11 @@ async fn resolve_sender(
     let instances = cluster.instances().await?;
     let instance = instances
         .into_iter()
-        .find(|instance| instance.service.as_str() == text);
+        .find(|instance| instance.names().any(|name| name == text));
     instance.map(|instance| instance.ip).ok_or_else(|| {
         Error::new(
             ErrorKind::NotFound,
-            format!("{text} is not an address, node, service, or container of this host"),
+            format!("{text} is not an address, node, service, or container of this host in an arpanet network"),
         )
         .with_hint("arpanet2 ps, arpanet2 nodes and arpanet2 services list them")
     })
@@ -111,7 +113,7 @@ async fn resolve_receiver(
     let instances = cluster.instances().await?;
     let is_service = instances
         .iter()
-        .any(|instance| instance.service.as_str() == text);
+        .any(|instance| instance.names().any(|name| name == text));
     if !is_service && let Some(ip) = resolve_address(cluster, snapshot, text).await? {
         return Ok((Vec::new(), Some(ip)));
     }
@@ -154,15 +156,20 @@ async fn probe(
             return skipped(reason, "run the agent as root");
         }
     };
-    for _ in 0..PING_COUNT {
-        if let Some(time) = pinger.ping(to, PING_TIMEOUT).await {
-            let milliseconds = time.as_secs_f64() * 1_000.0;
-            let mut finding = format!("{to} replied in {milliseconds:.2} ms");
-            if is_blocked {
-                finding.push_str(", although an earlier step fails");
-            }
-            return TraceStep::passes(TraceStage::Probe, finding);
+    if let Some(time) = ping(&pinger, to, 0).await {
+        if ping(&pinger, to, LARGE_PING_BYTES).await.is_none() {
+            return TraceStep::stops(
+                TraceStage::Probe,
+                format!("{to} replies to small packets, but full-size packets are lost"),
+                "the path between the hosts has a smaller MTU than their links; the nodes adapt to it, so try again in a minute",
+            );
         }
+        let milliseconds = time.as_secs_f64() * 1_000.0;
+        let mut finding = format!("{to} replied in {milliseconds:.2} ms");
+        if is_blocked {
+            finding.push_str(", although an earlier step fails");
+        }
+        return TraceStep::passes(TraceStage::Probe, finding);
     }
     let seconds = PING_TIMEOUT.as_secs() * 2;
     let hint = if is_blocked {
@@ -175,4 +182,13 @@ async fn probe(
         format!("{to} did not reply within {seconds} s"),
         hint,
     )
+}
+
+async fn ping(pinger: &Pinger, to: Ipv4Addr, size: u16) -> Option<Duration> {
+    for _ in 0..PING_COUNT {
+        if let Some(time) = pinger.ping_with_size(to, size, PING_TIMEOUT).await {
+            return Some(time);
+        }
+    }
+    None
 }

@@ -12,17 +12,14 @@ use serde_json::{Map, Value};
 use similar::TextDiff;
 
 const DNS: &str = "dns";
-const SEARCH: &str = "dns-search";
 const LIVE_RESTORE: &str = "live-restore";
-const KEYS: [&str; 3] = [DNS, SEARCH, LIVE_RESTORE];
+const KEYS: [&str; 2] = [DNS, LIVE_RESTORE];
 
 /// The settings to add.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DaemonSettings {
     /// The DNS server of the cluster on Docker's bridge.
     pub(super) dns: Ipv4Addr,
-    /// The search domain, such as `service.consul`.
-    pub(super) search: String,
 }
 
 /// Adds the settings to a file. Returns `None` if it has them already. `text` is `None` for a missing file.
@@ -37,20 +34,6 @@ pub(super) fn merge(
     let before = read(path, text.unwrap_or("{}"))?;
     let mut after = before.clone();
     after.insert(DNS.to_owned(), vec![wanted.dns.to_string()].into());
-    let mut search = match before.get(SEARCH) {
-        None => Vec::new(),
-        Some(Value::Array(search)) => search.clone(),
-        Some(other) => {
-            return Err(invalid_file(
-                path,
-                &format!("has {other} instead of a list for {SEARCH}"),
-            ));
-        }
-    };
-    if !search.contains(&wanted.search.as_str().into()) {
-        search.push(wanted.search.as_str().into());
-    }
-    after.insert(SEARCH.to_owned(), search.into());
     after.insert(LIVE_RESTORE.to_owned(), true.into());
     match after == before {
         true => Ok(None),
@@ -158,7 +141,6 @@ pub(super) mod tests {
     pub(crate) fn settings() -> DaemonSettings {
         DaemonSettings {
             dns: "172.17.0.1".parse().unwrap(),
-            search: "service.consul".to_owned(),
         }
     }
 
@@ -177,8 +159,7 @@ pub(super) mod tests {
             r#"{
     "storage-driver": "overlay2",
     "dns-search": [
-        "lan",
-        "service.consul"
+        "lan"
     ],
     "future": {
         "b": 1,
@@ -231,7 +212,7 @@ pub(super) mod tests {
                 .contains("daemon.json is not valid JSON, at line 3"),
             "{error}"
         );
-        for invalid in ["[]", "{\"dns-search\": \"lan\"}"] {
+        for invalid in ["[]", "null"] {
             assert_eq!(
                 merge(path(), Some(invalid), &settings())
                     .unwrap_err()
@@ -246,7 +227,7 @@ pub(super) mod tests {
         let line = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(
             keys_on_command_line(&line("dockerd -H fd:// --dns=1.1.1.1 --dns-search lan")),
-            [DNS, SEARCH]
+            [DNS]
         );
         assert!(
             keys_on_command_line(&line("dockerd -H fd:// --dns-opt x --live-restored")).is_empty()

@@ -61,11 +61,7 @@ pub(super) async fn plan(context: &CommandContext, root: &Path) -> Result<Daemon
         )
         .with_hint("start dockerd without --bridge none")
     })?;
-    let domain = context.config.domain.as_deref().unwrap_or("consul");
-    let settings = DaemonSettings {
-        dns,
-        search: format!("service.{domain}"),
-    };
+    let settings = DaemonSettings { dns };
     plan_with(root, &settings, info.in_swarm)
 }
 

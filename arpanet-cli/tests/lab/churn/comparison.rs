@@ -83,6 +83,12 @@ pub(super) fn differences(containers: &[ContainerConfig], views: &[HostView]) ->
     }
     let names = containers.iter().flat_map(dns_names);
     let expected_dns = expected_answers(names, &expected_catalog);
+    // Names of containers are only in DNS.
+    expected_catalog.retain(|entry| {
+        containers
+            .iter()
+            .any(|container| container.service == entry.service)
+    });
     for (view, host) in views.iter().zip(HOSTS) {
         lines.extend(compare(host, "catalog", &expected_catalog, &view.catalog));
         for (name, expected) in &expected_dns {
@@ -123,12 +129,13 @@ mod tests {
             });
         let ips = ["10.1.0.5", "10.1.0.6"].map(|ip| ip.parse::<Ipv4Addr>().unwrap());
         let services = [("web", 0), ("web", 1), ("alias-b", 1), ("b", 1)];
-        let catalog: BTreeSet<CatalogEntry> = services
+        let mut catalog: BTreeSet<CatalogEntry> = services
             .map(|(service, host)| {
                 CatalogEntry::passing(service, &containers[host].name, ips[host], NODES[host])
             })
             .into();
         let dns = expected_answers([], &catalog);
+        catalog.retain(|entry| entry.service == "web");
         let views = containers.iter().zip(ips).map(|(container, ip)| {
             let docker_ip = container.uses_driver.then_some(ip);
             let address = (container.name.clone(), ip);

@@ -13,4 +13,4 @@ pub(super) use self::allocator::AllocatorState;
 pub use self::networks::NamedNetwork;
 pub(super) use self::networks::requested_net;
 pub(super) use self::overrides::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
-pub(super) use self::reservations::is_reservation_key;
+pub(super) use self::reservations::{is_reservation, is_reservation_key};

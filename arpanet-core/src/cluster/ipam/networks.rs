@@ -135,11 +135,7 @@ impl NodeView {
     }
 
     /// Returns an error that names a container of `network`, if any claim matches `is_user`.
-    pub(super) fn check_unused(
-        &self,
-        network: impl Display,
-        is_user: impl Fn(&Claim) -> bool,
-    ) -> Result<()> {
+    fn check_unused(&self, network: impl Display, is_user: impl Fn(&Claim) -> bool) -> Result<()> {
         let Some(claim) = self.records.claims().find(|claim| is_user(claim)) else {
             return Ok(());
         };
@@ -148,15 +144,15 @@ impl NodeView {
         Err(Error::new(ErrorKind::Conflict, message).with_hint("remove that container first"))
     }
 
-    /// Returns a /16 that overlaps no network in use.
-    pub(crate) fn find_free_network(&self) -> Result<AppNet> {
+    /// Returns a /16 that overlaps no network in use, and none in `taken`.
+    pub(crate) fn find_free_network(&self, taken: &[AppNet]) -> Result<AppNet> {
         let named = self.networks().into_iter().map(|network| network.net);
         let used: Vec<AppNet> = named.chain(self.records.claimed_nets()).collect();
         // Skips 10.0.0.0/16, which many hosts use for their own network.
         let blocks = OVERLAY.subnets(16).into_iter().flatten().skip(1);
         blocks
             .filter_map(|cidr| AppNet::new(cidr).ok())
-            .find(|net| used.iter().all(|used| !used.overlaps(*net)))
+            .find(|net| used.iter().chain(taken).all(|used| !used.overlaps(*net)))
             .ok_or_else(|| {
                 let message = "all /16 networks of the application range are in use";
                 Error::new(ErrorKind::Exhausted, message)
@@ -195,7 +191,7 @@ impl Cluster {
             }
             let net = match net {
                 Some(net) => net,
-                None => view.find_free_network()?,
+                None => view.find_free_network(&[])?,
             };
             if let Some(other) = networks.iter().find(|network| network.net == net) {
                 return Err(Error::new(

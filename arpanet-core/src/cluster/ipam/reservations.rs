@@ -16,9 +16,9 @@ use crate::{AppAddr, AppNet, Claim, ContainerName, Error, NodeAddr, Result};
 /// The container name in claims for reserved addresses.
 const RESERVATION_NAME: &str = "reserved";
 
-/// Whether a claim is a reservation of the local node.
-fn is_reservation(local_node: NodeAddr, claim: &Claim) -> bool {
-    claim.node == local_node && claim.container.as_str() == RESERVATION_NAME
+/// Whether a claim is a reservation of this node.
+pub(crate) fn is_reservation(node: NodeAddr, claim: &Claim) -> bool {
+    claim.node == node && claim.container.as_str() == RESERVATION_NAME
 }
 
 /// Whether a record key belongs to a reservation.
@@ -94,7 +94,7 @@ impl Cluster {
     /// it over. If this node has reserved the address already, nothing changes.
     ///
     /// # Errors
-    /// - [`Conflict`](crate::ErrorKind::Conflict) if a container has the address, or the network overlaps another one
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if another node has the address, or the network overlaps another one
     /// - [`Exhausted`](crate::ErrorKind::Exhausted) if the network has no free address
     /// - errors of discovery and of the store
     ///
@@ -154,21 +154,12 @@ impl Cluster {
         node.release_address(addr).await
     }
 
-    /// Returns a /16 that overlaps no network in use.
+    /// Returns a /16 that overlaps no network in use, and none in `taken`.
     ///
     /// # Errors
     /// [`Exhausted`](crate::ErrorKind::Exhausted) if there is none.
-    pub fn find_free_network(&self) -> Result<AppNet> {
-        self.node.view().find_free_network()
-    }
-
-    /// Checks that no other node has a container in the network.
-    ///
-    /// # Errors
-    /// [`Conflict`](crate::ErrorKind::Conflict) with the name of such a container.
-    pub fn check_unused_by_other_nodes(&self, net: AppNet) -> Result<()> {
-        let is_user = |claim: &Claim| claim.node != self.node.addr && net.contains(claim.addr.ip());
-        self.node.view().check_unused(net, is_user)
+    pub fn find_free_network(&self, taken: &[AppNet]) -> Result<AppNet> {
+        self.node.view().find_free_network(taken)
     }
 
     /// Checks that a network does not overlap a different one that has a name or a container.
@@ -192,17 +183,10 @@ impl NodeView {
         local_node: NodeAddr,
         request: &NetRequest,
     ) -> Result<AppAddr> {
-        // A local container has the address already. Before the runtime has listed the containers, the claim is sufficient.
+        // An engine requests the address again when it restarts a container. The claim of the previous run can still exist.
         if let NetRequest::Addr(addr) = request
             && let Some(holder) = self.records.holder(addr.ip())
-            && holder.node == local_node
-            && (!self.containers_known
-                || self
-                    .containers
-                    .get(&holder.container)
-                    .is_some_and(|container| {
-                        Cluster::container_addresses(container).contains(addr)
-                    }))
+            && (holder.node, holder.addr) == (local_node, *addr)
         {
             return Ok(*addr);
         }

@@ -143,7 +143,7 @@ mod tests {
         let instances = [
             instance("0.2:w1:10.1.0.5", "10.1.0.5", Health::Critical),
             instance("0.2:w1:10.1.0.5:shop", "10.1.0.5", Health::Passing),
-            instance("0.2:10.1.0.5:web", "10.1.0.5", Health::Passing),
+            instance("0.2:w1:10.1.0.5:svc", "10.1.0.5", Health::Passing),
             // Instances of another container, another address and another node, a manually registered one, and a suspended
             // one.
             instance("0.2:w2:10.1.0.6", "10.1.0.6", Health::Passing),
@@ -161,9 +161,9 @@ mod tests {
         assert_eq!(
             adopted,
             [
-                "0.2:10.1.0.5:web",
                 "0.2:w1:10.1.0.5",
-                "0.2:w1:10.1.0.5:shop"
+                "0.2:w1:10.1.0.5:shop",
+                "0.2:w1:10.1.0.5:svc"
             ]
         );
     }

@@ -8,9 +8,12 @@ use crate::cluster::ipam::{ADDRESSES_LABEL, effective_addresses};
 use crate::cluster::node_view::NodeView;
 use crate::cluster::record;
 use crate::discovery::{Health, Instance};
+use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace};
-use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest, PullPolicy};
-use crate::{Claim, ContainerName, InstanceId, NodeAddr};
+use crate::runtime::{
+    Container, ContainerSpec, ContainerState, EngineHealth, NetRequest, PullPolicy,
+};
+use crate::{Claim, ContainerName, HostName, InstanceId, NodeAddr};
 
 /// The label that stores the logical time of a container's claims.
 pub(crate) const LOGICAL_TIME_LABEL: &str = "arpanet.logical-time";
@@ -35,47 +38,84 @@ impl DesiredContainer {
         claimed.chain(self.plugin.map(AttachAddr::Plugin))
     }
 
-    /// Adds the instances at an address: one for the service and one for each alias.
+    /// Adds the instances at an address: one for the service, and up to two for the names of the container.
     fn add_instances(
         &mut self,
         local_node: NodeAddr,
         container: &Container,
         addr: AttachAddr,
-        health: Health,
+        health: InstanceHealth,
     ) {
         let (ip, net) = match addr {
             AttachAddr::Application(addr) => (addr.ip(), addr.net()),
             AttachAddr::Plugin(block) => (local_node.plugin(block), None),
         };
-        let spec = &container.spec;
-        let service = spec.service.as_ref();
-        let port = service.map_or(0, |service| service.port);
-        let names = container.names_by_ip.get(&ip).into_iter().flatten();
-        let names = names.filter(|name| !spec.aliases.contains(name));
-        let aliases = spec.aliases.iter().chain(names);
-        let aliases = aliases.filter(|alias| service.is_none_or(|service| service.name != **alias));
-        let service_name = service.map(|service| (&service.name, None));
-        for (name, alias) in service_name
-            .into_iter()
-            .chain(aliases.map(|alias| (alias, Some(alias))))
-        {
-            let id = match alias {
-                None => format!("{local_node}:{}:{ip}", container.name),
-                Some(alias) => format!("{local_node}:{}:{ip}:{alias}", container.name),
-            };
-            // The full id exceeds the length limit only if both names are long. The address is unique on its node.
-            let id = id
+        // The longest container name leaves room for a suffix of four characters.
+        let instance = |suffix: &str, service, port| {
+            let id = format!("{local_node}:{}:{ip}{suffix}", container.name)
                 .parse()
-                .or_else(|_| format!("{local_node}:{ip}:{name}").parse());
-            let Ok(id) = id else { continue };
-            let id: InstanceId = id;
-            let tags = service.filter(|_| alias.is_none()).into_iter();
-            let instance = Instance::new(id.clone(), name.clone(), ip, port, local_node)
-                .in_net(net)
-                .network_scoped(alias.is_some())
-                .tagged(tags.flat_map(|service| service.tags.iter().cloned()))
-                .health(health);
-            self.instances.insert(id, instance);
+                .ok()?;
+            Some(Instance::new(id, service, ip, port, local_node).in_net(net))
+        };
+        let with_aliases = |suffix, aliases: Vec<HostName>, health| {
+            let placeholder = format!("arpanet-aliases-{local_node}").replace('.', "-");
+            let instance = instance(suffix, placeholder.parse().ok()?, 0)?;
+            (!aliases.is_empty()).then(|| instance.aliases(aliases).health(health))
+        };
+        let service = container.spec.service.as_ref();
+        let engine_names = container
+            .names_by_ip
+            .get(&ip)
+            .into_iter()
+            .flatten()
+            .cloned();
+        let names = engine_names.chain(container.spec.aliases.iter().cloned().map(HostName::from));
+        // An alias that equals the service's name has the service's health. Otherwise it would defeat the health checks.
+        let (service_alias, aliases) = names.partition(|name| {
+            service.is_some_and(|service| service.name.as_str() == name.as_str())
+        });
+        let instances = [
+            service.and_then(|service| {
+                let instance = instance("", service.name.clone(), service.port)?;
+                Some(
+                    instance
+                        .tagged(service.tags.iter().cloned())
+                        .health(health.service),
+                )
+            }),
+            with_aliases(":dns", aliases, health.aliases),
+            with_aliases(":svc", service_alias, health.service),
+        ];
+        for instance in instances.into_iter().flatten() {
+            self.instances.insert(instance.id.clone(), instance);
+        }
+    }
+}
+
+/// The health of the instances of a container.
+#[derive(Clone, Copy)]
+struct InstanceHealth {
+    service: Health,
+    /// Independent of health checks, as in Docker.
+    aliases: Health,
+}
+
+impl InstanceHealth {
+    fn of(view: &NodeView, local_node: NodeAddr, container: &Container) -> Self {
+        if view.is_drained(local_node) || container.health == Some(EngineHealth::Paused) {
+            return Self {
+                service: Health::Critical,
+                aliases: Health::Critical,
+            };
+        }
+        let service = match view.health(container) {
+            None | Some(ContainerHealth::Passing) => Health::Passing,
+            Some(ContainerHealth::Starting { .. }) => Health::Starting,
+            Some(ContainerHealth::Failing { .. }) => Health::Critical,
+        };
+        Self {
+            service,
+            aliases: Health::Passing,
         }
     }
 }
@@ -87,11 +127,11 @@ pub(crate) fn is_instance_of(
     ip: Ipv4Addr,
     instance: &Instance,
 ) -> bool {
-    let id = instance.id.as_str();
-    let suffix = id.strip_prefix(&format!("{local_node}:{container}:{ip}"));
-    instance.ip == ip
-        && (suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
-            || *id == format!("{local_node}:{ip}:{}", instance.service))
+    let suffix = instance
+        .id
+        .as_str()
+        .strip_prefix(&format!("{local_node}:{container}:{ip}"));
+    instance.ip == ip && suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
 /// Returns the desired state of all containers that have not exited.
@@ -110,10 +150,7 @@ pub(crate) fn desired_containers(view: &NodeView, local_node: NodeAddr) -> Vec<D
                 plugin: container.spec.plugin,
                 instances: BTreeMap::new(),
             };
-            let health = match view.should_receive_traffic(local_node, container) {
-                true => Health::Passing,
-                false => Health::Critical,
-            };
+            let health = InstanceHealth::of(view, local_node, container);
             let label_time = container
                 .spec
                 .labels

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::{EngineClient, QUERY_TIMEOUT};
 use crate::driver::DRIVER_NAME;
 use crate::error::if_found;
+use crate::spec::SHORT_ID_LENGTH;
 
 /// The settings of a network that are the same on all engines, except for its subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +130,19 @@ impl EngineNetworks {
                 .extend(containers.filter_map(|container| container.endpoint_id?.parse().ok()));
         }
         Ok(endpoints)
+    }
+
+    /// Whether a container is in a network. Unlike the engine, this counts stopped containers, too.
+    pub(super) async fn is_in_use(&self, network: &ExistingNetwork) -> Result<bool> {
+        let containers = self.0.list_containers().await?.into_iter();
+        let mut endpoints = containers
+            .filter_map(|container| container.network_settings?.networks)
+            .flatten();
+        // Until its first start, a container has only the name or id that its creator has used.
+        Ok(endpoints.any(|(name, _)| {
+            name == network.spec.name
+                || (name.len() >= SHORT_ID_LENGTH && network.id.starts_with(&name))
+        }))
     }
 
     pub(super) async fn create(&self, net: AppNet, spec: &NetworkSpec) -> Result<()> {

@@ -1,4 +1,7 @@
-//! Synchronizes networks between engines: a network that is created or removed on one engine is created or removed on all.
+//! Synchronizes networks between engines.
+//!
+//! A network that is created on one engine is created on all. After its removal on one engine, each other engine retains it only while
+//! it has containers in it.
 
 mod engine_networks;
 mod revision;
@@ -21,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(super) use self::engine_networks::EngineNetworks;
 pub use self::engine_networks::remove_networks;
 use self::engine_networks::{ExistingNetwork, NetworkSpec};
-use self::revision::{NetworkRevision, RECORD_PREFIX};
+use self::revision::{DockerNetworkRecord, NetworkRevision, RECORD_PREFIX};
 use super::NetworkDriver;
 use super::state::write_json;
 
@@ -34,6 +37,8 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a network can be missing on the engine before it counts as lost. When a user removes a network, the engine hides it
 /// before it informs the driver.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a retained network outlives its last container, so that a client can replace the container.
+const RETENTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Synchronizes the networks of this engine with those of the cluster. Dropping it ends the synchronization.
 #[derive(Debug)]
@@ -61,8 +66,20 @@ struct EngineSyncState {
     pending: BTreeMap<AppNet, Instant>,
     /// Networks that this engine has created and not removed, but does not list.
     missing: BTreeMap<AppNet, Instant>,
-    /// Revisions that this node has published.
-    published: BTreeMap<AppNet, NetworkRevision>,
+    /// Removed networks that this engine keeps for its containers.
+    retained: BTreeMap<AppNet, RetainedNetwork>,
+    /// The names of removed networks that other engines keep.
+    retained_elsewhere: BTreeMap<AppNet, String>,
+    /// The network that the synchronization is removing from this engine.
+    removing: Option<AppNet>,
+    /// Records that this node has published.
+    published: BTreeMap<AppNet, DockerNetworkRecord>,
+}
+
+#[derive(Debug)]
+struct RetainedNetwork {
+    name: String,
+    unused_since: Option<Instant>,
 }
 
 impl NetworkSync {
@@ -112,30 +129,40 @@ impl NetworkSync {
         self.context.wake.notify_one();
     }
 
-    /// Whether a network exists in the cluster, as far as this node knows.
-    #[must_use]
-    pub fn contains(&self, net: AppNet) -> bool {
-        let revisions = self.context.revisions.get();
-        let revision = revisions.get(&net);
-        revision.is_some_and(|revision| revision.spec.is_some())
-    }
-
-    /// Returns the subnets and names of all networks in the cluster.
+    /// Returns the subnets and names of all networks in the cluster, including removed ones that an engine retains.
     #[must_use]
     pub fn networks(&self) -> Vec<(AppNet, String)> {
-        let revisions = self.context.revisions.get();
-        revisions
-            .iter()
-            .filter_map(|(net, revision)| Some((*net, revision.spec.as_ref()?.name.clone())))
-            .collect()
+        let (state, revisions) = (self.context.engine_state(), self.context.revisions.get());
+        let mut networks = state.retained_elsewhere.clone();
+        networks.extend(
+            state
+                .retained
+                .iter()
+                .map(|(net, network)| (*net, network.name.clone())),
+        );
+        networks.extend(
+            revisions
+                .iter()
+                .filter_map(|(net, revision)| Some((*net, revision.spec.as_ref()?.name.clone()))),
+        );
+        networks.into_iter().collect()
     }
 
-    /// Removes a network from all engines, because a user has removed it from this one. A second call has no effect.
+    /// Reports that a user has removed a network from this engine. Other engines remove it when they have no containers in it.
+    /// A second call has no effect.
     ///
     /// # Errors
     /// If the change cannot be stored.
     pub async fn remove_network(&self, net: AppNet) -> Result<()> {
-        self.context.engine_state().pending.remove(&net);
+        {
+            let mut state = self.context.engine_state();
+            // The cluster knows this removal already, and another host may have created the network again by now.
+            if state.removing == Some(net) || state.retained.remove(&net).is_some() {
+                self.context.wake.notify_one();
+                return Ok(());
+            }
+            state.pending.remove(&net);
+        }
         let removed = self.context.revisions.change(|revisions| {
             if let Some(revision) = revisions.get_mut(&net)
                 && revision.spec.is_some()
@@ -214,16 +241,66 @@ impl SyncContext {
         for (net, revision) in &*revisions {
             let on_engine = existing.iter().find(|existing| existing.net == *net);
             match (&revision.spec, on_engine) {
+                (Some(spec), None) if existing.iter().any(|other| other.spec.name == spec.name) => {
+                    let message = format!(
+                        "cannot create the network {} for {net}: this engine has that name for another subnet",
+                        spec.name
+                    );
+                    results.push(Err(Error::new(ErrorKind::Conflict, message)));
+                }
                 (Some(spec), None) => results.push(self.create_network(*net, spec).await),
-                (None, Some(existing)) if !self.engine_state().pending.contains_key(net) => {
-                    tracing::info!(%net, name = existing.spec.name, "removing the network from this engine");
-                    results.push(self.engine.remove(&existing.id).await);
+                (_, Some(existing))
+                    if revision.replaces(&existing.spec.name)
+                        && !self.engine_state().pending.contains_key(net) =>
+                {
+                    results.push(self.remove_if_unused(existing).await);
                 }
                 _ => {}
             }
         }
+        self.engine_state().retained.retain(|net, retained| {
+            revisions
+                .get(net)
+                .is_some_and(|revision| revision.replaces(&retained.name))
+                && existing.iter().any(|network| network.net == *net)
+        });
+        self.publish_revisions().await?;
         results.into_iter().collect::<Result<()>>()?;
         Ok(is_complete)
+    }
+
+    /// Removes a network that a user has removed on another engine, unless containers of this engine need it.
+    async fn remove_if_unused(&self, network: &ExistingNetwork) -> Result<()> {
+        let (net, name) = (network.net, network.spec.name.clone());
+        let is_in_use = self.engine.is_in_use(network).await?;
+        {
+            let mut state = self.engine_state();
+            if is_in_use {
+                state.retained.insert(
+                    net,
+                    RetainedNetwork {
+                        name,
+                        unused_since: None,
+                    },
+                );
+                return Ok(());
+            }
+            if let Some(retained) = state.retained.get_mut(&net)
+                && retained
+                    .unused_since
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    < RETENTION_GRACE_PERIOD
+            {
+                return Ok(());
+            }
+            state.retained.remove(&net);
+            state.removing = Some(net);
+        }
+        tracing::info!(%net, name, "removing the network from this engine");
+        let result = self.engine.remove(&network.id).await;
+        self.engine_state().removing = None;
+        result
     }
 
     fn driver(&self) -> Option<Arc<NetworkDriver>> {
@@ -249,13 +326,17 @@ impl SyncContext {
 
     /// Adopts newer revisions of other nodes.
     async fn merge_remote_revisions(&self, records: &NetworkRecords) -> Result<()> {
-        let received: Vec<(AppNet, NodeAddr, NetworkRevision)> = records
+        let received: Vec<(AppNet, NodeAddr, DockerNetworkRecord)> = records
             .iter()
             .filter(|((node, _), _)| *node != self.local_node)
             .filter_map(|((node, key), record)| {
-                let revision = serde_json::from_slice(&record.value).ok()?;
-                Some((revision::parse_record_key(key)?, *node, revision))
+                let record = serde_json::from_slice(&record.value).ok()?;
+                Some((revision::parse_record_key(key)?, *node, record))
             })
+            .collect();
+        self.engine_state().retained_elsewhere = received
+            .iter()
+            .filter_map(|(net, _, record)| Some((*net, record.retained_as.clone()?)))
             .collect();
         let merged = self.revisions.change(|revisions| {
             let local = revisions
@@ -263,7 +344,7 @@ impl SyncContext {
                 .map(|(net, revision)| (*net, self.local_node, revision));
             let remote = received
                 .iter()
-                .map(|(net, node, revision)| (*net, *node, revision));
+                .map(|(net, node, record)| (*net, *node, &record.revision));
             *revisions = revision::latest_revisions(local.chain(remote));
         });
         merged.await
@@ -308,23 +389,33 @@ impl SyncContext {
 
     /// Publishes the latest revisions, unless this has happened already.
     async fn publish_revisions(&self) -> Result<()> {
-        let unpublished: Vec<(AppNet, NetworkRevision)> = {
+        let unpublished: Vec<(AppNet, DockerNetworkRecord)> = {
             let (state, revisions) = (self.engine_state(), self.revisions.get());
             revisions
                 .iter()
-                .filter(|(net, revision)| state.published.get(*net) != Some(*revision))
-                .map(|(net, revision)| (*net, revision.clone()))
+                .map(|(net, revision)| {
+                    let retained_as = state.retained.get(net).map(|network| network.name.clone());
+                    let revision = revision.clone();
+                    (
+                        *net,
+                        DockerNetworkRecord {
+                            revision,
+                            retained_as,
+                        },
+                    )
+                })
+                .filter(|(net, record)| state.published.get(net) != Some(record))
                 .collect()
         };
-        for (net, revision) in unpublished {
-            let value = serde_json::to_vec(&revision).map_err(|source| {
+        for (net, record) in unpublished {
+            let value = serde_json::to_vec(&record).map_err(|source| {
                 Error::new(ErrorKind::Internal, "a network cannot be serialized")
                     .with_source(source)
             })?;
             self.discovery
                 .publish(&revision::record_key(net), Bytes::from(value))
                 .await?;
-            self.engine_state().published.insert(net, revision);
+            self.engine_state().published.insert(net, record);
         }
         Ok(())
     }

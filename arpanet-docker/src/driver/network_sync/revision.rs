@@ -22,6 +22,26 @@ pub(super) struct NetworkRevision {
     pub(super) spec: Option<NetworkSpec>,
 }
 
+impl NetworkRevision {
+    /// Whether an engine's network with this name is obsolete: it was removed, and possibly created again with another name.
+    pub(super) fn replaces(&self, name: &str) -> bool {
+        // First revisions have different names if two hosts created the subnet at the same time.
+        self.spec
+            .as_ref()
+            .is_none_or(|spec| self.number > 1 && spec.name != name)
+    }
+}
+
+/// The record that a node publishes about a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DockerNetworkRecord {
+    #[serde(flatten)]
+    pub(super) revision: NetworkRevision,
+    /// The name of a removed network that the node's engine keeps for its containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) retained_as: Option<String>,
+}
+
 pub(super) fn record_key(net: AppNet) -> String {
     format!("{RECORD_PREFIX}{net}")
 }

@@ -1,0 +1,54 @@
+//! Unmodified clients of Docker and DNS, from Debian's packages. Containers mount the programs of this machine, so no registry is needed.
+
+mod compose;
+mod docker_py;
+mod names;
+mod service_lists;
+
+use std::path::Path;
+
+use arpanet_testkit::prerequisites;
+
+use crate::test_lab::TestLab;
+
+/// Options of `docker run` that make the programs of this machine available.
+const PROGRAMS: &str = "-v /usr:/usr:ro -v /lib:/lib:ro -v /lib64:/lib64:ro";
+
+/// Whether these programs are installed. If not, the caller must skip the test.
+fn has_clients(programs: &[&str]) -> bool {
+    programs
+        .iter()
+        .all(|program| prerequisites::is_available("clients", Path::new(program).exists(), program))
+}
+
+/// Starts a cluster with the network `shop`.
+fn shop_cluster(hosts: u8, programs: &[&str]) -> Option<TestLab> {
+    let lab = has_clients(programs).then(|| TestLab::start_with_docker(hosts))??;
+    lab.create_cluster();
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    Some(lab)
+}
+
+/// Starts a program of this machine in a container in `shop`. The container has `config` in the file `/config`.
+fn run_program(lab: &TestLab, host: &str, name: &str, config: &str, command: &str) {
+    lab.run_args(
+        host,
+        &[
+            "sh",
+            "-c",
+            &format!("printf %s \"$0\" > /run/{name}.config"),
+            config,
+        ],
+    );
+    let options = format!("--name {name} --network shop {PROGRAMS} -v /run/{name}.config:/config");
+    lab.docker(host, &format!("run -d {options} arpanet2-lab {command}"));
+}
+
+/// Fetches a URL from within a container. Returns the body, or the error.
+fn fetch(lab: &TestLab, host: &str, container: &str, url: &str) -> String {
+    let output = lab.try_docker(
+        host,
+        &format!("exec {container} /bin/timeout 5 /bin/wget -qO- {url}"),
+    );
+    output.out + &output.err
+}

@@ -1,0 +1,112 @@
+//! The DNS settings of this host, see resolv.conf(5).
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_dns::{DnsServer, SearchList};
+
+pub(crate) const DNS_PORT: u16 = 53;
+/// The files are polled, because programs replace them by renames, symbolic links and mounts.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct ResolvConf {
+    pub(crate) servers: Vec<IpAddr>,
+    search: Vec<String>,
+    ndots: Option<u8>,
+}
+
+impl ResolvConf {
+    /// Reads `/etc/resolv.conf`. A missing file counts as empty.
+    pub(crate) fn of_host() -> Self {
+        Self::parse(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+    }
+
+    /// Like [`of_host`](Self::of_host), but replaces the stub of systemd-resolved by its upstream servers, as Docker does.
+    pub(crate) fn for_containers() -> Self {
+        let mut config = Self::of_host();
+        if config.servers.iter().all(IpAddr::is_loopback)
+            && let Ok(text) = std::fs::read_to_string("/run/systemd/resolve/resolv.conf")
+        {
+            let resolved = Self::parse(&text);
+            config.servers = resolved.servers;
+            config.search.extend(resolved.search);
+        }
+        config
+    }
+
+    fn parse(text: &str) -> Self {
+        let mut config = Self::default();
+        for mut words in text.lines().map(str::split_whitespace) {
+            match words.next() {
+                Some("nameserver") => config
+                    .servers
+                    .extend(words.next().and_then(|ip| ip.parse::<IpAddr>().ok())),
+                Some("search" | "domain") => config.search.extend(words.map(str::to_owned)),
+                Some("options") => {
+                    let ndots =
+                        words.find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
+                    config.ndots = ndots.or(config.ndots);
+                }
+                _ => {}
+            }
+        }
+        config
+    }
+}
+
+/// Applies the host's settings to a DNS server at once, and returns the future that applies their changes.
+///
+/// Without `sets_upstreams`, the server keeps the upstream resolvers of its configuration.
+pub(crate) fn follow(server: Arc<DnsServer>, sets_upstreams: bool) -> impl Future<Output = ()> {
+    let mut applied = ResolvConf::default();
+    // Former domains stay in the list, because running containers still use them.
+    let mut search_list = SearchList::default();
+    let mut update = move || {
+        let config = ResolvConf::for_containers();
+        if config == applied {
+            return;
+        }
+        tracing::info!(servers = ?config.servers, search = ?config.search, "read the DNS settings of the host");
+        config
+            .search
+            .iter()
+            .for_each(|domain| search_list.add(domain));
+        search_list.is_searched_first |= config.ndots > Some(0);
+        server.set_search_list(search_list.clone());
+        if sets_upstreams {
+            server.set_upstreams(
+                config
+                    .servers
+                    .iter()
+                    .map(|ip| SocketAddr::new(*ip, DNS_PORT))
+                    .collect(),
+            );
+        }
+        applied = config;
+    };
+    update();
+    async move {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            update();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_only_valid_lines() {
+        let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\noptions edns0 ndots:2\n";
+        let expected = ResolvConf {
+            servers: ["192.168.8.1", "::1"].map(|ip| ip.parse().unwrap()).into(),
+            search: vec!["lan".to_owned(), "a.b".to_owned()],
+            ndots: Some(2),
+        };
+        assert_eq!(ResolvConf::parse(text), expected);
+    }
+}

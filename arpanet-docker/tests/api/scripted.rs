@@ -164,10 +164,11 @@ async fn asks_the_engine_for_the_driver_of_a_network() {
     let fixture = ScriptedEngineFixture::new();
     let head = "POST /containers/create HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json";
     let create = |body: &str| format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    for (network, server) in [
-        (r#"{"Name":"shop","Driver":"arpanet"}"#, "169.254.1.1"),
-        (r#"{"Name":"shop","Driver":"bridge"}"#, "172.17.0.1"),
-        (r#"{"message":"network shop not found"}"#, "172.17.0.1"),
+    let bridge_dns = r#","Dns":["172.17.0.1"]"#;
+    for (network, dns) in [
+        (r#"{"Name":"shop","Driver":"arpanet"}"#, ""),
+        (r#"{"Name":"shop","Driver":"bridge"}"#, bridge_dns),
+        (r#"{"message":"network shop not found"}"#, bridge_dns),
     ] {
         let request = create(r#"{"HostConfig":{"NetworkMode":"shop"}}"#);
         let _client = fixture.send(&request).await;
@@ -178,7 +179,7 @@ async fn asks_the_engine_for_the_driver_of_a_network() {
         let response = format!("HTTP/1.0 200 OK\r\n\r\n{network}");
         write(&mut network_request, &response).await;
         drop(network_request);
-        let body = format!(r#"{{"HostConfig":{{"NetworkMode":"shop","Dns":["{server}"]}}}}"#);
+        let body = format!(r#"{{"HostConfig":{{"NetworkMode":"shop"{dns}}}}}"#);
         expect_text(&mut create_request, &create(&body)).await;
     }
 }

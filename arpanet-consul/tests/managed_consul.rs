@@ -340,9 +340,17 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     for name in others {
         netlink.set_link_up(name, false).await.unwrap();
     }
-    wait_until("the others failed", || have_status(FAILED)).await;
-    for node in [1, 2] {
-        hosts[node].wait_for_status("node1", FAILED).await;
+    // Each agent must have lost both others. Autopilot can turn a failed server into one that has left.
+    for host in &hosts {
+        let is_alive = |name: &&str| host.serf_status(name) == Some(ALIVE);
+        let is_alone = || {
+            ["node1", "node2", "node3"]
+                .into_iter()
+                .filter(is_alive)
+                .count()
+                == 1
+        };
+        wait_until("the others failed", is_alone).await;
     }
     agents[0].rotate_key(&key).await.unwrap();
     agents[0].remove_key(&all[0].key, &key).await.unwrap();
@@ -350,7 +358,19 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     // Reconnect one node after the other: with the old key, both would find each other, and the server would update the
     // client.
     let first = [all[0].local_node.node.discovery()];
-    netlink.set_link_up("node2", true).await.unwrap();
+    let reconnect = async |name| {
+        // Consul also gossips to failed nodes. A packet with the new key can still wait for an ARP reply.
+        for host in &hosts {
+            let flush = || {
+                std::process::Command::new("ip")
+                    .args(["neigh", "flush", "all"])
+                    .status()
+            };
+            assert!(host.namespace.run(flush).unwrap().unwrap().success());
+        }
+        netlink.set_link_up(name, true).await.unwrap();
+    };
+    reconnect("node2").await;
     // The node has the old key, so the others can't decrypt its messages.
     assert!(agents[1].join(&first).await.is_err());
     // A server can rotate its own key without a restart.
@@ -358,7 +378,7 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     wait_for_rotation(&agents[1], &key).await;
     agents[1].join(&first).await.unwrap();
     assert_eq!(running_pid(&agents[1]), previous);
-    netlink.set_link_up("node3", true).await.unwrap();
+    reconnect("node3").await;
     assert!(agents[2].join(&first).await.is_err());
     // A client can't change keys, and no server responds to it.
     assert!(agents[2].rotate_key(&key).await.is_err());

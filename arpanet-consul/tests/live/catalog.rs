@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use arpanet_core::discovery::{Health, Instance, Selector};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Discovery, ErrorKind, InstanceId};
+use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
 
 use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for, wait_until};
@@ -233,8 +234,9 @@ async fn watches_more_services_than_consul_allows_connections() {
         let backend = Arc::clone(&backends[0]);
         async move { backend.register(instance).await.map(drop) }
     });
-    let registrations: Result<Vec<()>, _> = futures_util::future::try_join_all(registrations).await;
-    registrations.unwrap();
+    // The agent applies registrations one after the other, and the time in its queue counts against each timeout.
+    let registrations = futures_util::stream::iter(registrations).buffer_unordered(20);
+    registrations.try_collect::<()>().await.unwrap();
 
     let mut watch = backends[0].watch(Selector::All).await.unwrap();
     let Some(Change::Snapshot(set)) = watch.next().await else {

@@ -205,13 +205,15 @@ impl QueryHandler {
                     Some(response) if engine_has_name(&response) => break Some(response),
                     _ => *fallback,
                 },
-                ZoneLookup::Delegate { name, fallback } => match (
-                    self.query_delegate(&query, name, limit.transport).await,
-                    fallback,
-                ) {
-                    (Some(response), Some(fallback)) if is_nxdomain(&response) => *fallback,
-                    (response, _) => break response.and_then(|response| encode(response, limit)),
-                },
+                ZoneLookup::Delegate { name, fallback } => {
+                    let response = self.query_delegate(&query, name, limit.transport).await;
+                    match (response, fallback) {
+                        (Some(response), Some(fallback)) if is_nxdomain(&response) => *fallback,
+                        (response, _) => {
+                            break response.and_then(|response| encode(response, limit));
+                        }
+                    }
+                }
             };
         };
         let response = response.or_else(|| respond(LocalAnswer::Error(ResponseCode::ServFail)));

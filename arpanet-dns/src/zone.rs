@@ -51,6 +51,7 @@ pub(crate) enum LocalAnswer {
 }
 
 const NO_DATA: ZoneLookup = records(Vec::new());
+const SERVER_FAILURE: ZoneLookup = ZoneLookup::Local(LocalAnswer::Error(ResponseCode::ServFail));
 const NO_SUCH_NAME: ZoneLookup = ZoneLookup::Local(LocalAnswer::NoSuchName);
 
 /// The domain that this server answers for.
@@ -219,6 +220,7 @@ impl ZoneQuery<'_> {
             QueryName::Apex if index.bare_name(&labels.join("."), client).is_own_network() => {
                 self.dotted_name(&labels)
             }
+            // So can a link, or a container in one of the engine's own networks.
             QueryName::Apex
                 if question.query_type().is_ip_addr() && client.engine_names().is_some() =>
             {
@@ -301,22 +303,18 @@ impl ZoneQuery<'_> {
         }
         let mut originals = self.index.search_list.original_names(labels);
         originals
-            .find_map(|original| self.stop_search(original))
-            .unwrap_or_else(|| {
-                self.external(ZoneLookup::Local(LocalAnswer::Error(
-                    ResponseCode::ServFail,
-                )))
-            })
+            .find_map(|original| self.block_search_expansion(original))
+            .unwrap_or_else(|| self.external(SERVER_FAILURE))
     }
 
     /// Returns a negative answer if a container's resolver may have appended a search domain to `original`, a name of the cluster.
     ///
     /// A resolver that has found an address of `api` ends its search. A query for `api.example.com` is then intended, and is forwarded.
-    fn stop_search(&self, original: &[&str]) -> Option<ZoneLookup> {
+    fn block_search_expansion(&self, original: &[&str]) -> Option<ZoneLookup> {
         let Self { index, client, .. } = *self;
         let networks = index.networks_of_client(client)?;
         let bare = index.bare_name(&original.join("."), client);
-        let was_found = match self.zone.domain.parse_name(original) {
+        let original_resolves_first = match self.zone.domain.parse_name(original) {
             QueryName::SingleLabel(name) if bare.is_known() => match client {
                 DnsClient::Container(_) => !bare.is_empty() && !index.search_list.is_searched_first,
                 // The first search domain of attached containers is `service.DOMAIN`.
@@ -335,14 +333,14 @@ impl ZoneQuery<'_> {
             }
             _ => return None,
         };
-        match was_found {
+        match original_resolves_first {
             false => Some(NO_SUCH_NAME),
             // The cluster has no IPv6 addresses, and glibc continues its search after NODATA.
             true => (self.question.query_type() == RecordType::AAAA).then_some(NO_DATA),
         }
     }
 
-    /// Forwards a name that does not belong to the cluster.
+    /// Forwards a name that does not belong to the cluster. `without_upstreams` is the answer if the host has no DNS servers.
     fn external(&self, without_upstreams: ZoneLookup) -> ZoneLookup {
         let upstream = match self.zone.has_upstreams() {
             true => ZoneLookup::Upstream,

@@ -18,6 +18,8 @@ use arpanet_netlink::nftables::Statement::{
 use arpanet_netlink::nftables::{Hook, OwnedTable, Table};
 use arpanet_router::{HOST_LINK, PUBLISHED_PORT_MARK};
 
+use crate::overlay::WEAVE_BRIDGE;
+
 const TABLE_NAME: &str = "arpanet2-ports";
 /// Standard priorities of nft(8).
 const RAW: i32 = -300;
@@ -26,7 +28,7 @@ const SRCNAT: i32 = 100;
 const SYSTEM_ADDRESSES: RangeInclusive<Ipv4Addr> =
     Ipv4Addr::new(10, 241, 0, 0)..=Ipv4Addr::new(10, 255, 255, 255);
 /// The links on which packets from system addresses can arrive.
-const OVERLAY_LINKS: [&str; 3] = ["lo", HOST_LINK, "weave"];
+const OVERLAY_LINKS: [&str; 3] = ["lo", HOST_LINK, WEAVE_BRIDGE];
 
 /// Installs the tables of the host and the router. The kernel removes them when the result is dropped or the process ends.
 pub(crate) fn install(node: NodeAddr, router: &Namespace) -> Result<[OwnedTable; 2]> {

@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fmt::Display;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,7 +13,7 @@ use crate::addr::OVERLAY;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, record};
 use crate::runtime::NetRequest;
-use crate::{AppNet, Claim, Error, ErrorKind, Result, ServiceName};
+use crate::{AppNet, Error, ErrorKind, Result, ServiceName};
 
 /// Removed networks to remember. If more are removed while a node is away, that node can restore an older one.
 const MAX_REMOVED: usize = 500;
@@ -134,13 +133,17 @@ impl NodeView {
         }
     }
 
-    /// Returns an error that names a container of `network`, if any claim matches `is_user`.
-    fn check_unused(&self, network: impl Display, is_user: impl Fn(&Claim) -> bool) -> Result<()> {
-        let Some(claim) = self.records.claims().find(|claim| is_user(claim)) else {
+    /// Fails if a container uses the network. The error names the container.
+    fn check_unused(&self, name: &ServiceName, net: AppNet) -> Result<()> {
+        let Some(claim) = self
+            .records
+            .claims()
+            .find(|claim| net.contains(claim.addr.ip()))
+        else {
             return Ok(());
         };
         let (container, node) = (&claim.container, claim.node);
-        let message = format!("the network {network} is used by {container} on node {node}");
+        let message = format!("the network {name} is used by {container} on node {node}");
         Err(Error::new(ErrorKind::Conflict, message).with_hint("remove that container first"))
     }
 
@@ -214,9 +217,7 @@ impl Cluster {
         let Some(net) = self.node.view().find_network(name) else {
             return Ok(());
         };
-        self.node
-            .view()
-            .check_unused(name, |claim| net.contains(claim.addr.ip()))?;
+        self.node.view().check_unused(name, net)?;
         self.publish_network(name, net, true).await
     }
 

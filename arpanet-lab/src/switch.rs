@@ -86,10 +86,11 @@ pub(crate) async fn readdress(
         .await?;
     let Some(host) = host else { return Ok(()) };
     let host_netlink = host.netlink()?;
-    set_address(&netlink, &host_netlink, name, new).await?;
+    // Must be first: the kernel deletes later addresses of a subnet together with its primary address.
     host_netlink
         .delete_address(HOST_LINK, Ipv4Net::new_assert(old, 24))
-        .await
+        .await?;
+    set_address(&netlink, &host_netlink, name, new).await
 }
 
 /// Updates links and rules, so that exactly the cuts and blocks of the state apply.

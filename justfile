@@ -22,7 +22,15 @@ deny:
     cargo deny check
 
 demo:
-    cargo run --release --bin arpanet2 -- demo
+    cargo run -p arpanet-cli -- demo
+
+# Builds static programs, tarballs, Debian packages, SBOMs and checksums into target/dist-files. See CONTRIBUTING.md.
+dist *ARCHITECTURES:
+    packaging/dist {{ARCHITECTURES}}
+
+# Runs the tests on machines with systemd. Needs root, mmdebstrap and systemd-container.
+test-systemd:
+    ARPANET_LIVE=root,systemd ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) cargo test -p arpanet-cli --test lab systemd::
 
 # Updates docs/reference/cli.md from the help texts.
 cli-reference:

@@ -76,7 +76,7 @@ impl System for Arpanet2 {
 
     fn remove_cluster(&self) -> Outcome<()> {
         let mut hosts = (1..=HOST_COUNT).rev();
-        hosts.try_for_each(|host| self.hosts.arpanet2(host, "reset").map(drop))
+        hosts.try_for_each(|host| self.hosts.arpanet2(host, "reset --yes").map(drop))
     }
 
     fn prepare(&self) -> Outcome<()> {

@@ -31,7 +31,7 @@ pub(crate) struct Cli {
 /// The commands. [`help`](crate::help) has their groups and examples.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Check this host, write its configuration, and install a systemd unit
+    /// Check this host, write its configuration, and enable the systemd service
     Setup(commands::setup::SetupArgs),
     /// Create a cluster with this host as its first node
     Boot(commands::start::BootArgs),
@@ -40,15 +40,22 @@ pub(crate) enum Command {
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
     /// Resume the node of this host, for example after a reboot
-    Start {
-        /// Stay in the foreground
-        #[arg(long)]
-        foreground: bool,
-    },
+    Start(commands::start::ResumeArgs),
     /// Leave the cluster and keep the address of the node
     Stop,
     /// Leave the cluster and undo all changes to this host
-    Reset,
+    Reset {
+        /// Do not ask before running containers are disconnected
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Replace this program with another version, and restart the agent
+    ///
+    /// Containers keep running. If the node does not resume, the previous version is restored.
+    Upgrade {
+        /// The new program
+        file: PathBuf,
+    },
     /// Show this node and its cluster
     Status,
     /// Find problems of this host that affect a node
@@ -161,6 +168,9 @@ pub(crate) enum Command {
         #[arg(long)]
         foreground: bool,
     },
+    /// Move the processes that outlive the agent out of its systemd service
+    #[command(hide = true)]
+    DetachHelpers,
     /// Run the supervisor of a simulated host
     #[command(hide = true, disable_help_flag = true)]
     HostSupervisor(PassThroughArgs),

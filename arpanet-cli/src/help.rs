@@ -22,6 +22,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "server 0.2 0.1 192.168.8.120",
             "client 4.22 0.1 192.168.8.120",
             "start",
+            "start --peer 192.168.9.7",
             "stop",
             "reset",
         ],
@@ -67,6 +68,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Maintenance",
         &[
+            "upgrade ./arpanet2",
             "drain 0.2",
             "undrain 0.2",
             "forget 0.3",

@@ -2,30 +2,33 @@
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::Paths;
 use arpanet_node::agent_lock;
 use arpanet_node::created_files::CreatedFiles;
-use arpanet_node::files::create_dir;
+use arpanet_node::files::{create_dir, remove_file};
 use arpanet_node::start_protocol::{StartRequest, StartupEvent};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use indicatif::ProgressBar;
+use tokio::net::UnixListener;
 
+use crate::block_on;
 use crate::context::CommandContext;
 use crate::log_file::open_log;
 use crate::output::{print_message, spinner};
-use crate::systemd_unit;
+use crate::service::{AgentService, JOURNAL_HINT, UNIT_NAME};
 
 /// Environment variables that the agent inherits. Others can contain secrets of the user.
 const INHERITED_VARIABLES: [&str; 6] = ["PATH", "HOME", "LANG", "TZ", "TMPDIR", "RUST_BACKTRACE"];
 /// Locales, the dynamic linker, libfaketime (in tests), and arpanet2.
 const INHERITED_PREFIXES: [&str; 4] = ["LC_", "LD_", "FAKETIME", "ARPANET"];
 /// Inherited only by an agent in the foreground, which systemd can have started.
-const SYSTEMD_VARIABLES: [&str; 2] = ["JOURNAL_STREAM", "NOTIFY_SOCKET"];
+const SYSTEMD_VARIABLES: [&str; 3] = ["INVOCATION_ID", "JOURNAL_STREAM", "NOTIFY_SOCKET"];
 
 fn is_inherited(variable: &OsStr) -> bool {
     variable.to_str().is_some_and(|name| {
@@ -106,37 +109,19 @@ pub(crate) fn start_in_background(
         .stdin
         .take()
         .map_or(Ok(()), |mut stdin| request.write(&mut stdin));
-    let mut line = String::new();
-    let mut warnings = Vec::new();
-    if let Some(stdout) = agent.stdout.take() {
-        let mut events = BufReader::new(stdout);
-        while events.read_line(&mut line).map_err(launch_error)? > 0 {
-            match serde_json::from_str(&line) {
-                Ok(StartupEvent::Progress(step)) => {
-                    spinner.set_message(format!("{operation}: {step}"));
-                }
-                Ok(StartupEvent::Warning(warning)) => warnings.push(warning),
-                _ => break,
-            }
-            line.clear();
-        }
-    }
-    spinner.finish_and_clear();
-    for warning in warnings {
-        print_message(format!("warning: {warning}"));
-    }
-    match serde_json::from_str(&line) {
-        Ok(StartupEvent::Ready) if systemd_unit::manages_agent(context, Path::new("/")) => {
-            hand_over_to_systemd(agent)
-        }
-        Ok(StartupEvent::Ready) => Ok(()),
-        Ok(StartupEvent::Failed(report)) => {
+    match agent
+        .stdout
+        .take()
+        .and_then(|events| wait_for_result(events, &spinner))
+    {
+        Some(Ok(())) => Ok(()),
+        Some(Err(error)) => {
             // The agent holds its lock until it has ended.
             let _ = agent.wait();
             created_files.remove(&paths);
-            Err(report.into())
+            Err(error)
         }
-        Ok(StartupEvent::Progress(_) | StartupEvent::Warning(_)) | Err(_) => {
+        None => {
             let status = agent
                 .wait()
                 .map_or_else(|error| error.to_string(), |status| status.to_string());
@@ -151,17 +136,117 @@ pub(crate) fn start_in_background(
     }
 }
 
-/// Ends the agent without leaving the cluster, and lets systemd start one that resumes the node.
-fn hand_over_to_systemd(mut agent: Child) -> Result<()> {
-    let stopped = i32::try_from(agent.id())
-        .map_err(std::io::Error::other)
-        .and_then(|pid| kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(std::io::Error::from))
-        .and_then(|()| agent.wait());
-    stopped.map_err(|source| {
-        let message = "could not hand the agent over to systemd";
-        Error::new(ErrorKind::Internal, message).with_source(source)
+/// Installs and starts the service, and returns when its node can be used. `operation` is shown meanwhile.
+///
+/// # Errors
+/// The errors of the start. After a failed first start, no files remain. On a member, systemd keeps trying to resume the node.
+pub(crate) fn start_as_service(
+    context: &CommandContext,
+    service: AgentService,
+    request: &StartRequest,
+    operation: &str,
+) -> Result<()> {
+    let paths = context.paths();
+    let created_files = CreatedFiles::by_launcher(&paths);
+    drop(agent_lock::acquire(&paths)?);
+    let _start_lock = lock_starts(&paths)?;
+    let was_enabled = service.is_enabled();
+    let spinner = spinner(operation);
+    let start = || {
+        // The service may not be allowed to create it.
+        create_dir(paths.state_dir(), 0o700)?;
+        service.install()?;
+        service.stop()?;
+        let connection = block_on(connect_to_service(&paths));
+        remove_file(&paths.start_socket())?;
+        let mut connection = connection?;
+        request
+            .write(&mut connection)
+            .and_then(|()| connection.shutdown(Shutdown::Write))
+            .map_err(launch_error)?;
+        wait_for_result(connection, &spinner).unwrap_or_else(|| {
+            Err(Error::new(
+                ErrorKind::Internal,
+                "the agent ended before its node was up",
+            )
+            .with_hint(JOURNAL_HINT))
+        })
+    };
+    let result = start();
+    if result.is_err() && !paths.node_file().exists() {
+        let undone = if was_enabled {
+            service.stop()
+        } else {
+            service.uninstall()
+        };
+        if let Err(error) = undone {
+            print_message(format!("warning: {}", error.message_with_causes()));
+        }
+        created_files.remove(&paths);
+    }
+    result
+}
+
+/// Prevents two commands from using the start socket at once.
+fn lock_starts(paths: &Paths) -> Result<std::fs::File> {
+    let directory = std::fs::File::open(paths.run_dir()).map_err(launch_error)?;
+    directory.try_lock().map_err(|_| {
+        Error::new(
+            ErrorKind::AlreadyExists,
+            "another command is starting the agent",
+        )
+        .with_hint("wait until it has finished")
     })?;
-    systemd_unit::systemctl(&["start", systemd_unit::UNIT_NAME])
+    Ok(directory)
+}
+
+/// Starts the service, and accepts the connection of its agent.
+async fn connect_to_service(paths: &Paths) -> Result<UnixStream> {
+    remove_file(&paths.start_socket())?;
+    let listener = UnixListener::bind(paths.start_socket()).map_err(launch_error)?;
+    let accept = async {
+        loop {
+            let (stream, _) = listener.accept().await?;
+            // The request contains the password.
+            if stream.peer_cred()?.uid() == 0 {
+                let stream = stream.into_std()?;
+                return stream.set_nonblocking(false).map(|()| stream);
+            }
+        }
+    };
+    // The agent reports its readiness to systemd only after it has received the request.
+    let start = tokio::process::Command::new("systemctl")
+        .args(["start", UNIT_NAME])
+        .output();
+    tokio::select! {
+        stream = accept => stream.map_err(launch_error),
+        _ = start => {
+            let message = format!("{UNIT_NAME} has not started the command `arpanet2 agent`");
+            Err(Error::new(ErrorKind::Unavailable, message).with_hint(JOURNAL_HINT))
+        }
+    }
+}
+
+/// Shows the events of a start, and returns its result. Returns `None` if the agent has ended without one.
+fn wait_for_result(events: impl Read, spinner: &ProgressBar) -> Option<Result<()>> {
+    let operation = spinner.message();
+    let lines = BufReader::new(events).lines();
+    let mut events = lines.map_while(|line| serde_json::from_str(&line.ok()?).ok());
+    let result = loop {
+        match events.next() {
+            Some(StartupEvent::Progress(step)) => {
+                spinner.set_message(format!("{operation}: {step}"))
+            }
+            Some(StartupEvent::Warning(warning)) => {
+                spinner.suspend(|| print_message(format!("warning: {warning}")))
+            }
+            Some(StartupEvent::Ready) => break Some(Ok(())),
+            Some(StartupEvent::Failed(report)) => break Some(Err(report.into())),
+            None => break None,
+        }
+    };
+    spinner.finish_and_clear();
+    result
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ mod log_file;
 pub mod output;
 mod password;
 mod password_argument;
-mod systemd_unit;
+mod service;
 
 use std::process::ExitCode;
 
@@ -66,6 +66,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
             return block_on(arpanet_node::run_plugin_proxy(&hidden.args))
                 .map(|()| ExitCode::SUCCESS);
         }
+        Command::DetachHelpers => return service::detach_helpers().map(|()| ExitCode::SUCCESS),
         Command::Demo => commands::demo::become_root()?,
         _ => {}
     }
@@ -74,7 +75,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
         Command::Boot(args) => commands::start::boot(&context, args),
         Command::Server(args) => commands::start::join(&context, args, Role::Server),
         Command::Client(args) => commands::start::join(&context, args, Role::Client),
-        Command::Start { foreground } => commands::start::resume(&context, foreground),
+        Command::Start(args) => commands::start::resume(&context, &args),
         Command::Docker(args) => commands::docker::run(&context, &args),
         Command::Addr { address } => commands::nodes::addr(&context, address),
         Command::Completions { shell } => help::print_completions(shell),
@@ -89,7 +90,8 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
     match command {
         Command::Setup(args) => return commands::setup::run(context, &args).await,
         Command::Stop => commands::stop::stop(context).await,
-        Command::Reset => commands::stop::reset(context).await,
+        Command::Reset { yes } => commands::stop::reset(context, yes).await,
+        Command::Upgrade { file } => commands::upgrade::run(context, &file).await,
         Command::Status => commands::status::run(context).await,
         Command::Doctor => return commands::doctor::run(context).await,
         Command::Nodes => commands::nodes::list(context).await,

@@ -87,6 +87,11 @@ impl NodeClient {
         self.get("/v1/nodes").await
     }
 
+    /// Looks for unreachable nodes at this underlay address. Fails with [`ErrorKind::Timeout`] if none responds within 10 seconds.
+    pub async fn find_peer(&self, endpoint: std::net::SocketAddr) -> Result<()> {
+        self.post("/v1/peers", &endpoint).await
+    }
+
     /// Removes a failed node from the cluster, and rotates the cluster key if the backends support that.
     pub async fn remove_node(&self, node: NodeAddr) -> Result<NodeRemoval> {
         self.json(self.request(Method::DELETE, &format!("/v1/nodes/{node}")))

@@ -20,6 +20,9 @@ pub use self::ipam_state::{IpamState, OwnedRanges, RangeGrant, RangeRequest, Ran
 use crate::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
+/// The first bytes of a datagram that searches for a moved member. It does not show that the receiver has ever been a member.
+pub const SOLICITATION_PREFIX: [u8; 2] = [0xA2, 3];
+
 /// Secret bytes. They are hidden in `Debug` output and overwritten when dropped.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[debug("(secret)")]

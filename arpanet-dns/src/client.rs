@@ -52,12 +52,15 @@ pub(crate) enum DnsClient<'a> {
     /// A client of a shared socket, with its source address. `None` for IPv6 and for this process.
     Address(Option<Ipv4Addr>),
     Container(&'a ContainerClient),
+    /// The resolver of the host, which sends all its queries. Only names in the domain belong to the cluster.
+    HostResolver,
 }
 
 impl DnsClient<'_> {
     pub(crate) const fn ip(self) -> Option<Ipv4Addr> {
         match self {
             Self::Address(ip) => ip,
+            Self::HostResolver => None,
             Self::Container(container) => Some(container.ip),
         }
     }
@@ -65,7 +68,7 @@ impl DnsClient<'_> {
     /// Returns `None` if the client has no [`EngineResolver`].
     pub(crate) const fn engine_names(self) -> Option<EngineNames> {
         match self {
-            Self::Address(_) => None,
+            Self::Address(_) | Self::HostResolver => None,
             Self::Container(container) => Some(container.engine_names),
         }
     }

@@ -116,7 +116,7 @@ impl QueryHandler {
         transport: DnsTransport,
         buffer: &mut ResponseBuffer,
     ) -> bool {
-        if self.zone.is_delegated() {
+        if self.zone.is_delegated() || matches!(client, DnsClient::HostResolver) {
             return false;
         }
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);

@@ -244,7 +244,7 @@ impl Index {
     ) -> MatchingInstances<'a> {
         let form = match client {
             DnsClient::Address(_) => NameForm::Expanded,
-            DnsClient::Container(_) => NameForm::Service,
+            DnsClient::Container(_) | DnsClient::HostResolver => NameForm::Service,
         };
         self.matching(name, tag, form, client)
     }
@@ -280,6 +280,7 @@ impl Index {
         let ip = match client {
             DnsClient::Container(container) => return Some(&container.networks),
             DnsClient::Address(ip) => ip?,
+            DnsClient::HostResolver => return None,
         };
         if ip.is_loopback() || SystemSubnet::containing(ip).is_some() {
             return None;

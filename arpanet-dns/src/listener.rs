@@ -33,8 +33,16 @@ impl Default for ClientLimits {
 pub(crate) struct DnsListener {
     pub(crate) handler: Arc<QueryHandler>,
     pub(crate) limits: ClientLimits,
-    /// Set if the sockets are inside a container.
-    pub(crate) container: Option<(watch::Receiver<ContainerClient>, Arc<dyn EngineResolver>)>,
+    pub(crate) kind: ListenerKind,
+}
+
+#[derive(Debug)]
+pub(crate) enum ListenerKind {
+    /// The source address identifies the client.
+    Shared,
+    /// The sockets are inside a container.
+    Container(watch::Receiver<ContainerClient>, Arc<dyn EngineResolver>),
+    HostResolver,
 }
 
 impl DnsListener {
@@ -44,14 +52,20 @@ impl DnsListener {
         source: IpAddr,
         work: impl FnOnce(DnsClient<'_>) -> T,
     ) -> T {
-        match (&self.container, source.to_canonical()) {
-            (Some((container, _)), _) => work(DnsClient::Container(&container.borrow())),
-            (None, IpAddr::V4(ip)) => work(DnsClient::Address(Some(ip))),
-            (None, IpAddr::V6(_)) => work(DnsClient::Address(None)),
+        match (&self.kind, source.to_canonical()) {
+            (ListenerKind::HostResolver, _) => work(DnsClient::HostResolver),
+            (ListenerKind::Container(container, _), _) => {
+                work(DnsClient::Container(&container.borrow()))
+            }
+            (ListenerKind::Shared, IpAddr::V4(ip)) => work(DnsClient::Address(Some(ip))),
+            (ListenerKind::Shared, IpAddr::V6(_)) => work(DnsClient::Address(None)),
         }
     }
 
     pub(crate) fn engine(&self) -> Option<&dyn EngineResolver> {
-        self.container.as_ref().map(|(_, engine)| &**engine)
+        match &self.kind {
+            ListenerKind::Container(_, engine) => Some(&**engine),
+            _ => None,
+        }
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::handler::QueryHandler;
 use crate::index::Index;
-use crate::listener::{ClientLimits, DnsListener};
+use crate::listener::{ClientLimits, DnsListener, ListenerKind};
 use crate::{ContainerClient, DnsConfig, EngineResolver, SearchList, tcp, udp};
 
 /// Tasks per UDP socket: one can work while another is in a system call.
@@ -78,6 +78,28 @@ impl DnsServer {
     /// # Errors
     /// Same as [`start`](Self::start).
     pub fn listen(&self, udp: std::net::UdpSocket, tcp: std::net::TcpListener) -> Result<()> {
+        self.add_listener(udp, tcp, ListenerKind::Shared)
+    }
+
+    /// Like [`listen`](Self::listen), for an address in the host's `resolv.conf`. All queries outside of the domain are forwarded
+    /// unchanged, so a container cannot take over a name that the host uses.
+    ///
+    /// # Errors
+    /// Same as [`start`](Self::start).
+    pub fn listen_for_host(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+    ) -> Result<()> {
+        self.add_listener(udp, tcp, ListenerKind::HostResolver)
+    }
+
+    fn add_listener(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+        kind: ListenerKind,
+    ) -> Result<()> {
         let (udp, tcp, addresses) = register_sockets(udp, tcp)?;
         self.check_not_self(&addresses)?;
         self.addresses
@@ -87,7 +109,7 @@ impl DnsServer {
         let listener = Arc::new(DnsListener {
             handler: Arc::clone(&self.handler),
             limits: ClientLimits::default(),
-            container: None,
+            kind,
         });
         for _ in 0..TASKS_PER_SOCKET {
             self.spawn(udp::serve(Arc::clone(&udp), Arc::clone(&listener)));
@@ -138,7 +160,7 @@ impl DnsServer {
         let listener = Arc::new(DnsListener {
             handler: Arc::clone(&self.handler),
             limits: self.container_limits.clone(),
-            container: Some((client, engine)),
+            kind: ListenerKind::Container(client, engine),
         });
         tokio::join!(
             udp::serve(udp, Arc::clone(&listener)),

@@ -134,6 +134,10 @@ impl Zone {
         let [question] = query.queries.as_slice() else {
             return fail(ResponseCode::FormErr);
         };
+        if matches!(client, DnsClient::HostResolver) && !self.domain.name().zone_of(question.name())
+        {
+            return ZoneLookup::Upstream;
+        }
         if query.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
             return fail(ResponseCode::BADVERS);
         }
@@ -318,7 +322,7 @@ impl ZoneQuery<'_> {
             QueryName::SingleLabel(name) if bare.is_known() => match client {
                 DnsClient::Container(_) => !bare.is_empty() && !index.search_list.is_searched_first,
                 // The first search domain of attached containers is `service.DOMAIN`.
-                DnsClient::Address(_) => {
+                DnsClient::Address(_) | DnsClient::HostResolver => {
                     !networks.is_empty() && !index.service(name, None, client).is_empty()
                 }
             },

@@ -23,6 +23,9 @@ pub struct EngineInfo {
     /// Whether the engine is in a swarm.
     #[serde(default)]
     pub in_swarm: bool,
+    /// Whether containers keep running while the engine is stopped.
+    #[serde(default)]
+    pub live_restore: bool,
     /// Networks that have IPv4 subnets.
     pub networks: Vec<EngineNetwork>,
 }
@@ -73,6 +76,7 @@ impl EngineInfo {
                 .is_some_and(|state| {
                     state != LocalNodeState::INACTIVE && state != LocalNodeState::EMPTY
                 }),
+            live_restore: info.live_restore_enabled.unwrap_or_default(),
             ipv4_forwarding: info.ipv4_forwarding.unwrap_or(true),
             networks: networks
                 .filter(|network| !network.subnets.is_empty())

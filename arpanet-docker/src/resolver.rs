@@ -102,7 +102,8 @@ async fn restore(inventory: &ContainerInventory, id: &str) -> Result<()> {
 /// Overwrites the file with one call before it is truncated. Concurrent readers see complete lines, because the changed text is
 /// longer than the original.
 fn overwrite(file: &Path, text: &str) -> io::Result<()> {
-    let mut opened = OpenOptions::new().write(true).open(file)?;
+    let mut opened =
+        arpanet_util::sandbox::with_host_mounts(|| OpenOptions::new().write(true).open(file))?;
     opened.write_all(text.as_bytes())?;
     opened.set_len(text.len() as u64)
 }

@@ -94,6 +94,19 @@ impl GossipDiscovery {
         rejections.map_err(|error| with_context("read the rejection counters", error))
     }
 
+    /// Creates a datagram that makes a member contact its sender. It can be sent to any address, also as a broadcast.
+    ///
+    /// If it is sent from another socket than the transport, `reply_port` must be the port of the transport. Returns `None` if the
+    /// node is not a member, or gossip is not running.
+    #[must_use]
+    pub fn solicitation(&self, node: NodeAddr, reply_port: Option<u16>) -> Option<Vec<u8>> {
+        self.running()
+            .ok()?
+            .driver
+            .call(|engine, _| engine.solicitation(node, reply_port))
+            .ok()?
+    }
+
     fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningGossip>>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::GossipEvent;
-use crate::wire::{decode, encode};
+use crate::wire::encode;
 
 const INSTANCE_PREFIX: &str = "i/";
 const RECORD_PREFIX: &str = "r/";
@@ -73,9 +73,9 @@ pub(crate) fn encode_instance(instance: &Instance) -> Bytes {
     .into()
 }
 
-/// Returns `None` for values of an unknown format, which newer versions may write.
+/// Ignores fields that newer releases have appended. Returns `None` for malformed values.
 fn decode_instance(node: NodeAddr, id: &InstanceId, record: &Record) -> Option<Instance> {
-    let encoded: EncodedInstance = decode(&record.value)?;
+    let encoded: EncodedInstance = postcard::from_bytes(&record.value).ok()?;
     let health = if record.suspended {
         Health::Suspended
     } else {
@@ -221,5 +221,24 @@ impl DiscoveryView {
         self.instances.close();
         self.members.close();
         self.records.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignores_fields_of_newer_releases() {
+        let node = "0.1".parse().unwrap();
+        let instance = Instance::new(
+            "web1".parse().unwrap(),
+            "web".parse().unwrap(),
+            Ipv4Addr::new(10, 1, 0, 2),
+            80,
+            node,
+        );
+        let record = Record::new([&encode_instance(&instance)[..], b"new"].concat().into());
+        assert_eq!(decode_instance(node, &instance.id, &record), Some(instance));
     }
 }

@@ -3,29 +3,29 @@
 use std::io::ErrorKind as IoKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::GossipState;
-
-const FORMAT_VERSION: u32 = 1;
 
 /// A file that only its owner can read. All methods except [`run`](Self::run) block.
 #[derive(Debug, Clone)]
 pub(crate) struct StateFile {
     path: PathBuf,
     executor: SerialExecutor,
+    unknown_fields: Arc<OnceLock<UnknownFields>>,
 }
 
 /// The content of the file.
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct StoredState {
-    format_version: u32,
+    format_version: FormatVersion,
     cluster: ClusterId,
     public_key: NodePublicKey,
     state: GossipState,
@@ -36,6 +36,7 @@ impl StateFile {
         Self {
             path,
             executor: SerialExecutor::default(),
+            unknown_fields: Arc::default(),
         }
     }
 
@@ -63,7 +64,14 @@ impl StateFile {
             Err(error) if error.kind() == IoKind::NotFound => return Ok(GossipState::default()),
             Err(source) => return Err(io_error(&self.path, "can't be read", source)),
         };
-        let stored: StoredState = serde_json::from_slice(&bytes).map_err(|source| {
+        state_format::check_version(&bytes).map_err(|newer| {
+            Error::new(
+                ErrorKind::Incompatible,
+                format!("{} {newer}", self.path.display()),
+            )
+            .with_hint(NEWER_FORMAT_HINT)
+        })?;
+        let (stored, unknown_fields) = state_format::decode::<StoredState>(&bytes).map_err(|source| {
             Error::new(
                 ErrorKind::Corrupt,
                 format!("the gossip state in {} is damaged", self.path.display()),
@@ -71,21 +79,11 @@ impl StateFile {
             .with_hint("move the file away and start again: the node recovers its content from the other nodes")
             .with_source(source)
         })?;
-        if stored.format_version != FORMAT_VERSION {
-            return Err(Error::new(
-                ErrorKind::Incompatible,
-                format!(
-                    "the gossip state in {} has the format version {}, but this program reads {FORMAT_VERSION}",
-                    self.path.display(),
-                    stored.format_version
-                ),
-            )
-            .with_hint("move the file away and start again: the node recovers its content from the other nodes"));
-        }
         if (stored.cluster, stored.public_key) != (cluster, public_key) {
             tracing::info!(file = %self.path.display(), "ignoring the stored gossip state of another cluster or identity");
             return Ok(GossipState::default());
         }
+        self.unknown_fields.get_or_init(|| unknown_fields);
         Ok(stored.state)
     }
 
@@ -100,7 +98,7 @@ impl StateFile {
         state: GossipState,
     ) -> Result<()> {
         let stored = StoredState {
-            format_version: FORMAT_VERSION,
+            format_version: FormatVersion::default(),
             cluster,
             public_key,
             state,
@@ -110,7 +108,8 @@ impl StateFile {
                 .recursive(true)
                 .mode(0o700)
                 .create(self.path.parent().unwrap_or(&self.path))?;
-            replace_file_durably(&self.path, &serde_json::to_vec(&stored)?, 0o600)
+            let unknown_fields = self.unknown_fields.get_or_init(UnknownFields::default);
+            replace_file_durably(&self.path, &unknown_fields.encode(&stored)?, 0o600)
         };
         write().map_err(|source| io_error(&self.path, "can't be written", source))
     }

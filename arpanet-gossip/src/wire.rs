@@ -25,6 +25,9 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 20 * 1024;
 /// Datagrams in response to one request. The requester continues with another request.
 pub(crate) const MAX_RESPONSE_DATAGRAMS: usize = 32;
 
+/// The number of variants of [`Packet`].
+const PACKET_TYPES: u8 = 10;
+
 /// A packet. A datagram contains one or more.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Packet {
@@ -200,9 +203,14 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// Decodes the packets of a datagram. Returns `None` if any of them is malformed.
+///
+/// Newer releases append packets of new types. The first one ends the list.
 pub(crate) fn decode_packets(mut content: &[u8]) -> Option<Vec<Packet>> {
     let mut packets = Vec::with_capacity(1);
     while !content.is_empty() || packets.is_empty() {
+        if content.first().is_some_and(|kind| *kind >= PACKET_TYPES) {
+            break;
+        }
         let (packet, rest) = postcard::take_from_bytes(content).ok()?;
         packets.push(packet);
         content = rest;
@@ -226,4 +234,23 @@ pub(crate) fn hash_words(words: &[u64]) -> u64 {
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         x ^ (x >> 31)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignores_packets_of_newer_releases() {
+        let newer = [[PACKET_TYPES].as_slice(), &[0; 64]].concat();
+        assert!(
+            postcard::from_bytes::<Packet>(&newer).is_err(),
+            "PACKET_TYPES is outdated"
+        );
+        let content = [encode(&Packet::PathResponse { number: 7 }), newer].concat();
+        assert!(matches!(
+            decode_packets(&content).as_deref(),
+            Some([Packet::PathResponse { number: 7 }])
+        ));
+    }
 }

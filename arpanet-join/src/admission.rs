@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arpanet_core::admission::{
     Admission, AdmissionPolicy, ClusterKey, Membership, NodeInfo, Password, PasswordVerifier,
-    Secret, Seed,
+    SOLICITATION_PREFIX, Secret, Seed,
 };
 use arpanet_core::roster::{ClusterId, Roster, RosterEntry};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -126,7 +126,11 @@ impl JoinAdmission {
             loop {
                 match socket.recv_from(&mut datagram).await {
                     // Shorter datagrams can't come from a member.
-                    Ok((MIN_DATAGRAM_BYTES, sender)) => return sender,
+                    Ok((MIN_DATAGRAM_BYTES, sender))
+                        if !datagram.starts_with(&SOLICITATION_PREFIX) =>
+                    {
+                        return sender;
+                    }
                     Ok(_) => {}
                     // An ICMP error, for example. No datagrams are expected after it.
                     Err(_) => std::future::pending().await,

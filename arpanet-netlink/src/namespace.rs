@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::{panic, thread};
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::sandbox::with_host_mounts;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::fstat;
@@ -108,7 +109,8 @@ impl Namespace {
         })?
     }
 
-    /// Keeps the namespace alive after the end of the process by a bind mount at `path`, in the caller's mount namespace.
+    /// Keeps the namespace alive after the end of the process by a bind mount at `path`. A sandboxed systemd service mounts
+    /// it in the host's mount namespace, from where it propagates to all others.
     /// Creates missing directories. A second call with the same namespace does nothing.
     ///
     /// # Errors
@@ -146,16 +148,17 @@ impl Namespace {
         }
         // Uses the path of a thread inside the namespace: bind mounts of `/proc/PID/fd/N` fail if the descriptor comes from
         // another mount namespace.
-        self.run(|| {
-            mount(
+        let target = std::path::absolute(path).map_err(failed)?;
+        let bind = || {
+            Ok(mount(
                 Some(THREAD_NAMESPACE),
-                path,
+                &target,
                 None::<&str>,
                 MsFlags::MS_BIND,
                 None::<&str>,
-            )
-        })?
-        .map_err(|error| failed(error.into()))
+            )?)
+        };
+        self.run(|| with_host_mounts(bind))?.map_err(failed)
     }
 
     /// Removes the bind mount and the file of a pinned namespace. Succeeds if there is none. Keeps other files.
@@ -168,16 +171,19 @@ impl Namespace {
             let message = format!("can't unpin the namespace {}", path.display());
             system_error("unpin", message, error)
         };
-        // Two processes that pin at the same time can create several mounts.
-        while Self::open(path).is_ok() {
-            umount2(path, MntFlags::MNT_DETACH).map_err(|error| failed(error.into()))?;
-        }
-        match fs::metadata(path) {
-            Ok(file) if file.len() == 0 && file.is_file() => fs::remove_file(path).map_err(failed),
-            Ok(_) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(failed(error)),
-        }
+        let target = &std::path::absolute(path).map_err(failed)?;
+        let remove = || {
+            // Two processes that pin at the same time can create several mounts.
+            while Self::open(target).is_ok() {
+                umount2(target, MntFlags::MNT_DETACH)?;
+            }
+            match fs::metadata(target) {
+                Ok(file) if file.len() == 0 && file.is_file() => fs::remove_file(target),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
+            }
+        };
+        with_host_mounts(remove).map_err(failed)
     }
 
     /// Whether both values refer to the same namespace.

@@ -49,7 +49,10 @@ impl HostSnapshot {
                 .addresses
                 .iter()
                 .any(|other| other.link == *link && other.address == (*address).into()),
-            RecordedChange::AddVeth(pair) => !self.links.iter().any(|link| link.name == pair.name),
+            RecordedChange::AddVeth(pair) => !self
+                .links
+                .iter()
+                .any(|link| link.name == pair.name && link.mac == Some(pair.mac) && !link.arp),
             _ => false,
         }
     }

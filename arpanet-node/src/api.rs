@@ -37,6 +37,7 @@ pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>
             "/v1/nodes/{node}/drain",
             post(cluster::drain).delete(cluster::undrain),
         )
+        .route("/v1/peers", post(cluster::find_peer))
         .route("/v1/key", post(keys::rotate))
         .route("/v1/password", post(keys::change_password))
         .route("/v1/why", get(why::diagnose_path))

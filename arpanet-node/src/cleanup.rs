@@ -3,10 +3,10 @@
 use arpanet_core::Result;
 
 use crate::HostConfig;
-use crate::{consul, network_driver, node_builder, overlay};
+use crate::{consul, host_dns, network_driver, node_builder, overlay};
 
 /// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: Docker networks, Consul, DNS
-/// settings of containers, links, routes and rules. State files remain.
+/// settings of host and containers, links, routes and rules. State files remain.
 ///
 /// The caller must hold the [agent lock](crate::agent_lock). A second call does nothing.
 ///
@@ -17,5 +17,6 @@ pub async fn clean_up(config: &HostConfig) -> Result<()> {
     arpanet_consul::agent::stop_process(&config.paths().consul_dir()).await?;
     consul::container::remove_container(config).await?;
     node_builder::restore_container_resolvers(config).await?;
-    overlay::undo_host_changes(config).await
+    overlay::undo_host_changes(config).await?;
+    host_dns::set_entry(false)
 }

@@ -29,7 +29,7 @@ pub struct HostConfig {
     pub run_dir: Option<PathBuf>,
     /// The name of the node.
     pub name: Option<String>,
-    /// `IP[:PORT]` at which other nodes reach this one.
+    /// `HOST[:PORT]` at which other nodes reach this one.
     pub advertise: Option<String>,
     /// The port for joins, gossip and the WireGuard implementation of the agent.
     pub port: Option<u16>,
@@ -37,6 +37,12 @@ pub struct HostConfig {
     pub domain: Option<String>,
     /// DNS servers for all other domains.
     pub upstreams: Option<Vec<SocketAddr>>,
+    /// Whether programs of this host resolve names of the cluster. The default is `true`.
+    pub host_dns: Option<bool>,
+    /// The TCP address for `/metrics`.
+    pub metrics_address: Option<SocketAddr>,
+    /// The format of the agent's log.
+    pub log_format: LogFormat,
     /// Application networks that no other network of this host may overlap.
     pub networks: Vec<AppNet>,
     /// The container runtime.
@@ -77,6 +83,17 @@ pub struct HostConfig {
     pub unprivileged_api_access: bool,
     /// Whether this node serves its Docker API also without TLS. The default is `true`.
     pub docker_api_plaintext: Option<bool>,
+}
+
+/// The format of the agent's log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// A message, followed by `name=value` pairs.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
 }
 
 impl HostConfig {

@@ -14,6 +14,7 @@ impl CreatedFiles {
         Self::missing([
             paths.identity_file(),
             paths.gossip_file(),
+            paths.peers_file(),
             paths.undo_log(),
             paths.driver_state(),
             paths.driver_journal(),

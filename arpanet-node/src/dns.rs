@@ -1,15 +1,17 @@
 //! The DNS server of the node.
 //!
-//! It listens in three places:
+//! It listens in these places:
 //!
 //! - inside the containers of the network driver ([`sandbox_dns`](crate::sandbox_dns))
 //! - in the router namespace, for hosts and for containers that are attached by labels
 //! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::bridge_dns))
+//! - on the loopback interface of hosts without systemd-resolved ([`host_dns`])
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
 use arpanet_core::addr::ROUTER_ADDRESS;
+use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::{Error, ErrorKind, Result, Runtime};
 use arpanet_dns::{DnsConfig, DnsServer};
@@ -22,6 +24,7 @@ use tokio::task::JoinSet;
 use crate::bridge_dns::BridgeDns;
 use crate::consul::AnonymousAccess;
 use crate::dns_clients;
+use crate::host_dns::{self, HostDns};
 use crate::overlay::RouterHost;
 use crate::resolv_conf::{self, DNS_PORT};
 use crate::sandbox_dns::SandboxDns;
@@ -33,6 +36,9 @@ pub(crate) struct ClusterDns {
     config: DnsConfig,
     /// Whether the upstream resolvers are those of the host, instead of those in `config`.
     uses_host_resolvers: bool,
+    /// Whether programs of the host resolve names of the cluster.
+    serves_host: bool,
+    resolv_conf_writes: SerialExecutor,
     router: Arc<dyn RouterHost>,
     runtime: Arc<dyn Runtime>,
     server: Mutex<Option<Arc<DnsServer>>>,
@@ -47,14 +53,16 @@ impl ClusterDns {
     /// Starts nothing. `has_acls` adds a check after the start whether Consul's ACLs allow DNS queries.
     pub(crate) fn new(
         config: DnsConfig,
-        uses_host_resolvers: bool,
+        host_config: &crate::HostConfig,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
         has_acls: bool,
     ) -> Self {
         Self {
             config,
-            uses_host_resolvers,
+            uses_host_resolvers: host_config.upstreams.is_none(),
+            serves_host: host_config.host_dns.unwrap_or(true),
+            resolv_conf_writes: SerialExecutor::default(),
             router,
             runtime,
             server: Mutex::new(None),
@@ -131,10 +139,22 @@ impl Subsystem for ClusterDns {
         let clients =
             dns_clients::update_clients(Arc::clone(&self.runtime), Arc::clone(&server), sandboxes);
         let mut tasks = self.tasks.lock();
+        let (file_changes, changed_files) = watch::channel(());
         tasks.spawn(resolv_conf::follow(
             Arc::clone(&server),
             self.uses_host_resolvers,
+            file_changes,
         ));
+        if self.serves_host {
+            let host_dns = HostDns {
+                node,
+                domain: self.config.domain.clone(),
+                server: Arc::clone(&server),
+                uses_host_resolvers: self.uses_host_resolvers,
+                writes: self.resolv_conf_writes.clone(),
+            };
+            tasks.spawn(host_dns.run(changed_files));
+        }
         tasks.spawn(bridge.run());
         tasks.spawn(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
@@ -147,6 +167,16 @@ impl Subsystem for ClusterDns {
     async fn stop(&self) -> Result<()> {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
+        if let Err(error) = self
+            .resolv_conf_writes
+            .run(|| host_dns::set_entry(false))
+            .await
+        {
+            tracing::warn!(
+                error = error.message_with_causes(),
+                "the host still lists the agent as a DNS server"
+            );
+        }
         self.sandboxes.lock().take();
         self.bridge_address.send_replace(None);
         let server = self.server.lock().take();

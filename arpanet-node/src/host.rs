@@ -22,7 +22,15 @@ pub fn host_resolvers() -> Vec<IpAddr> {
 /// # Errors
 /// [`ErrorKind::Internal`] if `/proc` is not mounted.
 pub fn current_program() -> Result<PathBuf> {
-    std::env::current_exe().map_err(|source| {
+    // After an upgrade, the kernel marks the path of the replaced file.
+    let replacement = |path: PathBuf| match path
+        .to_str()
+        .and_then(|path| path.strip_suffix(" (deleted)"))
+    {
+        Some(path) => path.into(),
+        None => path,
+    };
+    std::env::current_exe().map(replacement).map_err(|source| {
         let message = "could not find the path of this program";
         Error::new(ErrorKind::Internal, message).with_source(source)
     })

@@ -1,18 +1,79 @@
 //! Metrics in the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use arpanet_core::discovery::{Health, MemberState};
-use arpanet_core::{Cluster, Error, ErrorKind};
+use arpanet_core::{Error, ErrorKind};
+use axum::Router;
 use axum::extract::State;
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use socket2::SockRef;
+use tokio::net::TcpSocket;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::api_error::ApiError;
+use crate::node_builder::NodeParts;
+
+/// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
+const MAX_CONNECTIONS: usize = 16;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Labels = Vec<(&'static str, String)>;
 
-pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, ApiError> {
+/// Serves only `/metrics` on a TCP address, until the result is dropped. The host may get the address later.
+pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHandle<()>, Error> {
+    let listen = || {
+        let socket = if addr.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
+        socket.set_reuseaddr(true)?;
+        SockRef::from(&socket).set_freebind_v4(true)?;
+        socket.bind(addr)?;
+        socket.listen(128)
+    };
+    let listener = listen().map_err(|source| {
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("metrics are not available on {addr}"),
+        )
+        .with_source(source)
+    })?;
+    let service = TowerToHyperService::new(
+        Router::new()
+            .route("/metrics", get(render))
+            .with_state(node),
+    );
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut connections = VecDeque::new();
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            };
+            let connection = http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service.clone());
+            connections.push_front(AbortOnDropHandle::new(tokio::spawn(connection)));
+            connections.truncate(MAX_CONNECTIONS);
+        }
+    })))
+}
+
+pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, ApiError> {
+    let cluster = &state.cluster;
+    let catalog = cluster.catalog().await?;
     let members = Family::<Labels, Gauge>::default();
     let round_trips = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
     for node in cluster.nodes().await? {
@@ -27,9 +88,8 @@ pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, Api
         }
     }
     let instances = Family::<Labels, Gauge>::default();
-    for instance in cluster
-        .instances()
-        .await?
+    for instance in catalog
+        .instances
         .iter()
         .filter(|instance| instance.is_service())
     {
@@ -55,9 +115,44 @@ pub(crate) async fn render(State(cluster): State<Cluster>) -> Result<String, Api
         "Service instances, by service and whether DNS returns them",
         instances,
     );
+    let is_stale: Gauge = Gauge::default();
+    is_stale.set(catalog.is_stale.into());
+    registry.register(
+        "catalog_stale",
+        "Whether the service catalog is unreachable",
+        is_stale,
+    );
+    let build = Family::<Labels, Gauge>::default();
+    build
+        .get_or_create(&vec![("version", env!("CARGO_PKG_VERSION").to_owned())])
+        .set(1);
+    registry.register("build_info", "The version of the agent", build);
+    registry.register(
+        "gossip_rejected",
+        "Rejected datagrams, records and roster entries, by reason",
+        gossip_rejections(&state),
+    );
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|source| {
         Error::new(ErrorKind::Internal, "the metrics could not be encoded").with_source(source)
     })?;
     Ok(text)
+}
+
+fn gossip_rejections(state: &NodeParts) -> Family<Labels, Counter> {
+    let family = Family::<Labels, Counter>::default();
+    let counters = state
+        .peer_search
+        .as_ref()
+        .and_then(|search| search.gossip.rejections().ok());
+    for (reason, count) in serde_json::json!(counters)
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
+        family
+            .get_or_create(&vec![("reason", reason.clone())])
+            .inc_by(count.as_u64().unwrap_or_default());
+    }
+    family
 }

@@ -15,8 +15,7 @@ use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
 use arpanet_docker::driver::{
-    self, DriverServer, NetworkBackend, NetworkDriver, NetworkSync, OrphanedEndpointGc,
-    PluginProxyConfig,
+    self, DriverServer, EngineRepair, NetworkBackend, NetworkDriver, NetworkSync, PluginProxyConfig,
 };
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -111,7 +110,7 @@ pub(crate) struct NetworkDriverSubsystem {
 #[derive(Debug)]
 struct RunningNetworkDriver {
     _server: DriverServer,
-    _endpoint_gc: OrphanedEndpointGc,
+    _engine_repair: EngineRepair,
     driver: Arc<NetworkDriver>,
     sync: Arc<OnceLock<NetworkSync>>,
     _proxy_watch: AbortOnDropHandle<()>,
@@ -186,7 +185,7 @@ impl Subsystem for NetworkDriverSubsystem {
         let server = server.await?;
         *self.running.lock() = Some(RunningNetworkDriver {
             _server: server,
-            _endpoint_gc: OrphanedEndpointGc::start(Arc::clone(&driver), &self.engine_socket),
+            _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,
             _proxy_watch: AbortOnDropHandle::new(tokio::spawn(watch_proxy(self.paths.clone()))),

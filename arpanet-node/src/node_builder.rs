@@ -10,7 +10,7 @@ use arpanet_core::{Cluster, Discovery, ErrorKind, Result, Runtime};
 use arpanet_dns::DnsConfig;
 use arpanet_docker::DockerRuntime;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
-use arpanet_join::{JoinAdmission, JoinConfig, PasswordHash};
+use arpanet_join::{JoinAdmission, JoinConfig};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
 use arpanet_wireguard::WireGuardOverlay;
 
@@ -19,13 +19,14 @@ use crate::consul::{ConsulBackend, ConsulInstallation};
 use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
-use crate::host;
 use crate::network_driver::{NetworkDriverSubsystem, ensure_proxy};
 use crate::operator_state::OperatorState;
 use crate::overlay::OverlayParts;
+use crate::peer_search::PeerSearch;
 use crate::settings::{DiscoveryKind, DnsKind, RuntimeKind};
 use crate::start_protocol::NodeSpec;
-use crate::state_files::{MembershipFile, load_or_create_identity};
+use crate::state_files::{MembershipFile, NodeState, load_or_create_identity};
+use crate::{host, systemd};
 
 /// Time in which a new first node listens for an existing cluster. Members contact a lost node at least twice per second.
 const CLUSTER_DETECTION_TIME: Duration = Duration::from_millis(550);
@@ -36,6 +37,8 @@ pub(crate) struct NodeParts {
     pub(crate) cluster: Cluster,
     pub(crate) dns: Arc<ClusterDns>,
     pub(crate) operator_state: Arc<OperatorState>,
+    /// `None` in simulations.
+    pub(crate) peer_search: Option<Arc<PeerSearch>>,
     /// `None` with weave.
     pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
     /// `None` without a Docker engine.
@@ -43,7 +46,7 @@ pub(crate) struct NodeParts {
 }
 
 impl NodeParts {
-    /// Creates the node without starting it. `is_new` is for hosts that are not members yet: only these fail without the Docker engine, and download
+    /// Creates the node without starting it. Hosts that are not members yet have no `state`. Only these fail without the Docker engine, and download
     /// images.
     ///
     /// # Errors
@@ -51,9 +54,9 @@ impl NodeParts {
     pub(crate) async fn build(
         config: &HostConfig,
         node: &NodeSpec,
-        is_new: bool,
-        password_hash: Option<PasswordHash>,
+        state: Option<&NodeState>,
     ) -> Result<Self> {
+        let is_new = state.is_none();
         let (paths, settings) = (config.paths(), &node.settings);
         let operator_state = Arc::new(OperatorState::open(&paths)?);
         let identity = load_or_create_identity(&paths)?;
@@ -63,13 +66,21 @@ impl NodeParts {
                 .advertise(node.advertise)
                 .with_fixed_key(settings.requires_fixed_key()),
             identity.secret(),
-            overlay.datagrams,
+            Arc::clone(&overlay.datagrams),
         )?
         .with_state_file(paths.gossip_file());
+        let gossip = Arc::new(gossip);
+        let peer_search = Arc::new(PeerSearch::open(
+            &paths,
+            settings,
+            Arc::clone(&gossip),
+            overlay.datagrams,
+        )?);
         let join = JoinConfig::default()
             .listen(std::net::SocketAddr::from(([0, 0, 0, 0], settings.port)))
             .udp_port(settings.port)
             .cluster_detection_time(CLUSTER_DETECTION_TIME);
+        let password_hash = state.and_then(|state| state.verifier.clone());
         let admission = JoinAdmission::new(join, identity).with_password_hash(password_hash);
         let admission = Arc::new(admission);
         let runtime = open_runtime(config, settings.runtime, is_new).await?;
@@ -79,7 +90,7 @@ impl NodeParts {
         let has_acls = settings.dns == DnsKind::Consul && config.consul_token_file.is_some();
         let dns = ClusterDns::new(
             dns_config,
-            config.upstreams.is_none(),
+            config,
             overlay.router.clone(),
             runtime.clone(),
             has_acls,
@@ -102,7 +113,7 @@ impl NodeParts {
             // The Docker engine may be starting at the same time, and needs the driver.
             ensure_proxy(&paths).await?;
         }
-        let gossip: Arc<dyn Discovery> = Arc::new(gossip);
+        let gossip: Arc<dyn Discovery> = gossip;
         let consul = match settings.discovery {
             DiscoveryKind::Gossip => None,
             DiscoveryKind::Consul => {
@@ -129,6 +140,9 @@ impl NodeParts {
                 paths: paths.clone(),
                 settings: settings.clone(),
                 admission: Arc::clone(&admission),
+                unknown_fields: state
+                    .map(|state| state.unknown_fields.clone())
+                    .unwrap_or_default(),
                 writes: SerialExecutor::default(),
             }))
             .admission(admission);
@@ -159,7 +173,15 @@ impl NodeParts {
                 .subsystem(Arc::clone(docker_networks) as _)
                 .subsystem(Arc::new(docker_api));
         }
-        let cluster = cluster.build()?;
+        // systemd starts Docker after this service is ready.
+        if docker_networks.is_some()
+            && !is_new
+            && systemd::is_service()
+            && !systemd::is_active(systemd::DOCKER_UNIT)
+        {
+            cluster = cluster.runtime_timeout(Duration::ZERO);
+        }
+        let cluster = cluster.subsystem(Arc::clone(&peer_search) as _).build()?;
         if let Some(docker_networks) = &docker_networks {
             docker_networks.set_cluster(&cluster);
         }
@@ -167,6 +189,7 @@ impl NodeParts {
             cluster,
             dns,
             operator_state,
+            peer_search: Some(peer_search),
             wireguard: overlay.wireguard,
             docker_networks,
         })

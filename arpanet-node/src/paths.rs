@@ -52,6 +52,11 @@ impl Paths {
         self.state_dir.join("gossip.json")
     }
 
+    /// Former addresses and host names of other nodes.
+    pub(crate) fn peers_file(&self) -> PathBuf {
+        self.state_dir.join("peers.json")
+    }
+
     /// The changes to the network of this host, for their removal.
     #[must_use]
     pub fn undo_log(&self) -> PathBuf {
@@ -69,7 +74,8 @@ impl Paths {
     }
 
     /// Networks and endpoints that Docker's network driver has created.
-    pub(crate) fn driver_state(&self) -> PathBuf {
+    #[must_use]
+    pub fn driver_state(&self) -> PathBuf {
         self.state_dir.join("driver.json")
     }
 
@@ -145,6 +151,12 @@ impl Paths {
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.run_dir.join("agent.sock")
+    }
+
+    /// The socket on which a command waits for the agent of the systemd service, to send it a start request.
+    #[must_use]
+    pub fn start_socket(&self) -> PathBuf {
+        self.run_dir.join("start.sock")
     }
 
     /// The lock that a running agent holds.

@@ -1,18 +1,28 @@
 //! The DNS settings of this host, see resolv.conf(5).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_dns::{DnsServer, SearchList};
+use tokio::sync::watch;
 
 pub(crate) const DNS_PORT: u16 = 53;
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// Lists the upstream servers of systemd-resolved.
+const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
+/// The agent's own entry in the file, see [`host_dns`](crate::host_dns).
+pub(crate) const AGENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 153);
 /// The files are polled, because programs replace them by renames, symbolic links and mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResolvConf {
+    /// All servers except the agent.
     pub(crate) servers: Vec<IpAddr>,
+    /// Whether resolvers alternate between the servers.
+    pub(crate) rotates: bool,
     search: Vec<String>,
     ndots: Option<u8>,
 }
@@ -20,14 +30,14 @@ pub(crate) struct ResolvConf {
 impl ResolvConf {
     /// Reads `/etc/resolv.conf`. A missing file counts as empty.
     pub(crate) fn of_host() -> Self {
-        Self::parse(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+        Self::parse(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default())
     }
 
     /// Like [`of_host`](Self::of_host), but replaces the stub of systemd-resolved by its upstream servers, as Docker does.
     pub(crate) fn for_containers() -> Self {
         let mut config = Self::of_host();
         if config.servers.iter().all(IpAddr::is_loopback)
-            && let Ok(text) = std::fs::read_to_string("/run/systemd/resolve/resolv.conf")
+            && let Ok(text) = std::fs::read_to_string(RESOLVED_CONF)
         {
             let resolved = Self::parse(&text);
             config.servers = resolved.servers;
@@ -45,6 +55,7 @@ impl ResolvConf {
                     .extend(words.next().and_then(|ip| ip.parse::<IpAddr>().ok())),
                 Some("search" | "domain") => config.search.extend(words.map(str::to_owned)),
                 Some("options") => {
+                    config.rotates |= words.clone().any(|option| option == "rotate");
                     let ndots =
                         words.find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
                     config.ndots = ndots.or(config.ndots);
@@ -52,6 +63,7 @@ impl ResolvConf {
                 _ => {}
             }
         }
+        config.servers.retain(|ip| *ip != AGENT_ADDRESS);
         config
     }
 }
@@ -59,7 +71,11 @@ impl ResolvConf {
 /// Applies the host's settings to a DNS server at once, and returns the future that applies their changes.
 ///
 /// Without `sets_upstreams`, the server keeps the upstream resolvers of its configuration.
-pub(crate) fn follow(server: Arc<DnsServer>, sets_upstreams: bool) -> impl Future<Output = ()> {
+pub(crate) fn follow(
+    server: Arc<DnsServer>,
+    sets_upstreams: bool,
+    file_changes: watch::Sender<()>,
+) -> impl Future<Output = ()> {
     let mut applied = ResolvConf::default();
     // Former domains stay in the list, because running containers still use them.
     let mut search_list = SearchList::default();
@@ -86,11 +102,27 @@ pub(crate) fn follow(server: Arc<DnsServer>, sets_upstreams: bool) -> impl Futur
         }
         applied = config;
     };
+    let file_versions = || {
+        [RESOLV_CONF, RESOLVED_CONF].map(|path| {
+            let file = std::fs::metadata(path).ok()?;
+            Some((
+                file.dev(),
+                file.ino(),
+                file.ctime(),
+                file.ctime_nsec(),
+                file.len(),
+            ))
+        })
+    };
+    let mut versions = file_versions();
     update();
     async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            update();
+            if std::mem::replace(&mut versions, file_versions()) != versions {
+                update();
+                file_changes.send_replace(());
+            }
         }
     }
 }
@@ -101,8 +133,9 @@ mod tests {
 
     #[test]
     fn parses_only_valid_lines() {
-        let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\noptions edns0 ndots:2\n";
+        let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\noptions edns0 ndots:2 rotate\n";
         let expected = ResolvConf {
+            rotates: true,
             servers: ["192.168.8.1", "::1"].map(|ip| ip.parse().unwrap()).into(),
             search: vec!["lan".to_owned(), "a.b".to_owned()],
             ndots: Some(2),

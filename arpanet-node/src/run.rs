@@ -9,6 +9,7 @@ use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_netlink::TransportProtocol;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use sd_notify::NotifyState;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -17,8 +18,8 @@ use crate::created_files::CreatedFiles;
 use crate::files::{create_dir, file_error};
 use crate::node_builder::NodeParts;
 use crate::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
-use crate::state_files::{NodeState, read_json};
-use crate::{HostConfig, Paths, agent_lock, api, host};
+use crate::state_files::NodeState;
+use crate::{HostConfig, Paths, agent_lock, api, host, metrics, systemd};
 
 /// Limit for blocking tasks when the agent ends.
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +53,9 @@ pub fn run(
         runtime.block_on(run_node(config, request, &on_event))
     });
     if let Err(error) = &result {
-        tracing::error!(%error, "the agent failed");
+        let message = error.message_with_causes();
+        tracing::error!(hint = error.hint(), "the agent failed: {message}");
+        systemd::notify(NotifyState::Status(&Error::sanitize(&message)));
         on_event(StartupEvent::Failed(ErrorReport::from(error)));
     }
     runtime.shutdown_timeout(BLOCKING_TASKS_TIMEOUT);
@@ -104,9 +107,13 @@ async fn run_node(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let paths = config.paths();
-    let state: Option<NodeState> = read_json(&paths.node_file())?;
+    let state = NodeState::read(&paths)?;
     let node = node_spec(&request.task, state.as_ref())?;
     create_dir(paths.state_dir(), 0o700)?;
+    // They can contain former cluster keys.
+    if let Err(error) = arpanet_util::file::remove_temporary_files(paths.state_dir()) {
+        tracing::warn!(%error, "could not remove temporary files");
+    }
     let was_member = state.is_some();
     let created_files = CreatedFiles::by_agent(&paths);
     let started = start_node(config, &node, request, state, on_event).await;
@@ -114,7 +121,7 @@ async fn run_node(
         created_files.remove(&paths);
     }
     let result = match started {
-        Ok((parts, listener)) => serve_until_shutdown(parts, listener, on_event).await,
+        Ok((parts, listener)) => serve_until_shutdown(config, parts, listener, on_event).await,
         Err(error) => Err(error),
     };
     let _ = std::fs::remove_file(paths.socket());
@@ -131,8 +138,8 @@ async fn start_node(
 ) -> Result<(NodeParts, UnixListener)> {
     let listener = bind_socket(&config.paths())?;
     host::require_free_port(TransportProtocol::Tcp, node.settings.port)?;
-    let password_hash = state.as_ref().and_then(|state| state.verifier.clone());
-    let parts = NodeParts::build(config, node, state.is_none(), password_hash).await?;
+
+    let parts = NodeParts::build(config, node, state.as_ref()).await?;
     start_cluster(&parts.cluster, request, state, on_event).await?;
     if let Err(error) = parts.operator_state.restore(&parts.cluster).await {
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
@@ -183,20 +190,28 @@ async fn start_cluster(
 }
 
 async fn serve_until_shutdown(
+    config: &HostConfig,
     parts: NodeParts,
     listener: UnixListener,
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let cluster = parts.cluster.clone();
     let docker_networks = parts.docker_networks.clone();
+    let _metrics_server = config.metrics_address.map(|addr| {
+        metrics::serve(addr, parts.clone()).inspect_err(|error| {
+            let warning = error.message_with_causes();
+            tracing::warn!("{warning}");
+            on_event(StartupEvent::Warning(warning));
+        })
+    });
     let (shutdown_requests, mut receiver) = mpsc::channel(1);
     let api = api::router(parts, shutdown_requests);
     let server = tokio::spawn(async move { axum::serve(listener, api).await });
     tracing::info!(node = %cluster.local_node(), "ready");
-    notify_systemd(&[sd_notify::NotifyState::Ready]);
+    systemd::notify_ready();
     on_event(StartupEvent::Ready);
     let shutdown = wait_for_shutdown(&mut receiver).await?;
-    notify_systemd(&[sd_notify::NotifyState::Stopping]);
+    systemd::notify(NotifyState::Stopping);
     tracing::info!(?shutdown, "shutting down");
     let result = match shutdown {
         Shutdown::Detach => cluster.stop().await,
@@ -209,13 +224,6 @@ async fn serve_until_shutdown(
     };
     server.abort();
     result.and(restored)
-}
-
-/// Does nothing if systemd has not started the agent.
-fn notify_systemd(state: &[sd_notify::NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "could not notify systemd");
-    }
 }
 
 fn bind_socket(paths: &Paths) -> Result<UnixListener> {

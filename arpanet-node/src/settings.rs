@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct NodeSettings {
     /// The port for joins (TCP), gossip and the WireGuard implementation of the agent (UDP).
     pub port: u16,
+    /// `HOST:PORT` at which other nodes look for this one while it is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertised_name: Option<String>,
     /// The container runtime.
     #[serde(default)]
     pub runtime: RuntimeKind,

@@ -1,6 +1,7 @@
 //! The protocol between an agent and the process that launches it.
 //!
-//! The agent reads a [`StartRequest`] from its standard input and writes [`StartupEvent`]s to its standard output. Therefore, its
+//! The agent reads a [`StartRequest`] from its standard input and writes [`StartupEvent`]s to its standard output. The agent of the
+//! systemd service uses the [start socket](crate::Paths::start_socket) for both. Therefore, its
 //! command line, which all users of the host can read, never contains a password.
 
 use std::io::{Read, Write};

@@ -8,6 +8,7 @@ use arpanet_core::blocking::{PersistedValue, SerialExecutor};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use async_trait::async_trait;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,12 +20,31 @@ use crate::settings::NodeSettings;
 /// The content of `node.json`, with which a node resumes without a password.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeState {
+    /// The format of this file, and of all files in the state directory that have no version of their own.
+    #[serde(default)]
+    format_version: FormatVersion,
     /// The node as a member of its cluster.
     pub membership: Membership,
     /// Verifies the passwords of joining nodes. `None` for clients, which admit none.
     pub verifier: Option<PasswordHash>,
     /// The settings of the node.
     pub settings: NodeSettings,
+    #[serde(skip)]
+    pub(crate) unknown_fields: UnknownFields,
+}
+
+impl NodeState {
+    /// Reads `node.json`. Returns `None` if this host is not a member of a cluster.
+    ///
+    /// # Errors
+    /// Same as [`read_json`].
+    pub fn read(paths: &Paths) -> Result<Option<Self>> {
+        let file = read_with_unknown_fields(&paths.node_file())?;
+        Ok(file.map(|(state, unknown_fields)| Self {
+            unknown_fields,
+            ..state
+        }))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,12 +55,25 @@ struct IdentityFile {
 /// Reads a state file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// [`ErrorKind::Corrupt`] for an invalid file, which is left unchanged.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+/// [`ErrorKind::Corrupt`] for an invalid file, [`ErrorKind::Incompatible`] for one of a newer release. The file is left unchanged.
+pub fn read_json<T: DeserializeOwned + Serialize>(path: &Path) -> Result<Option<T>> {
+    Ok(read_with_unknown_fields(path)?.map(|(value, _)| value))
+}
+
+fn read_with_unknown_fields<T: DeserializeOwned + Serialize>(
+    path: &Path,
+) -> Result<Option<(T, UnknownFields)>> {
     let Some(bytes) = if_exists(std::fs::read(path)).map_err(file_error("read", path))? else {
         return Ok(None);
     };
-    serde_json::from_slice(&bytes).map(Some).map_err(|source| {
+    state_format::check_version(&bytes).map_err(|newer| {
+        Error::new(
+            ErrorKind::Incompatible,
+            format!("{} {newer}", path.display()),
+        )
+        .with_hint(NEWER_FORMAT_HINT)
+    })?;
+    state_format::decode(&bytes).map(Some).map_err(|source| {
         let message = format!("the state file {} is damaged", path.display());
         Error::new(ErrorKind::Corrupt, message)
             .with_hint(
@@ -55,8 +88,16 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 /// # Errors
 /// See [`file_error`].
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+    write_with_unknown_fields(path, value, &UnknownFields::default())
+}
+
+fn write_with_unknown_fields(
+    path: &Path,
+    value: &impl Serialize,
+    unknown_fields: &UnknownFields,
+) -> Result<()> {
     create_dir(path.parent().unwrap_or(path), 0o700)?;
-    let write = || replace_file_durably(path, &serde_json::to_vec(value)?, 0o600);
+    let write = || replace_file_durably(path, &unknown_fields.encode(value)?, 0o600);
     write().map_err(file_error("write", path))
 }
 
@@ -65,8 +106,8 @@ pub(crate) fn open_persisted<T>(path: PathBuf) -> Result<PersistedValue<T>>
 where
     T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
-    let value = read_json(&path)?.unwrap_or_default();
-    let write = move |value: &T| write_json(&path, value);
+    let (value, unknown_fields) = read_with_unknown_fields(&path)?.unwrap_or_default();
+    let write = move |value: &T| write_with_unknown_fields(&path, value, &unknown_fields);
     Ok(PersistedValue::new(value, write))
 }
 
@@ -87,6 +128,7 @@ pub(crate) struct MembershipFile {
     pub(crate) paths: Paths,
     pub(crate) settings: NodeSettings,
     pub(crate) admission: Arc<JoinAdmission>,
+    pub(crate) unknown_fields: UnknownFields,
     pub(crate) writes: SerialExecutor,
 }
 
@@ -94,12 +136,16 @@ pub(crate) struct MembershipFile {
 impl MembershipStore for MembershipFile {
     async fn save(&self, membership: &Membership) -> Result<()> {
         let state = NodeState {
+            format_version: FormatVersion::default(),
+            unknown_fields: self.unknown_fields.clone(),
             membership: membership.clone(),
             verifier: self.admission.password_hash(),
             settings: self.settings.clone(),
         };
         let path = self.paths.node_file();
-        self.writes.run(move || write_json(&path, &state)).await
+        self.writes
+            .run(move || write_with_unknown_fields(&path, &state, &state.unknown_fields))
+            .await
     }
 
     // Other state files are removed by their owners. A damaged file of an earlier membership remains.
@@ -150,6 +196,7 @@ mod tests {
         let path = directory.path().join("state").join("settings.json");
         let settings = NodeSettings {
             port: 1,
+            advertised_name: None,
             runtime: RuntimeKind::Docker,
             discovery: DiscoveryKind::Consul,
             dns: DnsKind::Consul,

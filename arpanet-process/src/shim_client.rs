@@ -37,7 +37,8 @@ pub(crate) async fn start_shim(
 ) -> Result<bool> {
     let shim = &config.shim;
     let failed = |error| file_error("cannot be started as a shim", shim.path(), error);
-    let mut child = tokio::process::Command::new(shim.path())
+    let mut command = tokio::process::Command::new(shim.path());
+    command
         .args(shim.args())
         .arg("serve")
         .arg(state_dir.path())
@@ -47,9 +48,14 @@ pub(crate) async fn start_shim(
         .env_clear()
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(state_dir.run_blocking(StateDir::stderr_log).await?)
-        .spawn()
-        .map_err(failed)?;
+        .stderr(state_dir.run_blocking(StateDir::stderr_log).await?);
+    let runtime = tokio::runtime::Handle::current();
+    // Containers see the files of the host, also if the agent runs in a sandbox.
+    let spawned = arpanet_util::sandbox::with_host_mounts(|| {
+        let _context = runtime.enter();
+        command.spawn()
+    });
+    let mut child = spawned.map_err(failed)?;
     let stdout = child.stdout.take();
     // Reaps the shim after its exit.
     tokio::spawn(async move { child.wait().await });

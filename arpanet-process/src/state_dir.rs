@@ -33,7 +33,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Content of `spec.json`, which never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct SpecFile {
     pub(crate) version: u32,
     pub(crate) id: String,

@@ -12,7 +12,6 @@ pub(crate) const KILLED_EXIT_CODE: i32 = 128 + 9;
 
 /// State of a container and its init process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct ContainerStatus {
     /// Increases with each change, also across shims.
     pub(crate) sequence: u64,

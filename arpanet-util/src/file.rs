@@ -7,6 +7,8 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
+const TEMPORARY_PREFIX: &str = ".tmp";
+
 /// Replaces a file atomically. After a power failure, it has the old or the new contents.
 ///
 /// # Errors
@@ -36,8 +38,26 @@ pub fn replace_file_unsynced(path: &Path, contents: &[u8], mode: u32) -> io::Res
     Ok(())
 }
 
+/// Removes the temporary files that killed processes have left in a directory. No replacement may be in progress there.
+///
+/// # Errors
+/// The error of the system.
+pub fn remove_temporary_files(directory: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(TEMPORARY_PREFIX)
+        {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 fn write_temporary(path: &Path, contents: &[u8], mode: u32) -> io::Result<NamedTempFile> {
-    let mut file = NamedTempFile::new_in(directory(path))?;
+    let mut file = NamedTempFile::with_prefix_in(TEMPORARY_PREFIX, directory(path))?;
     file.as_file_mut().write_all(contents)?;
     // Sets the mode regardless of the umask.
     file.as_file()

@@ -6,3 +6,5 @@ pub mod file;
 pub mod http;
 pub mod keyed_mutex;
 pub mod process;
+pub mod sandbox;
+pub mod state_format;

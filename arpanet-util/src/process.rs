@@ -41,7 +41,6 @@ impl ProcessStat {
 
 /// A process id with the start time and the boot of the process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct ProcessIdentity {
     /// The process id.
     pub pid: i32,

@@ -16,7 +16,6 @@ const FILE_NAME: &str = "router.json";
 
 /// A router that was launched, or whose launch has begun.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct RouterRecord {
     /// The router's process, after it has started.
     pub(crate) process: Option<ProcessIdentity>,

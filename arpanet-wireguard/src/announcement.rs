@@ -36,7 +36,8 @@ impl TunnelAnnouncement {
         let (key, port) = bytes.split_first_chunk().ok_or_else(invalid_length)?;
         let port = match port {
             [] => None,
-            [high, low] => Some(u16::from_be_bytes([*high, *low])),
+            // Newer releases can append fields.
+            [high, low, ..] => Some(u16::from_be_bytes([*high, *low])),
             _ => return Err(invalid_length()),
         };
         let key = PublicKey::from_bytes(*key);
@@ -67,7 +68,7 @@ mod tests {
                 expected.parse().unwrap()
             );
         }
-        for length in [0, 31, 33, 35] {
+        for length in [0, 31, 33] {
             let bytes = Announcement(vec![1; length].into());
             assert!(
                 TunnelAnnouncement::decode(node, &bytes).is_err(),

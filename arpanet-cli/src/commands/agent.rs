@@ -1,19 +1,27 @@
 //! The hidden command `agent`: runs the node of this host.
 //!
 //! In the background, it writes its log to a file and startup events to standard output, for [`launch`](crate::launch). In the
-//! foreground, it writes both to standard error.
+//! foreground, it writes both to standard error. As a service, it logs to the journal, and uses the start socket if a command waits there.
 
 use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 
 use arpanet_core::Result;
+use arpanet_node::config::LogFormat;
 use arpanet_node::start_protocol::{StartRequest, StartupEvent};
-use tracing_appender::non_blocking::WorkerGuard;
-use tracing_subscriber::EnvFilter;
+use arpanet_node::systemd;
+use tracing::Level;
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::context::CommandContext;
 use crate::log_file::BoundedLog;
 use crate::output::print_message;
+
+/// Further lines are dropped while the disk is blocked. The queue takes 32 bytes per line even if it is empty.
+const MAX_QUEUED_LINES: usize = 4_096;
 
 pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode> {
     let _log_guard = start_logging(context, foreground);
@@ -21,49 +29,79 @@ pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode
         let request = StartRequest::read(&mut std::io::stdin().lock())?;
         arpanet_node::run(&context.config, request, |event| match event {
             StartupEvent::Ready => print_message("the node is up"),
-            StartupEvent::Warning(warning) => print_message(format!("warning: {warning}")),
-            StartupEvent::Progress(_) | StartupEvent::Failed(_) => {}
+            // The log has these.
+            StartupEvent::Warning(_) | StartupEvent::Progress(_) | StartupEvent::Failed(_) => {}
         })?;
         return Ok(ExitCode::SUCCESS);
     }
-    // Leaves the terminal of the launcher. Fails if the process already leads a session.
-    let _ = nix::unistd::setsid();
-    let result = StartRequest::read(&mut std::io::stdin().lock())
-        .and_then(|request| arpanet_node::run(&context.config, request, send_to_launcher));
-    // The launcher prints the error.
+    let result = if systemd::is_service() {
+        run_as_service(context)
+    } else {
+        // Leaves the terminal of the launcher. Fails if the process already leads a session.
+        let _ = nix::unistd::setsid();
+        let request = StartRequest::read(&mut std::io::stdin().lock())?;
+        arpanet_node::run(&context.config, request, |event| {
+            send_event(std::io::stdout(), &event)
+        })
+    };
+    // The log and the launcher have the error.
     Ok(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
-fn send_to_launcher(event: StartupEvent) {
+fn run_as_service(context: &CommandContext) -> Result<()> {
+    let paths = context.paths();
+    if let Ok(launcher) = UnixStream::connect(paths.start_socket()) {
+        let request = StartRequest::read(&mut &launcher)?;
+        // The launcher waits for the result. A first start can take long, and may need Docker, which systemd starts afterwards.
+        systemd::notify_ready();
+        return arpanet_node::run(&context.config, request, |event| {
+            send_event(&launcher, &event)
+        });
+    }
+    if !paths.node_file().exists() {
+        tracing::info!(
+            "this host is not a member of a cluster; see arpanet2 boot, server and client"
+        );
+        systemd::notify_ready();
+        return Ok(());
+    }
+    arpanet_node::run(&context.config, StartRequest::RESUME, drop)
+}
+
+fn send_event(mut launcher: impl Write, event: &StartupEvent) {
     // Fails if the launcher has been interrupted. The agent continues.
-    let _ = writeln!(std::io::stdout(), "{}", serde_json::json!(event));
+    let _ = writeln!(launcher, "{}", serde_json::json!(event));
 }
 
 /// Starts a thread that writes the log, so that no task waits for a slow disk. Dropping the guard writes the rest.
 fn start_logging(context: &CommandContext, foreground: bool) -> WorkerGuard {
-    let mut filter = EnvFilter::try_from_env("ARPANET2_LOG").unwrap_or_else(|_| "info".into());
-    // The debug log of bollard contains whole requests, with the environment variables of containers.
-    if let Ok(directive) = "bollard=info".parse() {
-        filter = filter.add_directive(directive);
-    }
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let configured = std::env::var("ARPANET2_LOG")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    let filter = configured
+        .unwrap_or_else(|| Targets::new().with_default(Level::INFO))
+        // The debug log of bollard contains whole requests, with the environment variables of containers.
+        .with_target("bollard", Level::INFO);
+    let has_journal = std::env::var_os("JOURNAL_STREAM").is_some();
+    let queue = NonBlockingBuilder::default().buffered_lines_limit(MAX_QUEUED_LINES);
+    let (writer, guard) = match has_journal || foreground {
+        true => queue.finish(std::io::stderr()),
+        false => queue.finish(BoundedLog::new(context.paths().log_file())),
+    };
+    // With a full disk, reporting errors on standard error would fail too, and end the agent.
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
         .with_ansi(false)
-        // With a full disk, reporting errors on standard error would fail too, and end the agent.
         .log_internal_errors(false);
-    if std::env::var_os("JOURNAL_STREAM").is_some() {
-        let (log, guard) = tracing_appender::non_blocking(std::io::stderr());
-        // The journal of systemd adds the time.
-        subscriber.without_time().with_writer(log).init();
-        guard
-    } else if foreground {
-        let (log, guard) = tracing_appender::non_blocking(std::io::stderr());
-        subscriber.with_writer(log).init();
-        guard
-    } else {
-        let log = BoundedLog::new(context.paths().log_file());
-        let (log, guard) = tracing_appender::non_blocking(log);
-        subscriber.with_writer(log).init();
-        guard
-    }
+    let layer = match context.config.log_format {
+        LogFormat::Json => layer.json().flatten_event(true).boxed(),
+        // The journal adds the time.
+        LogFormat::Text if has_journal => layer.without_time().boxed(),
+        LogFormat::Text => layer.boxed(),
+    };
+    tracing_subscriber::registry()
+        .with(layer)
+        .with(filter)
+        .init();
+    guard
 }

@@ -242,7 +242,7 @@ impl Demo {
 
         let reset = async {
             for host in ["node3", "node2", "node1"] {
-                self.exec(host, "reset").await?;
+                self.exec(host, "reset --yes").await?;
             }
             Ok(())
         };

@@ -1,6 +1,7 @@
 //! `arpanet2 doctor`: checks whether this host can run a node, or whether its node has problems.
 
 mod docker;
+mod firewall;
 mod weave;
 
 use std::fs::File;
@@ -18,6 +19,8 @@ use itertools::Itertools;
 use serde::Serialize;
 
 use crate::context::CommandContext;
+use crate::output::print_message;
+use crate::service::AgentService;
 
 /// Links of arpanet2, which do not conflict with its addresses.
 const ARPANET_LINKS: &[&str] = &["arpanet0"];
@@ -81,6 +84,8 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     findings.extend(docker::findings(context).await?);
     findings.extend(weave::findings(context, is_running).await?);
     findings.extend(check_consul(context));
+    findings.extend(firewall::findings(context).await);
+    findings.extend(check_service(context));
     findings.extend(check_privileges(context, is_running).await);
     if is_running {
         findings.extend(check_path_mtus(context).await);
@@ -88,6 +93,11 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     }
     findings.push(match is_running {
         true => Finding::pass("agent", "the agent is running"),
+        false if context.paths().node_file().exists() => Finding::note(
+            "agent",
+            "no agent is running",
+            "arpanet2 start resumes the node, or shows why that fails",
+        ),
         false => Finding::pass("agent", "no agent is running"),
     });
     Ok(findings)
@@ -117,6 +127,31 @@ pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
     Ok(match findings.iter().all(|finding| finding.ok) {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
+    })
+}
+
+/// Prints the problems that the firewall of this host causes.
+pub(crate) async fn warn_about_firewall(context: &CommandContext) -> Result<()> {
+    for finding in firewall::findings(context).await {
+        if let Some(hint) = finding.hint {
+            print_message(format!("warning: {}\nhint: {hint}", finding.message));
+        }
+    }
+    Ok(())
+}
+
+/// Checks whether the node of this host returns after a reboot.
+fn check_service(context: &CommandContext) -> Option<Finding> {
+    let service = AgentService::find(context)
+        .ok()
+        .filter(|_| context.paths().node_file().exists())?;
+    Some(match service.is_enabled() {
+        true => Finding::pass("service", "systemd resumes the node after a reboot"),
+        false => Finding::note(
+            "service",
+            "the node does not return after a reboot",
+            "arpanet2 setup enables the systemd service",
+        ),
     })
 }
 

@@ -21,4 +21,5 @@ pub(crate) mod setup;
 pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod stop;
+pub(crate) mod upgrade;
 pub(crate) mod why;

@@ -10,9 +10,9 @@ use std::process::ExitCode;
 use arpanet_core::Result;
 use arpanet_docker::DockerHostContainers;
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
-use arpanet_node::files::write_public;
-use arpanet_node::host;
+use arpanet_node::files::{remove_file, write_public};
 use arpanet_node::settings::{OverlayKind, StackKind};
+use arpanet_node::{host, systemd};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -20,7 +20,10 @@ use self::contexts::DockerContext;
 use self::engine::DaemonChange;
 use super::doctor::{self, Finding};
 use crate::context::CommandContext;
-use crate::systemd_unit;
+use crate::output::print_message;
+use crate::service::{AgentService, UNIT_NAME};
+
+const LIVE_RESTORE_NOTE: &str = "note: with live-restore, the engine cannot join a swarm, and a container that ignores SIGTERM delays a shutdown of the host by up to 90 s";
 
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
@@ -61,6 +64,8 @@ struct FileChange {
 struct SetupReport {
     checks: Vec<Finding>,
     changes: Vec<FileChange>,
+    /// Whether the systemd service has to be enabled.
+    service: bool,
     docker: Option<DaemonChange>,
     contexts: Vec<DockerContext>,
     missing_images: Vec<String>,
@@ -82,6 +87,7 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
         report.checks = doctor::findings(context).await?;
         report.missing_images = missing_images(context).await;
         report.changes = plan_files(context, root)?;
+        report.service = AgentService::find(context).is_ok_and(|service| !service.is_enabled());
         if args.docker_api == DockerApiMode::Daemon {
             report.docker =
                 Some(engine::plan(context, root).await?).filter(DaemonChange::is_needed);
@@ -90,7 +96,7 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     }
     let is_ok = report.checks.iter().all(|finding| finding.ok);
     report.done = is_ok && !args.dry_run;
-    report.restart = report.docker.is_some() && !systemd_unit::is_systemd_running(root);
+    report.restart = report.docker.is_some() && !systemd::is_running(root);
     // Printed before the changes, so that the user knows them if one fails.
     context.print(&report, render)?;
     if !is_ok {
@@ -106,13 +112,13 @@ async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> R
     for change in &report.changes {
         write_public(&change.path, &change.text)?;
     }
-    let unit = systemd_unit::unit_path(root);
-    if report.changes.iter().any(|change| change.path == unit) {
-        systemd_unit::systemctl(&["daemon-reload"])?;
-        systemd_unit::systemctl(&["enable", systemd_unit::UNIT_NAME])?;
+    if report.service
+        && let Ok(service) = AgentService::find(context)
+    {
+        service.install()?;
     }
     if let Some(change) = &report.docker {
-        engine::apply(change, root)?;
+        engine::apply(context, change, root).await?;
     }
     if !report.contexts.is_empty() {
         contexts::write(&report.contexts, &context.paths())?;
@@ -138,11 +144,13 @@ async fn missing_images(context: &CommandContext) -> Vec<String> {
 }
 
 /// Restores the configuration of Docker if it was changed. Returns whether the user has to restart the engine.
-pub(crate) fn restore_docker() -> Result<bool> {
+pub(crate) async fn restore_docker(context: &CommandContext) -> Result<bool> {
     let root = Path::new("/");
     match engine::plan_undo(root)? {
         None => Ok(false),
-        Some(change) => engine::apply(&change, root).map(|is_restarted| !is_restarted),
+        Some(change) => engine::apply(context, &change, root)
+            .await
+            .map(|is_restarted| !is_restarted),
     }
 }
 
@@ -160,19 +168,31 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
             text: config_text(context.config.stack),
         });
     }
-    if systemd_unit::is_systemd_running(root) {
-        let program = host::current_program()?;
-        let path = systemd_unit::unit_path(root);
-        let text = systemd_unit::unit_text(context, &program);
-        if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
-            changes.push(FileChange {
-                path,
-                description: "the systemd unit that resumes the node, and enable it",
-                text,
-            });
-        }
-    }
     Ok(changes)
+}
+
+/// Removes the default configuration file, unless the operator has edited it.
+pub(crate) fn remove_config(context: &CommandContext) -> Result<()> {
+    let path = Path::new(DEFAULT_CONFIG_FILE);
+    let (None, Ok(text)) = (&context.global.config, std::fs::read_to_string(path)) else {
+        return Ok(());
+    };
+    // The comments differ between versions.
+    let mut settings = text
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let is_from_setup = text.lines().next() == CONFIG_TEMPLATE.lines().next()
+        && settings.all(|line| line.starts_with("stack = "));
+    if !is_from_setup {
+        print_message(format!(
+            "{DEFAULT_CONFIG_FILE} remains, because it has your settings"
+        ));
+        return Ok(());
+    }
+    remove_file(path)?;
+    // Fails if the directory has other files.
+    let _ = path.parent().map(std::fs::remove_dir);
+    Ok(())
 }
 
 fn config_text(stack: Option<StackKind>) -> String {
@@ -194,6 +214,12 @@ fn render(report: &SetupReport) -> String {
         let path = change.path.display();
         lines.push(format!("{} {path}: {}", verb("write"), change.description));
     }
+    if report.service {
+        lines.push(format!(
+            "{} {UNIT_NAME}, which resumes the node after a reboot",
+            verb("enable")
+        ));
+    }
     if let Some(docker) = &report.docker {
         let path = docker.path.display();
         lines.push(format!("{} {path} of Docker:", verb("change")));
@@ -201,10 +227,17 @@ fn render(report: &SetupReport) -> String {
         lines.push(
             match report.restart {
                 true => "then restart the docker engine to apply it",
-                false => "and restart Docker; containers keep running if live-restore is enabled",
+                false => "and restart Docker; containers keep running",
             }
             .to_owned(),
         );
+        if docker
+            .difference
+            .lines()
+            .any(|line| line.starts_with('+') && line.contains("live-restore"))
+        {
+            lines.push(LIVE_RESTORE_NOTE.to_owned());
+        }
     }
     for DockerContext { name, host, .. } in &report.contexts {
         lines.push(format!(
@@ -238,48 +271,13 @@ mod tests {
     #[test]
     fn plans_no_changes_after_a_setup() {
         let root = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(root.path().join("run/systemd/system")).unwrap();
-        let mut context = context();
-        context.config.state_dir = Some("/srv/my state".into());
-        let changes = plan_files(&context, root.path()).unwrap();
-        let paths: Vec<_> = changes.iter().map(|change| change.path.clone()).collect();
-        let unit = systemd_unit::unit_path(root.path());
-        let config = root.path().join("etc/arpanet2/config.toml");
-        assert_eq!(paths, [config, unit.clone()]);
-        assert!(!systemd_unit::manages_agent(&context, root.path()));
-        for change in &changes {
-            write_public(&change.path, &change.text).unwrap();
-        }
-        assert_eq!(plan_files(&context, root.path()).unwrap(), []);
-        assert!(systemd_unit::manages_agent(&context, root.path()));
-        // The unit of another version, or one that the user has changed.
-        std::fs::write(unit, "[Unit]\n").unwrap();
-        assert!(!systemd_unit::manages_agent(&context, root.path()));
-        assert_eq!(plan_files(&context, root.path()).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn plans_no_unit_without_systemd() {
-        let root = tempfile::tempdir().unwrap();
         let changes = plan_files(&context(), root.path()).unwrap();
-        assert_eq!(changes.len(), 1);
-        assert!(changes[0].path.ends_with("config.toml"));
-    }
-
-    #[test]
-    fn stops_only_the_agent_and_resumes_the_node() {
-        let text = systemd_unit::unit_text(&context(), Path::new("/usr/bin/arpanet2"));
-        let lines: Vec<&str> = text.lines().collect();
-        for line in [
-            "Type=notify",
-            "KillMode=process",
-            "Restart=on-failure",
-            "ConditionPathExists=/var/lib/arpanet2/node.json",
-            "ExecStart=/usr/bin/arpanet2 agent --state-dir /var/lib/arpanet2 --run-dir /run/arpanet2",
-            "WantedBy=multi-user.target",
-        ] {
-            assert!(lines.contains(&line), "{line} is not in\n{text}");
-        }
+        assert_eq!(
+            changes[0].path,
+            root.path().join("etc/arpanet2/config.toml")
+        );
+        write_public(&changes[0].path, &changes[0].text).unwrap();
+        assert_eq!(plan_files(&context(), root.path()).unwrap(), []);
     }
 
     #[test]

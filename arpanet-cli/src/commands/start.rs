@@ -1,6 +1,6 @@
 //! `arpanet2 boot`, `server`, `client` and `start`: the commands that start a node.
 
-use std::net::{AddrParseError, SocketAddr};
+use std::net::{SocketAddr, ToSocketAddrs};
 
 use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::roster::Role;
@@ -9,14 +9,17 @@ use arpanet_node::settings::{
     DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind, StackKind, TunnelMode,
 };
 use arpanet_node::start_protocol::{NodeSpec, StartRequest, StartTask};
+use arpanet_node::state_files::NodeState;
 use arpanet_weave::RouterPassword;
 use clap::Args;
 
+use super::doctor;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
-use crate::launch;
 use crate::output::print_message;
 use crate::password::{PasswordOptions, read_new_password, read_password};
+use crate::service::AgentService;
+use crate::{block_on, launch};
 
 #[derive(Debug, Args)]
 pub(crate) struct BootArgs {
@@ -54,8 +57,8 @@ struct NodeOptions {
     /// The name of the node [default: the host name]
     #[arg(long, env = "ARPANET2_NAME")]
     name: Option<NodeName>,
-    /// The address at which other nodes reach this one, if it is behind NAT
-    #[arg(long, value_name = "IP[:PORT]", env = "ARPANET2_ADVERTISE")]
+    /// The address at which other nodes reach this one, if it is behind NAT, or a host name that follows its changing address
+    #[arg(long, value_name = "HOST[:PORT]", env = "ARPANET2_ADVERTISE")]
     advertise: Option<String>,
     /// The port for joins (TCP), gossip and the WireGuard implementation of the agent (UDP) [default: 51820]
     #[arg(long, env = "ARPANET2_PORT")]
@@ -89,6 +92,19 @@ struct NodeOptions {
     /// Stay in the foreground
     #[arg(long)]
     foreground: bool,
+    /// Run the agent without the systemd service; the node then does not return after a reboot
+    #[arg(long)]
+    no_service: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResumeArgs {
+    /// The new address of any other node, if all hosts have moved; also works while this node is running
+    #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "foreground")]
+    peer: Option<String>,
+    /// Stay in the foreground
+    #[arg(long)]
+    foreground: bool,
 }
 
 pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
@@ -99,7 +115,7 @@ pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
         password: Some(password),
     };
     let operation = format!("booting {}", args.address);
-    start_agent(context, &request, args.node.foreground, &operation)?;
+    start_new_node(context, &request, &args.node, &operation)?;
     print_message(format!("node {} is up", args.address));
     Ok(())
 }
@@ -123,7 +139,7 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
     };
     let node = node_spec(context, args.address, &args.node)?;
     let seed = seed.parse()?;
-    let endpoint = parse_endpoint(seed_ip, node.settings.port)?;
+    let endpoint = resolve_endpoint(seed_ip, node.settings.port)?;
     if seed == args.address {
         return Err(usage_error(
             format!("{seed} is both this node and its seed"),
@@ -142,30 +158,67 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         password: Some(password),
     };
     let operation = format!("joining as {}", args.address);
-    start_agent(context, &request, args.node.foreground, &operation)?;
+    start_new_node(context, &request, &args.node, &operation)?;
     print_message(format!("node {} is up", args.address));
     Ok(())
 }
 
-pub(crate) fn resume(context: &CommandContext, foreground: bool) -> Result<()> {
-    let request = StartRequest::RESUME;
-    start_agent(context, &request, foreground, "resuming the node")?;
+pub(crate) fn resume(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
+    require_root("start a node")?;
+    let (request, operation) = (StartRequest::RESUME, "resuming the node");
+    if args.foreground {
+        return Err(launch::exec_agent(context, &request));
+    }
+    let port =
+        NodeState::read(&context.paths())?.map_or(UNDERLAY_PORT, |state| state.settings.port);
+    let peer = args
+        .peer
+        .as_deref()
+        .map(|text| resolve_endpoint(text, port))
+        .transpose()?;
+    if peer.is_none() || !block_on(async { Ok(context.client()?.is_running().await) })? {
+        match AgentService::find(context) {
+            Ok(service) if service.is_enabled() => {
+                launch::start_as_service(context, service, &request, operation)?
+            }
+            _ => launch::start_in_background(context, &request, operation)?,
+        }
+    }
+    if let Some(peer) = peer {
+        block_on(async { context.client()?.find_peer(peer).await })?;
+    }
     print_message("the node is up");
     Ok(())
 }
 
 /// Starts the agent and waits until its node can be used. In the foreground, returns only after an error.
-fn start_agent(
+fn start_new_node(
     context: &CommandContext,
     request: &StartRequest,
-    foreground: bool,
+    options: &NodeOptions,
     operation: &str,
 ) -> Result<()> {
     require_root("start a node")?;
-    if foreground {
+    if options.foreground {
         return Err(launch::exec_agent(context, request));
     }
-    launch::start_in_background(context, request, operation)
+    // On a member, the agent rejects the request. The service would then resume the node.
+    if options.no_service || context.paths().node_file().exists() {
+        return launch::start_in_background(context, request, operation);
+    }
+    match AgentService::find(context) {
+        Ok(service) => {
+            launch::start_as_service(context, service, request, operation)?;
+            block_on(doctor::warn_about_firewall(context))
+        }
+        Err(reason) => {
+            launch::start_in_background(context, request, operation)?;
+            print_message(format!(
+                "note: run arpanet2 start after each reboot, because {reason}"
+            ));
+            Ok(())
+        }
+    }
 }
 
 /// Combines flags, configuration and defaults.
@@ -180,8 +233,20 @@ fn node_spec(
     let overlay = options.overlay.or(stack.map(StackKind::overlay));
     let discovery = options.discovery.or(stack.map(StackKind::discovery));
     let runtime = options.runtime.or(stack.and_then(StackKind::runtime));
+    let port = options.port.or(config.port).unwrap_or(UNDERLAY_PORT);
+    let (advertise, advertised_name) =
+        match options.advertise.as_ref().or(config.advertise.as_ref()) {
+            None => (None, None),
+            Some(text) => {
+                resolve_endpoint(text, port)?;
+                let text = with_port(text, port);
+                text.parse()
+                    .map_or((None, Some(text)), |endpoint| (Some(endpoint), None))
+            }
+        };
     let settings = NodeSettings {
-        port: options.port.or(config.port).unwrap_or(UNDERLAY_PORT),
+        port,
+        advertised_name,
         overlay: overlay.unwrap_or(config.overlay_kind()),
         discovery: discovery.unwrap_or(config.discovery_kind()),
         runtime: runtime.unwrap_or(config.runtime_kind()),
@@ -190,8 +255,6 @@ fn node_spec(
         weave_password: options.weave_password.as_deref().map(RouterPassword::new),
     };
     check_conflicts(options, &settings)?;
-    let advertise = options.advertise.as_ref().or(config.advertise.as_ref());
-    let advertise = advertise.map(|text| parse_endpoint(text, settings.port));
     let name = match (&options.name, &config.name) {
         (Some(name), _) => name.clone(),
         (None, Some(name)) => name.parse()?,
@@ -200,7 +263,7 @@ fn node_spec(
     Ok(NodeSpec {
         address,
         name,
-        advertise: advertise.transpose()?,
+        advertise,
         settings,
     })
 }
@@ -240,14 +303,24 @@ fn host_name() -> Result<String> {
         })
 }
 
-/// Parses `IP` or `IP:PORT`.
-fn parse_endpoint(text: &str, default_port: u16) -> Result<SocketAddr> {
-    text.parse::<SocketAddr>()
-        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, default_port)))
-        .map_err(|source: AddrParseError| {
-            let message = format!("{text:?} is not an IP address");
-            Error::new(ErrorKind::InvalidInput, message)
-                .with_hint("use IP or IP:PORT, such as 192.168.8.120 or 192.168.8.120:51820")
-                .with_source(source)
-        })
+fn with_port(host: &str, default_port: u16) -> String {
+    match host.parse() {
+        Ok(ip) => SocketAddr::new(ip, default_port).to_string(),
+        Err(_) if host.contains(':') => host.to_owned(),
+        Err(_) => format!("{host}:{default_port}"),
+    }
+}
+
+/// Resolves `HOST` or `HOST:PORT`.
+fn resolve_endpoint(text: &str, default_port: u16) -> Result<SocketAddr> {
+    let host = with_port(text, default_port);
+    // The C library would read a node address such as 0.1 as an IP address.
+    let is_name = text.contains(char::is_alphabetic);
+    let look_up = || is_name.then(|| host.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4))?;
+    host.parse().ok().or_else(look_up).ok_or_else(|| {
+        usage_error(
+            format!("{text:?} is neither an IP address nor a name with an IPv4 address"),
+            "use HOST or HOST:PORT, such as 192.168.8.120, 192.168.8.120:51820 or node1.example.com",
+        )
+    })
 }

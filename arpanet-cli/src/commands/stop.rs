@@ -1,41 +1,97 @@
 //! `arpanet2 stop` and `reset`
 
+use std::io::IsTerminal;
+
 use arpanet_client::Shutdown;
 use arpanet_core::Result;
+use arpanet_core::runtime::ContainerState;
+use arpanet_docker::driver::stored_sandboxes;
 use arpanet_node::files::remove_dir;
 use arpanet_node::{agent_lock, consul_container};
+use console::Term;
 
 use super::setup;
 use crate::context::{CommandContext, require_root};
+use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
+use crate::service::AgentService;
 
 pub(crate) async fn stop(context: &CommandContext) -> Result<()> {
-    shut_down(context, Shutdown::Leave).await?;
+    let result = shut_down(context, Shutdown::Leave).await;
+    // Also ends the attempts of systemd to start a failing agent.
+    let stopped = AgentService::find(context).map_or(Ok(()), AgentService::stop);
+    result.and(stopped)?;
     consul_container::stop_container(&context.config).await
 }
 
-pub(crate) async fn reset(context: &CommandContext) -> Result<()> {
+pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Result<()> {
     require_root("reset a node")?;
+    if !is_confirmed {
+        confirm_disconnection(connected_containers(context).await?)?;
+    }
     if context.client()?.is_running().await {
         shut_down(context, Shutdown::Reset).await?;
+    }
+    if let Ok(service) = AgentService::find(context) {
+        service.uninstall()?;
     }
     // An agent that crashed or failed has left changes.
     let paths = context.paths();
     let _lock = agent_lock::acquire(&paths)?;
     arpanet_node::clean_up(&context.config).await?;
-    if setup::restore_docker()? {
+    if setup::restore_docker(context).await? {
         print_message(
             "the configuration of Docker was restored; restart the Docker engine to apply it",
         );
     }
     setup::contexts::remove(&paths)?;
+    setup::remove_config(context)?;
     remove_dir(paths.state_dir())?;
     remove_dir(paths.run_dir())
 }
 
+/// Counts the running containers with an address of the overlay. Without an agent, only those of the network driver are known.
+async fn connected_containers(context: &CommandContext) -> Result<usize> {
+    let Ok(listed) = context.client()?.containers().await else {
+        let sandboxes = stored_sandboxes(context.paths().driver_state())?;
+        return Ok(sandboxes.iter().filter(|path| path.exists()).count());
+    };
+    let containers = listed.iter().map(|listed| &listed.container);
+    Ok(containers
+        .filter(|container| {
+            container.state == ContainerState::Running && !container.spec.nets.is_empty()
+        })
+        .count())
+}
+
+fn confirm_disconnection(count: usize) -> Result<()> {
+    let effect = match count {
+        0 => return Ok(()),
+        1 => "a reset disconnects 1 running container".to_owned(),
+        _ => format!("a reset disconnects {count} running containers"),
+    };
+    let effect = format!("{effect}, and removes all that arpanet2 run has created");
+    let terminal = Term::stderr();
+    let message = if std::io::stdin().is_terminal() && terminal.is_term() {
+        let answer = terminal
+            .write_str(&format!("{effect}. Continue? [y/N] "))
+            .and_then(|()| terminal.read_line());
+        if answer.is_ok_and(|answer| matches!(answer.trim(), "y" | "Y" | "yes")) {
+            return Ok(());
+        }
+        "the reset was cancelled".to_owned()
+    } else {
+        effect
+    };
+    Err(usage_error(
+        message,
+        "arpanet2 ps lists the containers, and arpanet2 reset --yes continues without asking",
+    ))
+}
+
 /// Ends the agent, and returns when its process has ended.
-async fn shut_down(context: &CommandContext, shutdown: Shutdown) -> Result<()> {
-    let _spinner = spinner("leaving the cluster");
+pub(super) async fn shut_down(context: &CommandContext, shutdown: Shutdown) -> Result<()> {
+    let _spinner = spinner("stopping the agent");
     context.client()?.shut_down(shutdown).await?;
     agent_lock::wait_until_free(&context.paths()).await
 }

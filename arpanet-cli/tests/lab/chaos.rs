@@ -115,7 +115,7 @@ fn run_chaos(runtime: RuntimeKind, default_run: (u64, usize), load_factor: u32) 
     }
     run.check_secrets();
     for host in &plan.rounds.last().unwrap().start_order {
-        run.arpanet2(*host, "reset");
+        run.arpanet2(*host, "reset --yes");
     }
     for (host, footprint) in HOSTS.into_iter().zip(&footprints) {
         footprint.assert_unchanged(&run.lab, host);

@@ -83,7 +83,7 @@ fn run_churn(size: PlanSize, timeout: Duration) {
     check_connectivity(&lab, &plan, &views);
 
     for host in HOSTS {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
     }
     for (host, footprint) in HOSTS.into_iter().zip(&footprints) {
         let remove = format!("ids=$({DOCKER} ps -aq); [ -z \"$ids\" ] || {DOCKER} rm -f $ids");

@@ -153,7 +153,7 @@ fn reset_restores_the_host(lab: TestLab) {
     lab.create_cluster();
     lab.arpanet2("node2", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     for host in ["node2", "node1"] {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
     }
     for (host, before) in ["node1", "node2"].into_iter().zip(&before) {
         for (command, before) in LISTINGS.into_iter().zip(before) {

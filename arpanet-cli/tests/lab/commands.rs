@@ -76,7 +76,7 @@ fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
     lab.arpanet2("node2", &detach);
     wait_for("the isolation", ping, |ping| ping.code == Some(1));
     lab.expect_error("node2", &detach, 1, &["does not have"]);
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn exec_has_the_options_and_exit_codes_of_docker() {
             assert_eq!(output.code, Some(code), "{runtime}: {args}: {output:?}");
             assert_eq!(output.out, text, "{runtime}: {args}");
         }
-        lab.arpanet2("node1", "reset");
+        lab.arpanet2("node1", "reset --yes");
     }
 }
 

@@ -116,7 +116,7 @@ fn restarts_with_container_engine_and_agent() {
     lab.arpanet2("node1", "start");
     wait_for_data();
     for host in ["node2", "node1"] {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
         assert_clean(&lab, host);
     }
 }

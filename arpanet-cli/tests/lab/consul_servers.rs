@@ -154,7 +154,7 @@ fn a_boot_node_without_its_state_can_rejoin_and_never_merges_clusters() {
     assert_eq!(lab.arpanet2("node1", "kv get paas/web"), "other");
     wait_for_value(&lab, "node2", "paas/web", "one");
 
-    lab.arpanet2("node1", "reset");
+    lab.arpanet2("node1", "reset --yes");
     lab.arpanet2("node1", "server 0.1 Apples 0.2 192.168.8.121 --replace");
     assert_eq!(lab.arpanet2("node1", "kv get paas/web"), "one");
     wait_for_one_leader(&lab);
@@ -191,7 +191,7 @@ fn recommends_an_odd_number_of_servers() {
     let status = lab.arpanet2("node4", "status");
     assert!(status.contains("advice: 4 servers"), "{status}");
     // Clients do not count.
-    lab.arpanet2("node4", "reset");
+    lab.arpanet2("node4", "reset --yes");
     lab.arpanet2("node4", &format!("client 0.4 Apples 0.1 {SEED}"));
     wait_for_advice(None);
 }

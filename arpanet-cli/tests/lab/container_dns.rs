@@ -128,14 +128,14 @@ fn attached_containers_use_the_router_after_every_start() {
     assert_eq!(resolv_conf(&lab, "node2", "c1"), original);
     lab.arpanet2("node2", "start");
     wait_for_server(&lab, "node2", "c1", ROUTER);
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     for name in ["c1", "off"] {
         assert_eq!(resolv_conf(&lab, "node2", name), original, "{name}");
     }
     lab.docker_run_idle("node3", "c3", LABEL);
     wait_for_server(&lab, "node3", "c3", ROUTER);
     lab.kill_agent("node3");
-    lab.arpanet2("node3", "reset");
+    lab.arpanet2("node3", "reset --yes");
     assert_eq!(resolv_conf(&lab, "node3", "c3"), original);
 }
 

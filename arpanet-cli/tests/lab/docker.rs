@@ -31,7 +31,7 @@ fn containers_reach_each_other_after_restarts_of_agent_and_engine() {
     lab.arpanet2("node2", fetch);
 
     for host in ["node1", "node2", "node3"] {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
         assert_eq!(lab.docker(host, "ps -aq"), "", "{host}");
         lab.assert_no_state(host);
     }

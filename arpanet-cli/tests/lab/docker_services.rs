@@ -81,7 +81,7 @@ fn labels_register_services_that_follow_their_containers(lab: TestLab) {
     assert!(elapsed < MAX_FAILOVER, "{elapsed:?}");
 
     // A reset detaches the containers of other Docker clients, but keeps them.
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     assert_eq!(lab.docker("node2", "ps -q").lines().count(), 5);
     let links = lab.docker("node2", "exec one ip -o link");
     assert_eq!(links.lines().count(), 2, "{links}");
@@ -124,7 +124,7 @@ fn ignores_privileges_from_images_and_shows_privileged_containers() {
     let log = lab.run("node1", "cat /var/lib/arpanet2/agent.log");
     let mut events = log
         .lines()
-        .filter(|line| line.contains("Privileged"))
+        .filter(|line| line.contains("event=\"privileged\""))
         .peekable();
     assert!(events.peek().is_some(), "{log}");
     assert!(events.all(|event| event.contains("proxy")), "{log}");

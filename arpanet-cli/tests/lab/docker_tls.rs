@@ -77,7 +77,7 @@ fn root_reaches_every_engine_with_certificates_that_follow_the_cluster_key() {
     assert_eq!(lab.run("node1", &with_context), "c1");
     lab.arpanet2("node1", "rekey");
     assert_eq!(lab.run("node1", &with_context), "c1");
-    lab.arpanet2("node1", "reset");
+    lab.arpanet2("node1", "reset --yes");
     let files = lab.try_run("node1", "ls /var/lib/docker-settings");
     assert_eq!(files.out, "", "{files:?}");
 }

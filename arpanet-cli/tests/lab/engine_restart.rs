@@ -147,7 +147,7 @@ fn an_upgrade_replaces_all_processes_and_keeps_connections() {
     let old = || running_subcommands(&lab, BINARY);
     wait_for("the end of the old processes", old, Vec::is_empty);
     lab.docker("node2", "run --rm --network shop arpanet2-lab true");
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     let running = || running_subcommands(&lab, new);
     wait_for("the end of the new processes", running, Vec::is_empty);
 }

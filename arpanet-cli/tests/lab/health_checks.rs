@@ -88,7 +88,7 @@ fn test_all_checks(lab: &TestLab, image: &str, directory: &str) {
     let row = "failing: http:/health: status 404";
     assert!(containers.contains(row), "{containers}");
     let log = lab.log("node1");
-    assert_contains(&log, &["Health"]);
+    assert_contains(&log, &["event=\"health\""]);
 
     exec("w1", "touch", "health");
     exec("j1", "touch", "healthy");

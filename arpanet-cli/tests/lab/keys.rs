@@ -115,7 +115,7 @@ fn changing_key_and_password_loses_no_packets() {
     }
 
     // All members require the new password, also after a restart.
-    lab.arpanet2("node3", "reset");
+    lab.arpanet2("node3", "reset --yes");
     wait_for_common_key(&lab, &["node1", "node2"]);
     lab.power_off("node2");
     lab.power_on("node2");
@@ -125,7 +125,7 @@ fn changing_key_and_password_loses_no_packets() {
         lab.expect_error("node3", &join, 1, &["password"]);
         lab.arpanet2("node3", &format!("client 0.14 Pears {seed} {ip}"));
         wait_for_common_key(&lab, &all);
-        lab.arpanet2("node3", "reset");
+        lab.arpanet2("node3", "reset --yes");
     }
 }
 
@@ -162,7 +162,7 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
     assert_eq!(state["membership"]["key"]["id"], previous);
     // To join again, it needs the current password.
     lab.arpanet2("node1", "passwd Pears");
-    lab.arpanet2("node3", "reset");
+    lab.arpanet2("node3", "reset --yes");
     let join = format!("client 0.14 Apples 0.1 {SEED}");
     lab.expect_error("node3", &join, 1, &["password"]);
     assert_eq!(lab.status("node1")["nodes"].as_array().unwrap().len(), 2);

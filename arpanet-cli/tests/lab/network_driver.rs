@@ -82,7 +82,7 @@ fn connects_containers_on_all_engines(lab: TestLab) {
     }
     lab.docker("node2", CREATE_NETWORK);
     for host in ["node1", "node2", "node3"] {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
         assert_eq!(lab.docker_networks(host), "", "{host}");
         lab.assert_no_state(host);
         assert_eq!(

@@ -63,10 +63,10 @@ fn containers_on_other_networks_resolve_services_after_setup() {
     write("node2", USER_SETTINGS);
     lab.stop_docker("node2");
     lab.start_docker("node2");
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     lab.arpanet2("node2", SETUP);
     assert_ne!(read("node2"), USER_SETTINGS);
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     assert_eq!(read("node2"), USER_SETTINGS);
     let files = lab.run("node2", "ls /etc/docker");
     assert!(!files.contains("arpanet"), "{files}");

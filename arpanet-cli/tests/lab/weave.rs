@@ -53,7 +53,7 @@ fn rejects_a_host_with_another_overlay() {
         );
         lab.expect_error("node2", &join, 1, &[&message]);
         wait_for_eq(before, || links(&lab, "node2"));
-        lab.arpanet2("node1", "reset");
+        lab.arpanet2("node1", "reset --yes");
     }
 }
 
@@ -78,7 +78,7 @@ fn runs_the_router_in_a_container_without_a_local_program() {
     );
     lab.wait_for_ping("node2", "10.255.0.1");
     for host in ["node2", "node1"] {
-        lab.arpanet2(host, "reset");
+        lab.arpanet2(host, "reset --yes");
         assert_eq!(lab.docker(host, "ps -aq"), "");
         assert!(!has_weave_links(&lab, host));
     }
@@ -152,7 +152,7 @@ fn recovers_from_every_failure_of_the_router() {
     }
 
     // A node whose router keeps failing does not start, and leaves nothing on its host.
-    lab.arpanet2("node3", "reset");
+    lab.arpanet2("node3", "reset --yes");
     set_behavior("node3", "500");
     let started = Instant::now();
     let join = format!("client 0.14 Apples 0.1 {SEED}");
@@ -199,10 +199,10 @@ fn joins_an_existing_router_with_its_password_and_keeps_it() {
     let join = format!("server 0.2 Apples 0.1 {SEED}");
     lab.arpanet2("node2", &format!("{join} --weave-password Pears"));
     lab.run("node2", "ping -c1 -W2 10.255.0.1");
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     let wrong_password = format!("{join} --replace --weave-password Plums");
     lab.expect_error("node2", &wrong_password, 1, &["password"]);
-    lab.arpanet2("node1", "reset");
+    lab.arpanet2("node1", "reset --yes");
     assert!(is_listening());
     lab.run("node1", &format!("kill {pid}"));
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use derive_setters::Setters;
 use parking_lot::Mutex;
@@ -37,6 +38,8 @@ pub struct ClusterBuilder {
     discovery: Option<Arc<dyn Discovery>>,
     /// The container runtime. Without one, the node runs no containers.
     runtime: Option<Arc<dyn Runtime>>,
+    /// Time that a start waits for the runtime's list of containers. Default: 10 s. Use zero if the runtime starts after the node.
+    runtime_timeout: Option<Duration>,
     /// The key-value store.
     key_value: Option<Arc<dyn KeyValue>>,
     /// The prober for HTTP and TCP checks. Without one, containers with such checks receive no traffic.
@@ -100,6 +103,7 @@ impl ClusterBuilder {
                 overlay: required(self.overlay, "an overlay")?,
                 discovery: required(self.discovery, "discovery")?,
                 runtime: self.runtime,
+                runtime_timeout: self.runtime_timeout.unwrap_or(Duration::from_secs(10)),
                 key_value: self.key_value,
                 prober: self.prober,
                 admission: required(self.admission, "admission")?,

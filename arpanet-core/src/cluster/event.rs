@@ -57,3 +57,35 @@ pub enum ClusterEvent {
         message: String,
     },
 }
+
+impl ClusterEvent {
+    /// Writes the event to the log. The field `event` has the same value as in JSON.
+    pub(super) fn log(&self) {
+        use tracing::{info, warn};
+        match self {
+            Self::Progress { message } => info!(event = "progress", "{message}"),
+            Self::Member { node, state } => {
+                info!(event = "member", %node, %state, "the state of a node has changed")
+            }
+            Self::AddressLost {
+                container,
+                addr,
+                new_owner,
+            } => {
+                warn!(event = "address-lost", %container, %addr, %new_owner, "a container has lost its address");
+            }
+            Self::Privileged { container, ip } => {
+                info!(event = "privileged", %container, %ip, "a container can reach all hosts and Docker APIs");
+            }
+            Self::Health { container, health } => {
+                let (state, reason) = match health {
+                    ContainerHealth::Passing => ("passing", None),
+                    ContainerHealth::Starting { why } => ("starting", why.as_deref()),
+                    ContainerHealth::Failing { why } => ("failing", Some(why.as_str())),
+                };
+                info!(event = "health", %container, %state, reason, "the health of a container has changed");
+            }
+            Self::Warning { message } => warn!(event = "warning", "{message}"),
+        }
+    }
+}

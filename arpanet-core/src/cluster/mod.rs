@@ -102,6 +102,8 @@ struct NodeInner {
     overlay: Arc<dyn Overlay>,
     discovery: Arc<dyn Discovery>,
     runtime: Option<Arc<dyn Runtime>>,
+    /// Time that startup waits for the list of containers after all subsystems have started.
+    runtime_timeout: std::time::Duration,
     key_value: Option<Arc<dyn KeyValue>>,
     prober: Option<Arc<dyn Prober>>,
     admission: Arc<dyn Admission>,
@@ -139,10 +141,7 @@ impl NodeInner {
     }
 
     fn emit(&self, event: ClusterEvent) {
-        match event {
-            ClusterEvent::Warning { .. } => tracing::warn!(?event),
-            _ => tracing::info!(?event),
-        }
+        event.log();
         // An error means that there are no subscribers.
         let _ = self.events.send(event);
     }

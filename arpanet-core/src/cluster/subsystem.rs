@@ -27,7 +27,7 @@ impl SubsystemContext {
         let event = ClusterEvent::Warning {
             message: message.into(),
         };
-        tracing::warn!(?event);
+        event.log();
         // An error means that there are no subscribers.
         let _ = self.events.send(event);
     }

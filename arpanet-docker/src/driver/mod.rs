@@ -13,7 +13,7 @@
 //! | `Leave`, `DeleteEndpoint`, `ReleaseAddress` | Removes the link and the reservation. |
 //!
 //! [`DriverServer`] receives the requests, and [`NetworkDriver`] handles them by a [`NetworkBackend`]. [`run_proxy`] owns the
-//! socket while no agent is running. [`NetworkSync`] creates and removes networks on all engines. [`OrphanedEndpointGc`]
+//! socket while no agent is running. [`NetworkSync`] creates and removes networks on all engines. [`EngineRepair`]
 //! removes links that the engine has lost.
 //!
 //! The id of an address pool is its CIDR, so pools need no state. The driver reports no gateway. An engine then also connects
@@ -24,13 +24,13 @@
 mod backend;
 mod client;
 mod endpoint;
+mod engine_repair;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod ipam;
 mod journal;
 mod network;
 mod network_sync;
-mod orphan_gc;
 mod protocol;
 mod server;
 mod socket_proxy;
@@ -47,8 +47,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 pub use self::backend::NetworkBackend;
+pub use self::engine_repair::EngineRepair;
 pub use self::network_sync::{NetworkSync, remove_networks};
-pub use self::orphan_gc::OrphanedEndpointGc;
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{
     PROXY_VERSION, PluginProxyConfig, proxy_version, run_proxy, stop_proxy,

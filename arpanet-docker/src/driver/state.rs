@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use arpanet_util::file::replace_file_unsynced;
+use arpanet_util::state_format::{self, UnknownFields};
 use serde::{Deserialize, Serialize};
 
 use crate::error::file_error;
@@ -129,26 +130,30 @@ const REPEATED_REQUEST_SECS: u64 = 10;
 /// Opens the state that an earlier process stored in this file. A corrupt file counts as empty: only a power failure damages
 /// it, which ends all endpoints anyway.
 pub(super) fn open(path: PathBuf) -> Result<PersistedValue<DriverState>> {
-    let state = match fs::read(&path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+    let (state, unknown_fields) = match fs::read(&path) {
+        Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "the state of the network driver is corrupt");
-            DriverState::default()
+            Default::default()
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => DriverState::default(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
         Err(error) => return Err(file_error(&path, "read", error)),
     };
     Ok(PersistedValue::new(state, move |state| {
-        write_json(&path, state)
+        write_json(&path, state, &unknown_fields)
     }))
 }
 
 /// Writes a value as JSON. Replaces the file atomically.
-pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
+pub(super) fn write_json(
+    path: &Path,
+    value: &impl Serialize,
+    unknown_fields: &UnknownFields,
+) -> Result<()> {
     let write = || {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
-        replace_file_unsynced(path, &serde_json::to_vec(value)?, 0o600)
+        replace_file_unsynced(path, &unknown_fields.encode(value)?, 0o600)
     };
     write().map_err(|error| file_error(path, "written", error))
 }

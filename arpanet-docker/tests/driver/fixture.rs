@@ -11,8 +11,7 @@ use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
 use arpanet_docker::driver::{
-    self, DriverServer, NetworkBackend, NetworkDriver, NetworkSync, OrphanedEndpointGc,
-    PluginProxyConfig,
+    self, DriverServer, EngineRepair, NetworkBackend, NetworkDriver, NetworkSync, PluginProxyConfig,
 };
 use arpanet_lab::Engine;
 use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, VethEnd};
@@ -297,9 +296,9 @@ impl DriverFixture {
     }
 
     /// Starts removing endpoints that the engine has lost.
-    pub(crate) fn start_orphan_gc(&self) -> OrphanedEndpointGc {
+    pub(crate) fn start_engine_repair(&self) -> EngineRepair {
         let driver = &self.agent.driver;
-        OrphanedEndpointGc::start(Arc::clone(driver), self.engine.socket())
+        EngineRepair::start(Arc::clone(driver), self.engine.socket())
     }
 
     /// Starts synchronizing the engine's networks with the cluster of this node.

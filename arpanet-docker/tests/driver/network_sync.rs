@@ -124,7 +124,7 @@ async fn recreates_lost_networks_and_removes_their_orphaned_endpoints() {
     let data = a.engine.log_path().with_file_name("data");
     std::fs::remove_dir_all(data.join("network")).unwrap();
     a.agent.start().await;
-    let _orphan_gc = a.start_orphan_gc();
+    let _engine_repair = a.start_engine_repair();
     a.engine.start_again().await.unwrap();
     wait_for_networks(&a, &["shop"]).await;
     let after = a.docker("network inspect -f {{.Id}} shop");

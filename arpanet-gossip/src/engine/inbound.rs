@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::admission::SOLICITATION_PREFIX;
 use arpanet_core::roster::NodePublicKey;
 
 use super::links::split_header;
@@ -42,6 +43,9 @@ impl GossipEngine {
         self.clock = now;
         if self.has_left {
             return;
+        }
+        if let Some(content) = datagram.strip_prefix(&SOLICITATION_PREFIX) {
+            return self.handle_solicitation(now, from, content);
         }
         if KeyMessage::is_key_message(datagram, self.sealer.cluster_tag()) {
             return self.handle_key_message(datagram, from, now);

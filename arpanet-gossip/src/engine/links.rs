@@ -135,7 +135,7 @@ impl GossipEngine {
     }
 
     /// Encrypts a datagram. `previous_key` is set if the peer has no newer key. Returns `None` if that key is too old.
-    fn seal(
+    pub(super) fn seal(
         &mut self,
         to: &NodeId,
         header: &LinkHeader,

@@ -6,7 +6,7 @@
 //! | module | topic |
 //! |---|---|
 //! | `inbound`, `links` | datagrams, replay protection and links |
-//! | `membership`, `incarnations`, `endpoints` | states and addresses of members |
+//! | `membership`, `incarnations`, `endpoints`, `solicitation` | states and addresses of members |
 //! | `records`, `broadcast`, `anti_entropy` | replication |
 //! | `admission`, `keys` | the roster and the cluster key |
 
@@ -32,6 +32,7 @@ mod keys_tests;
 mod links;
 mod membership;
 mod records;
+mod solicitation;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod test_support;
 mod traffic;
@@ -81,7 +82,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// A node that lost it recovers it from other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct GossipState {
     /// The number of starts, which is the upper half of all versions of this node's records.

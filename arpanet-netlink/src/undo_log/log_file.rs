@@ -2,6 +2,8 @@
 //!
 //! New records are synced before their change is applied. Undone records are appended without a sync: if a power loss removes
 //! such a line, the change is undone again, which has no effect.
+//!
+//! A log in a later format than 1 starts with the line `{"format_version":N}`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -9,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::state_format::{NEWER_FORMAT_HINT, check_version};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +24,6 @@ const RESERVED_BYTES: i64 = 64 << 10;
 
 /// A change that is in the log and not undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct UndoRecord {
     /// Increases with each record.
     pub(crate) number: u64,
@@ -81,6 +83,7 @@ impl LogFile {
         )?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(failed)?;
+        check_format(path, &bytes)?;
         let (records, complete_bytes) = parse_log(&bytes).map_err(|(line, error)| {
             let message = format!("line {line} of the undo log {} is invalid", path.display());
             backend_error("open the undo log", ErrorKind::Corrupt, message)
@@ -176,6 +179,16 @@ impl LogFile {
         let message = format!("can't write the undo log {}", self.path.display());
         system_error("write the undo log", message, error)
     }
+}
+
+/// Rejects the log of a newer release.
+pub(super) fn check_format(path: &Path, bytes: &[u8]) -> Result<()> {
+    let first_line = bytes.split(|byte| *byte == b'\n').next();
+    check_version(first_line.unwrap_or_default()).map_err(|newer| {
+        let message = format!("{} {newer}", path.display());
+        backend_error("read the undo log", ErrorKind::Incompatible, message)
+            .with_hint(NEWER_FORMAT_HINT)
+    })
 }
 
 fn parent_directory(path: &Path) -> &Path {

@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub use self::change::{RecordedChange, VethPair};
 use self::change_target::ChangeTarget;
-use self::log_file::{LogFile, UndoRecord, parse_log};
+use self::log_file::{LogFile, UndoRecord, check_format, parse_log};
 use crate::Netlink;
 use crate::error::{backend_error, system_error};
 
@@ -136,6 +136,7 @@ impl UndoLog {
                 result.map_err(|error| system_error("read the undo log", message(), error))?
             }
         };
+        check_format(path, &bytes)?;
         let (records, _) = parse_log(&bytes).map_err(|(line, error)| {
             backend_error("read the undo log", ErrorKind::Corrupt, message())
                 .context(format!("line {line}: {error}"))

@@ -77,7 +77,7 @@ impl SimulatedNode {
         let paths = Paths::new(directory.path().into(), directory.path().into());
         let dns = ClusterDns::new(
             DnsConfig::default(),
-            false,
+            &crate::HostConfig::default(),
             Arc::new(NoRouter),
             Arc::new(host.runtime()),
             false,
@@ -87,6 +87,7 @@ impl SimulatedNode {
             dns: Arc::new(dns),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),
             wireguard: None,
+            peer_search: None,
             docker_networks: None,
         };
         Self {

@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use tokio::sync::mpsc;
 
 use crate::api_error::ApiResult;
+use crate::node_builder::NodeParts;
 
 fn to_listed_node(node: NodeStatus) -> ListedNode {
     ListedNode {
@@ -47,6 +48,16 @@ pub(crate) async fn remove_node(
     Ok(Json(NodeRemoval {
         key_rotated: discovery.capabilities().key_rotation,
     }))
+}
+
+pub(crate) async fn find_peer(
+    State(state): State<NodeParts>,
+    Json(endpoint): Json<std::net::SocketAddr>,
+) -> ApiResult<()> {
+    let search = state
+        .peer_search
+        .ok_or_else(|| Error::unsupported("this node", "search for peers"))?;
+    Ok(Json(search.find_at(endpoint).await?))
 }
 
 pub(crate) async fn drain(

@@ -4,7 +4,7 @@ use arpanet_core::Result;
 use arpanet_docker::DockerHostContainers;
 use arpanet_netlink::{Link, Namespace, TransportProtocol, process_using_port};
 use arpanet_node::settings::OverlayKind;
-use arpanet_node::state_files::{NodeState, read_json};
+use arpanet_node::state_files::NodeState;
 use arpanet_node::{WEAVE_BRIDGE, host};
 
 use super::Finding;
@@ -22,7 +22,7 @@ const OWN_PORTS: [&str; 3] = ["arpanet-weave", "vethwe-bridge", "vethwe-datapath
 
 /// Returns no findings if weave is not the overlay network.
 pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
-    let member: Option<NodeState> = read_json(&context.paths().node_file()).unwrap_or_default();
+    let member = NodeState::read(&context.paths()).unwrap_or_default();
     let overlay = member.map(|member| member.settings.overlay);
     if overlay.unwrap_or(context.config.overlay_kind()) != OverlayKind::Weave {
         return Ok(Vec::new());

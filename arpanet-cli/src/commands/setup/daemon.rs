@@ -41,6 +41,14 @@ pub(super) fn merge(
     }
 }
 
+/// Enables only live-restore in a file.
+pub(super) fn with_live_restore(path: &Path, text: Option<&str>) -> Result<String> {
+    let text = text.unwrap_or_default();
+    let mut settings = read(path, text)?;
+    settings.insert(LIVE_RESTORE.to_owned(), true.into());
+    write(&settings, text)
+}
+
 /// Removes the settings from a file, and keeps other changes. `backup` and the result are `None` for a missing file.
 ///
 /// # Errors

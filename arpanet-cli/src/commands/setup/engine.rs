@@ -1,22 +1,23 @@
 //! Finds the `daemon.json` of Docker on this host, changes it, and restores it from a backup.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result, Runtime};
 use arpanet_docker::{DockerRuntime, EngineInfo};
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
+use arpanet_node::systemd::{self, DOCKER_UNIT, systemctl};
 use serde::Serialize;
 
 use super::daemon::{self, DaemonSettings};
 use crate::context::CommandContext;
-use crate::systemd_unit;
 
 /// The default path, relative to the root directory.
 const CONFIG_FILE: &str = "etc/docker/daemon.json";
 /// The additional extension of the backup. An empty backup means that the file did not exist.
 const BACKUP_EXTENSION: &str = "before-arpanet2";
 const PID_FILE: &str = "run/docker.pid";
-const DOCKER_UNIT: &str = "docker";
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change of `daemon.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -124,28 +125,69 @@ pub(super) fn plan_undo(root: &Path) -> Result<Option<DaemonChange>> {
 ///
 /// # Errors
 /// If a file cannot be written, or systemd cannot restart the daemon.
-pub(super) fn apply(change: &DaemonChange, root: &Path) -> Result<bool> {
+pub(super) async fn apply(
+    context: &CommandContext,
+    change: &DaemonChange,
+    root: &Path,
+) -> Result<bool> {
+    write_files(change)?;
+    if !systemd::is_running(root) {
+        return Ok(false);
+    }
+    if systemd::is_active(DOCKER_UNIT) {
+        // Containers survive only if both the old and the new daemon have live-restore.
+        write_public(
+            &change.path,
+            &daemon::with_live_restore(&change.path, change.after.as_deref())?,
+        )?;
+        let restarted = restart_daemon(context).await;
+        write_content(change)?;
+        restarted?;
+    }
+    Ok(true)
+}
+
+async fn restart_daemon(context: &CommandContext) -> Result<()> {
+    // The daemon reloads its configuration in the background.
+    systemctl(&["reload", DOCKER_UNIT])?;
+    let started = Instant::now();
+    while !EngineInfo::fetch(&context.config.docker_config())
+        .await?
+        .live_restore
+    {
+        if started.elapsed() > RELOAD_TIMEOUT {
+            let message =
+                "Docker has not enabled live-restore, so a restart would stop all containers";
+            return Err(Error::new(ErrorKind::Timeout, message)
+                .with_hint("to apply the change anyway: systemctl restart docker"));
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    // Docker's unit allows only three starts per minute.
+    systemctl(&["reset-failed", DOCKER_UNIT])?;
+    systemctl(&["restart", DOCKER_UNIT]).map(drop)
+}
+
+fn write_content(change: &DaemonChange) -> Result<()> {
+    match &change.after {
+        Some(text) => write_public(&change.path, text),
+        None => remove_file(&change.path),
+    }
+}
+
+fn write_files(change: &DaemonChange) -> Result<()> {
     let backup = backup_path(&change.path);
     if change.backup == BackupAction::Create {
         let text = read(&change.path)?.unwrap_or_default();
         write_public(&backup, &text)?;
     }
     if !change.difference.is_empty() {
-        match &change.after {
-            Some(text) => write_public(&change.path, text)?,
-            None => remove_file(&change.path)?,
-        }
+        write_content(change)?;
     }
     if change.backup == BackupAction::Remove {
         remove_file(&backup)?;
     }
-    if !systemd_unit::is_systemd_running(root) {
-        return Ok(false);
-    }
-    // The reload enables live-restore, so that containers keep running during the restart, which the other settings need.
-    systemd_unit::systemctl(&["reload", DOCKER_UNIT])?;
-    systemd_unit::systemctl(&["restart", DOCKER_UNIT])?;
-    Ok(true)
+    Ok(())
 }
 
 fn backup_path(path: &Path) -> PathBuf {
@@ -192,10 +234,7 @@ mod tests {
             assert_eq!(plan_undo(root).unwrap(), None);
             let change = plan_with(root, &settings(), false).unwrap();
             assert!(change.difference.contains("+ "), "{change:?}");
-            assert!(
-                !apply(&change, root).unwrap(),
-                "there is no systemd to restart the daemon"
-            );
+            write_files(&change).unwrap();
             let backup = std::fs::read_to_string(backup_path(&file(root))).unwrap();
             assert_eq!(backup, original.unwrap_or_default());
 
@@ -204,14 +243,14 @@ mod tests {
             // The address of the bridge has changed. The backup keeps the original.
             let mut other = settings();
             other.dns = "172.18.0.1".parse().unwrap();
-            apply(&plan_with(root, &other, false).unwrap(), root).unwrap();
+            write_files(&plan_with(root, &other, false).unwrap()).unwrap();
             assert_eq!(
                 std::fs::read_to_string(backup_path(&file(root))).unwrap(),
                 backup
             );
 
             let undo = plan_undo(root).unwrap().unwrap();
-            apply(&undo, root).unwrap();
+            write_files(&undo).unwrap();
             assert_eq!(
                 std::fs::read_to_string(file(root)).ok().as_deref(),
                 original

@@ -62,7 +62,7 @@ fn explains_conflicts_before_boot() {
     expect(&["UDP port 51820 is in use", &holder.description(), "--port"]);
     holder.stop(&lab, "node1");
 
-    for line in ["boot 0.1 Apples", "start", "reset"] {
+    for line in ["boot 0.1 Apples", "start", "reset --yes"] {
         expect_root_required(&lab, line);
     }
     for line in ["status", "stop", "nodes", "resolve web", "register web"] {

@@ -99,7 +99,7 @@ fn explains_why_the_seed_rejects_a_node() {
     );
     let nodes = lab.arpanet2("node1", "nodes");
     assert!(!nodes.contains("0.3"), "{nodes}");
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     lab.arpanet2("node2", JOIN);
 }
 
@@ -182,6 +182,6 @@ fn a_host_without_its_state_does_not_create_a_second_cluster() {
         let status = lab.status(host);
         assert_eq!(status["nodes"].as_array().unwrap().len(), count, "{status}");
     }
-    lab.arpanet2("node2", "reset");
+    lab.arpanet2("node2", "reset --yes");
     lab.arpanet2("node2", &format!("{JOIN} --replace"));
 }

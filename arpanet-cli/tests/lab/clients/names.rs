@@ -77,7 +77,7 @@ fn names_resolve_from_the_first_instruction() {
     lab.docker("node1", "network disconnect shop both");
     assert_eq!(dig(&lab, "both", "local"), ["172.30.0.9"]);
     lab.docker("node1", "network connect shop both");
-    for command in ["stop", "start", "reset"] {
+    for command in ["stop", "start", "reset --yes"] {
         lab.arpanet2("node1", command);
         assert_eq!(dig(&lab, "both", "local"), ["172.30.0.9"], "{command}");
     }

@@ -25,9 +25,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// answers within milliseconds.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Time that startup waits for the list after all subsystems have started.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The watches that cause a reconciliation.
 struct WatchedSources {
     members: Watch<NodeAddr, Member>,
@@ -135,7 +132,7 @@ impl NodeInner {
     pub(crate) async fn wait_for_containers(&self) {
         // The node starts without the list after a timeout.
         let mut synced = self.containers_synced.subscribe();
-        let _ = timeout(LIST_TIMEOUT, synced.wait_for(|synced| *synced)).await;
+        let _ = timeout(self.runtime_timeout, synced.wait_for(|synced| *synced)).await;
     }
 
     /// Starts the reconciler task. When this returns, the first reconciliation has finished.

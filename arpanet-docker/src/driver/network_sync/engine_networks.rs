@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use arpanet_core::{AppNet, EndpointId, Result};
 use bollard::Docker;
 use bollard::models::{
-    EndpointResource, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest,
+    ContainerInspectResponse, ContainerSummaryStateEnum, EndpointResource, Ipam, IpamConfig,
+    Network, NetworkCreateRequest, NetworkDisconnectRequest, RestartPolicyNameEnum,
 };
-use bollard::query_parameters::ListNetworksOptionsBuilder;
+use bollard::query_parameters::{EventsOptionsBuilder, ListNetworksOptionsBuilder};
+use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
@@ -93,6 +95,21 @@ fn create_request(net: AppNet, spec: &NetworkSpec) -> NetworkCreateRequest {
     }
 }
 
+fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
+    let policy = container
+        .host_config
+        .as_ref()
+        .and_then(|config| config.restart_policy.as_ref()?.name);
+    let error = container
+        .state
+        .as_ref()
+        .and_then(|state| state.error.as_ref());
+    matches!(
+        policy,
+        Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED)
+    ) && error.is_some_and(|error| !error.is_empty())
+}
+
 /// Accesses the driver's networks on an engine.
 #[derive(Debug)]
 pub(in crate::driver) struct EngineNetworks(EngineClient);
@@ -130,6 +147,50 @@ impl EngineNetworks {
                 .extend(containers.filter_map(|container| container.endpoint_id?.parse().ok()));
         }
         Ok(endpoints)
+    }
+
+    /// Returns when the engine stops, or at once if it is unavailable.
+    pub(in crate::driver) async fn wait_for_stop(&self) {
+        let Ok(docker) = self.0.connect(QUERY_TIMEOUT).await else {
+            return;
+        };
+        let filters = HashMap::from([("type", vec!["daemon"])]);
+        let options = EventsOptionsBuilder::new().filters(&filters).build();
+        let mut events = std::pin::pin!(docker.events(Some(options)));
+        while let Some(Ok(_)) = events.next().await {}
+    }
+
+    /// Starts containers in the driver's networks that have a restart policy, and that the engine has failed to start.
+    pub(in crate::driver) async fn start_failed_containers(&self) -> Result<()> {
+        let networks = self.list().await?;
+        for container in self.0.list_containers().await? {
+            let names = container
+                .network_settings
+                .and_then(|settings| settings.networks)
+                .unwrap_or_default();
+            let uses_driver = networks
+                .iter()
+                .any(|network| names.contains_key(&network.spec.name));
+            let id = container.id.unwrap_or_default();
+            if uses_driver
+                && container.state == Some(ContainerSummaryStateEnum::EXITED)
+                && let Some(inspected) = if_found(self.0.inspect_container(&id).await)?
+                && has_failed_to_restart(&inspected)
+            {
+                let container = inspected
+                    .name
+                    .as_deref()
+                    .map(|name| name.trim_start_matches('/'));
+                match self.0.start_container(&id).await {
+                    Ok(()) => tracing::info!(
+                        container,
+                        "started a container that the engine had failed to restart"
+                    ),
+                    Err(error) => tracing::warn!(container, %error, "cannot restart a container"),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether a container is in a network. Unlike the engine, this counts stopped containers, too.

@@ -15,6 +15,7 @@ use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::discovery::{Record, RecordKey};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
+use arpanet_util::state_format;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -98,14 +99,16 @@ impl NetworkSync {
         let file = path.clone();
         let text = run_blocking(move || Ok(std::fs::read(&file).ok())).await?;
         // An unreadable file is ignored, because other nodes or the engine have the same data.
-        let revisions = text.and_then(|text| serde_json::from_slice(&text).ok());
-        let store = move |revisions: &_| write_json(&path, revisions);
+        let (revisions, unknown_fields) = text
+            .and_then(|text| state_format::decode(&text).ok())
+            .unwrap_or_default();
+        let store = move |revisions: &_| write_json(&path, revisions, &unknown_fields);
         let records = discovery.watch_records(RECORD_PREFIX).await?;
         let context = Arc::new(SyncContext {
             local_node,
             discovery,
             engine: EngineNetworks::new(engine.into()),
-            revisions: PersistedValue::new(revisions.unwrap_or_default(), store),
+            revisions: PersistedValue::new(revisions, store),
             driver: Mutex::default(),
             engine_state: Mutex::default(),
             wake: Notify::new(),

@@ -1,0 +1,108 @@
+//! `arpanet2 upgrade`: replaces this program, and restarts the agent with it.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use arpanet_client::Shutdown;
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::files::{file_error, remove_file};
+use arpanet_node::host;
+use arpanet_node::systemd::run_program;
+use arpanet_util::file::replace_file;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::stop::shut_down;
+use crate::context::{CommandContext, require_root};
+use crate::error_output::usage_error;
+use crate::output::print_message;
+use crate::service::AgentService;
+
+/// Restores the current version if the node does not resume with the new one.
+pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
+    require_root("upgrade arpanet2")?;
+    let program = host::current_program()?;
+    if run_program("dpkg-query", &["--search", &program.to_string_lossy()]).is_ok() {
+        let message = format!("{} belongs to a package", program.display());
+        return Err(Error::new(ErrorKind::Conflict, message).with_hint(
+            "install the new package, which also restarts the agent: apt install ./FILE.deb",
+        ));
+    }
+    let _lock = lock_directory(&program)?;
+    let [staged, previous] =
+        ["new", "previous"].map(|extension| program.with_added_extension(extension));
+    let version = stage(file, &staged).inspect_err(|_| drop(remove_file(&staged)))?;
+    // A lost SSH connection or Ctrl-C must not leave the node stopped.
+    let _ignored = [SignalKind::hangup(), SignalKind::interrupt()].map(signal);
+    remove_file(&previous)?;
+    fs::hard_link(&program, &previous).map_err(file_error("create", &previous))?;
+    fs::rename(&staged, &program).map_err(file_error("replace", &program))?;
+    if !context.client()?.is_running().await {
+        print_message(format!("{version} is installed; no agent was running"));
+        return Ok(());
+    }
+    if let Err(error) = restart(context, &program).await {
+        fs::rename(&previous, &program).map_err(file_error("restore", &program))?;
+        restart(context, &program).await?;
+        return Err(error.context(format!(
+            "the node did not resume with {version}, and runs the previous version again"
+        )));
+    }
+    print_message(format!(
+        "the node runs {version}; to go back: arpanet2 upgrade {}",
+        previous.display()
+    ));
+    Ok(())
+}
+
+/// Waits for other upgrades.
+fn lock_directory(program: &Path) -> Result<File> {
+    let path = program.parent().unwrap_or(program);
+    File::open(path)
+        .and_then(|directory| directory.lock().map(|()| directory))
+        .map_err(file_error("lock", path))
+}
+
+/// Copies the new program, and returns its name and version.
+fn stage(file: &Path, staged: &Path) -> Result<String> {
+    let hint = "use the file arpanet2 from the archive for this architecture";
+    let content = fs::read(file).map_err(|source| {
+        usage_error(format!("could not read {}", file.display()), hint).with_source(source)
+    })?;
+    replace_file(staged, &content, 0o755).map_err(file_error("write", staged))?;
+    let version = run_program(staged, &["--version"])
+        .ok()
+        .filter(|version| version.starts_with("arpanet2 "));
+    version.ok_or_else(|| {
+        usage_error(
+            format!(
+                "{} is not an arpanet2 program that runs on this host",
+                file.display()
+            ),
+            hint,
+        )
+    })
+}
+
+/// The installed program starts the agent, because it may have to update the unit.
+async fn restart(context: &CommandContext, program: &Path) -> Result<()> {
+    if let Ok(service) = AgentService::find(context) {
+        service.stop()?;
+    }
+    if context.client()?.is_running().await {
+        shut_down(context, Shutdown::Detach).await?;
+    }
+    let global = &context.global;
+    let mut arguments = vec!["start"];
+    for (flag, path) in [
+        ("--config", &global.config),
+        ("--state-dir", &global.state_dir),
+        ("--run-dir", &global.run_dir),
+    ] {
+        arguments.extend(
+            path.iter()
+                .filter_map(|path| Some([flag, path.to_str()?]))
+                .flatten(),
+        );
+    }
+    run_program(program, &arguments).map(drop)
+}

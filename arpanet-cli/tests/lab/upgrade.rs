@@ -1,0 +1,124 @@
+//! Nodes and state files of different releases.
+
+use arpanet_testkit::prerequisites;
+
+use crate::tcp_stream::{EchoStream, check_stalls};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, check_error, wait_for_success};
+
+/// Each host has its own copy.
+const PROGRAM: &str = "/var/lib/bin/arpanet2";
+const STATE: &str = "/var/lib/arpanet2";
+
+#[test]
+fn upgrades_and_downgrades_one_node_after_the_other() {
+    let previous = std::env::var("ARPANET_PREVIOUS")
+        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
+    let Some(previous) = prerequisites::available_or_skip("previous", previous) else {
+        return;
+    };
+    let Some(lab) = TestLab::start_with_docker(3) else {
+        return;
+    };
+    let hosts = ["node1", "node2", "node3"];
+    let joins = [
+        "boot 0.1 Apples".to_owned(),
+        format!("server 0.2 Apples 0.1 {SEED}"),
+        format!("client 0.3 Apples 0.1 {SEED}"),
+    ];
+    for (host, join) in hosts.iter().zip(joins) {
+        lab.shell(
+            host,
+            &format!("install -D {previous} {PROGRAM} && {PROGRAM} {join}"),
+        );
+    }
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    for host in hosts {
+        lab.docker_run_idle(host, "app", "--network shop");
+    }
+    let mut streams =
+        [("node1", "node2"), ("node2", "node3"), ("node3", "node1")].map(|(from, to)| {
+            let ip = lab.container_ip(to, "app", "shop");
+            wait_for_success(|| lab.try_docker(from, &format!("exec app ping -c1 -W1 {ip}")));
+            EchoStream::connect(
+                &lab.container_namespace(from, "app"),
+                &lab.container_namespace(to, "app"),
+                ip.parse().unwrap(),
+            )
+        });
+    // The previous release has no command `upgrade`.
+    let upgrade = format!(
+        "install -s {BINARY} {PROGRAM} && kill $(cat /run/arpanet2/agent.lock) && flock /run/arpanet2/agent.lock true && {PROGRAM} start"
+    );
+    for (step, script) in [
+        ("new", upgrade),
+        ("old", format!("{PROGRAM} upgrade {previous}")),
+    ] {
+        for host in hosts {
+            check_stalls(streams.each_mut(), || drop(lab.shell(host, &script)));
+            let agent = lab.shell(host, &format!("cmp -s /proc/$(cat /run/arpanet2/agent.lock)/exe {previous} && echo old || echo new"));
+            assert_eq!(agent, step);
+            // Both releases exchange keys, addresses and names.
+            lab.arpanet2("node1", "rekey");
+            lab.docker_run_idle(host, &format!("{step}-{host}"), "--network shop");
+            for other in hosts {
+                wait_for_success(|| {
+                    lab.try_docker(other, &format!("exec app ping -c1 -W1 {step}-{host}"))
+                });
+            }
+        }
+    }
+}
+
+#[test]
+fn keeps_the_running_version_if_the_new_one_fails() {
+    let Some(lab) = TestLab::start(1) else { return };
+    lab.shell(
+        "node1",
+        &format!("install -sD {BINARY} {PROGRAM} && {PROGRAM} boot 0.1 Apples"),
+    );
+    let line = format!("{PROGRAM} upgrade /etc/passwd");
+    check_error(
+        &lab.try_run("node1", &line),
+        &line,
+        2,
+        &["not an arpanet2 program"],
+    );
+    lab.shell(
+        "node1",
+        "printf '#!/bin/sh\ntest $1 = --version && echo arpanet2 9.9' > /run/broken",
+    );
+    let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /run/broken"));
+    assert_contains(&output.err, &["did not resume with arpanet2 9.9"]);
+    assert_eq!(output.code, Some(1));
+    lab.run("node1", &format!("{PROGRAM} status"));
+    assert_eq!(lab.run("node1", "ls -A /var/lib/bin"), "arpanet2");
+}
+
+#[test]
+fn retains_unknown_fields_and_rejects_newer_formats() {
+    let Some(lab) = TestLab::start(1) else { return };
+    let shell = |script: &str| lab.shell("node1", &format!("cd {STATE} && {script}"));
+    lab.create_cluster();
+    lab.arpanet2("node1", "stop");
+    for file in [
+        "node.json",
+        "identity.json",
+        "gossip.json",
+        "undo-log.jsonl",
+    ] {
+        shell(&format!(
+            r#"mv {file} saved && echo '{{"format_version":2}}' > {file}"#
+        ));
+        lab.expect_error("node1", "start", 1, &[file, "written by a newer version"]);
+        shell(&format!("grep :2 {file} && mv saved {file}"));
+    }
+    shell(
+        r#"sed -i -E 's/"(settings|state)":\{/&"future":7,/' node.json gossip.json && cp node.json .tmpKilled"#,
+    );
+    for line in ["start", "rekey", "stop"] {
+        lab.arpanet2("node1", line);
+    }
+    shell(
+        r#"grep '"future":7' node.json && grep '"future":7' gossip.json && test ! -e .tmpKilled"#,
+    );
+}

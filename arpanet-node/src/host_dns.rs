@@ -21,11 +21,10 @@ use arpanet_util::sandbox::with_host_mounts;
 use tokio::sync::watch;
 
 use crate::files::{file_error, if_exists};
-use crate::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
+use crate::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf, with_entry};
 use crate::systemd::run_program;
 
 const RESOLVED_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
-const COMMENT: &str = "# Added by arpanet2 (host_dns in /etc/arpanet2/config.toml):";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the resolver of the host configured.
@@ -165,42 +164,4 @@ pub(crate) fn set_entry(is_present: bool) -> Result<()> {
     if_exists(update())
         .map(drop)
         .map_err(file_error("update", Path::new(RESOLV_CONF)))
-}
-
-fn with_entry(text: &[u8], is_present: bool) -> Vec<u8> {
-    let entry = [
-        format!("{COMMENT}\n"),
-        format!("nameserver {AGENT_ADDRESS}\n"),
-    ];
-    let entry = entry.each_ref().map(String::as_bytes);
-    let mut lines: Vec<&[u8]> = text
-        .split_inclusive(|byte| *byte == b'\n')
-        .filter(|line| !entry.contains(line))
-        .collect();
-    // Network managers recognize their file by its first comment.
-    if is_present
-        && let Some(first) = lines
-            .iter()
-            .position(|line| line.starts_with(b"nameserver"))
-    {
-        lines.splice(first..first, entry);
-    }
-    lines.concat()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn adds_the_first_server_once_and_restores_every_byte() {
-        let original = b"# Generated\nsearch lan\nnameserver 192.0.2.1";
-        let changed = with_entry(original, true);
-        let expected = format!(
-            "# Generated\nsearch lan\n{COMMENT}\nnameserver 127.0.0.153\nnameserver 192.0.2.1"
-        );
-        assert_eq!(changed, expected.as_bytes());
-        assert_eq!(with_entry(&changed, true), changed);
-        assert_eq!(with_entry(&changed, false), original);
-    }
 }

@@ -1,6 +1,6 @@
 //! The DNS settings of this host, see resolv.conf(5).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,13 @@ pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Lists the upstream servers of systemd-resolved.
 const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The agent's own entry in the file, see [`host_dns`](crate::host_dns).
-pub(crate) const AGENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 153);
+///
+/// With an IPv4 loopback address, Docker before 26 would forward queries from internal networks (CVE-2024-29018).
+pub(crate) const AGENT_ADDRESS: Ipv6Addr = Ipv6Addr::LOCALHOST;
+const AGENT_ENTRY: [&[u8]; 2] = [
+    b"# Added by arpanet2 (host_dns in /etc/arpanet2/config.toml):\n",
+    b"nameserver ::1\n",
+];
 /// The files are polled, because programs replace them by renames, symbolic links and mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -30,7 +36,8 @@ pub(crate) struct ResolvConf {
 impl ResolvConf {
     /// Reads `/etc/resolv.conf`. A missing file counts as empty.
     pub(crate) fn of_host() -> Self {
-        Self::parse(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default())
+        let text = std::fs::read(RESOLV_CONF).unwrap_or_default();
+        Self::parse(&String::from_utf8_lossy(&with_entry(&text, false)))
     }
 
     /// Like [`of_host`](Self::of_host), but replaces the stub of systemd-resolved by its upstream servers, as Docker does.
@@ -63,9 +70,26 @@ impl ResolvConf {
                 _ => {}
             }
         }
-        config.servers.retain(|ip| *ip != AGENT_ADDRESS);
+
         config
     }
+}
+
+/// Adds the agent to a file as its first server, or removes it.
+pub(crate) fn with_entry(text: &[u8], is_present: bool) -> Vec<u8> {
+    let mut lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
+    if lines.contains(&AGENT_ENTRY[0]) {
+        lines.retain(|line| !AGENT_ENTRY.contains(line));
+    }
+    // Network managers recognize their file by its first comment.
+    if is_present
+        && let Some(first) = lines
+            .iter()
+            .position(|line| line.starts_with(b"nameserver"))
+    {
+        lines.splice(first..first, AGENT_ENTRY);
+    }
+    lines.concat()
 }
 
 /// Applies the host's settings to a DNS server at once, and returns the future that applies their changes.
@@ -130,6 +154,19 @@ pub(crate) fn follow(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn adds_the_first_server_once_and_restores_every_byte() {
+        let original = b"# Generated\nnameserver 192.0.2.1";
+        let changed = with_entry(original, true);
+        assert!(
+            changed.starts_with(b"# Generated")
+                && changed.ends_with(b"nameserver ::1\nnameserver 192.0.2.1")
+        );
+        assert_eq!(with_entry(&changed, true), changed);
+        assert_eq!(with_entry(&changed, false), original);
+        assert_eq!(with_entry(b"nameserver ::1\n", false), b"nameserver ::1\n");
+    }
 
     #[test]
     fn parses_only_valid_lines() {

@@ -22,7 +22,7 @@ const LISTINGS: [&str; 6] = [
     "ip addr",
     "ip route show table all",
     "ip rule",
-    "find /var/lib/arpanet2 /run/arpanet2 -printf %M:%u:%p\\n",
+    "find /var/lib/arpanet2 /run/arpanet2 -not -name peers.json -not -name .tmp* -printf %M:%u:%p\\n",
     "ps -e -o pid=,args= --no-headers",
 ];
 

@@ -36,8 +36,7 @@ impl TunnelAnnouncement {
         let (key, port) = bytes.split_first_chunk().ok_or_else(invalid_length)?;
         let port = match port {
             [] => None,
-            // Newer releases can append fields.
-            [high, low, ..] => Some(u16::from_be_bytes([*high, *low])),
+            [high, low] => Some(u16::from_be_bytes([*high, *low])),
             _ => return Err(invalid_length()),
         };
         let key = PublicKey::from_bytes(*key);
@@ -68,7 +67,7 @@ mod tests {
                 expected.parse().unwrap()
             );
         }
-        for length in [0, 31, 33] {
+        for length in [0, 31, 33, 35] {
             let bytes = Announcement(vec![1; length].into());
             assert!(
                 TunnelAnnouncement::decode(node, &bytes).is_err(),

@@ -49,6 +49,9 @@ pub struct Status {
     /// Recommendations to the operator.
     #[serde(default)]
     pub advice: Vec<String>,
+    /// The connections of the weave router, as the lines of `weave status connections`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connections: Vec<String>,
 }
 
 /// The node that responds.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::config::ConsulConfig;
 use crate::error::invalid_response;
 use crate::query::{QueryOptions, QueryResult};
-use crate::translate::{is_reserved, is_serf_check};
+use crate::translate::{CONSUL_SERVICE, is_reserved, is_serf_check};
 use crate::transport::{ApiRequest, HttpTransport};
 use crate::wire::{
     AgentSelf, CatalogService, ConsulCheckStatus, ConsulSession, KvPair, NewService, SerfMember,
@@ -41,6 +41,7 @@ pub(crate) struct ConsulClient {
     pub(crate) http: HttpTransport,
     /// Whether Serf's health check of a node affects its instances.
     pub(crate) node_health: bool,
+    lists_servers: bool,
 }
 
 impl ConsulClient {
@@ -48,6 +49,7 @@ impl ConsulClient {
         Ok(Self {
             http: HttpTransport::new(config)?,
             node_health: config.node_health,
+            lists_servers: config.lists_servers,
         })
     }
 
@@ -61,6 +63,21 @@ impl ConsulClient {
     pub(crate) async fn has_leader(&self) -> Result<bool> {
         let request = self.http.get("/v1/status/leader").bypass_limit();
         Ok(!request.fetch::<String>().await?.value.is_empty())
+    }
+
+    /// Counts the servers that vote in Raft. Works without a leader.
+    pub(crate) async fn voters(&self) -> Result<usize> {
+        let request = self
+            .http
+            .get("/v1/operator/raft/configuration")
+            .param("stale", "");
+        let raft: serde_json::Value = request.fetch().await?.value;
+        Ok(raft["Servers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|server| server["Voter"] == true)
+            .count())
     }
 
     pub(crate) async fn serf_members(&self) -> Result<Vec<SerfMember>> {
@@ -165,7 +182,11 @@ impl ConsulClient {
     ) -> Result<QueryResult<Vec<String>>> {
         let request = self.http.query("/v1/catalog/services", options);
         let tags: QueryResult<BTreeMap<String, Vec<String>>> = request.fetch().await?;
-        Ok(tags.map(|tags| tags.into_keys().filter(|name| !is_reserved(name)).collect()))
+        Ok(tags.map(|tags| {
+            tags.into_keys()
+                .filter(|name| !is_reserved(name) || (self.lists_servers && name == CONSUL_SERVICE))
+                .collect()
+        }))
     }
 
     /// Removes a failed node from Serf, and from the catalog with its services and checks.
@@ -228,7 +249,11 @@ impl ConsulClient {
 
     pub(crate) async fn delete_key(&self, key: &str) -> Result<()> {
         let path = key_path(key);
-        self.http.request(Method::DELETE, &path).send().await
+        self.http
+            .request(Method::DELETE, &path)
+            .retry()
+            .send()
+            .await
     }
 
     // === sessions ===

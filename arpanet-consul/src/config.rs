@@ -126,6 +126,8 @@ pub struct ConsulConfig {
     /// Whether Serf's health check (`serfHealth`) suspends a node's instances and marks the member as down. Disable it
     /// if another backend detects failures: Consul can take a minute to accept a node again after a partition.
     pub node_health: bool,
+    /// Whether lists and watches of all services include the service `consul`, with Consul's own servers.
+    pub lists_servers: bool,
     /// Consistency of the key-value store. `stale` is rejected, because it violates the store's contract.
     pub kv_consistency: Consistency,
     /// Time limit of a request. It should exceed Consul's `rpc_hold_timeout` (7 s), the time that Consul waits for a
@@ -159,6 +161,7 @@ impl Default for ConsulConfig {
             tls: TlsConfig::default(),
             consistency: Consistency::Default,
             node_health: true,
+            lists_servers: false,
             kv_consistency: Consistency::Consistent,
             request_timeout_ms: 10_000,
             wait_ms: 60_000,

@@ -120,10 +120,10 @@ pub(crate) fn to_heartbeat_check(ttl: std::time::Duration) -> Value {
 }
 
 /// Converts an entry to an instance. It can come from arpanet2, or from another client if it has everything that an
-/// instance needs. Returns `None` for Consul's servers and for members.
+/// instance needs. Returns `None` for members.
 pub(crate) fn to_instance(entry: &ServiceEntry) -> Option<Instance> {
     let service = &entry.service;
-    if is_reserved(&service.service) {
+    if service.service == MEMBER_SERVICE {
         return None;
     }
     let node_ip: Option<Ipv4Addr> = entry.node.address.parse().ok();

@@ -97,7 +97,6 @@ fn converts_services_that_others_registered() {
         ([10, 253, 0, 2].into(), "0.2".parse().unwrap())
     );
     for unsupported in [
-        json!({"ID": "consul", "Service": "consul", "Port": 8300}),
         json!({"ID": "arpanet-member", "Service": "arpanet-member"}),
         json!({"ID": "x", "Service": "not_a_label", "Port": 1}),
         json!({"ID": "x", "Service": "x", "Address": "example.org"}),

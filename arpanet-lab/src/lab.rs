@@ -122,6 +122,7 @@ impl Lab {
                 },
             );
             self.power_on(&mut state, &name).await?;
+            self.start_services(&name).await?;
         }
         if self.config.docker {
             for host in state.hosts.values() {
@@ -178,8 +179,15 @@ impl Lab {
         state.write(&self.config.directory)?;
         let switch = self.switch(state)?;
         switch::connect_host(&switch, name, ip, &switch::namespace_of(&init)?).await?;
-        switch::apply_rules(&switch, state).await?;
-        if state.docker {
+        switch::apply_rules(&switch, state).await
+    }
+
+    /// Starts the Docker engine of a host if the lab has Docker.
+    ///
+    /// # Errors
+    /// Same as [`start_docker`](Self::start_docker).
+    pub async fn start_services(&self, name: &str) -> Result<()> {
+        if self.state()?.docker {
             self.start_docker(name).await?;
         }
         Ok(())
@@ -338,6 +346,15 @@ impl Lab {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the host does not exist.
     pub async fn start(&self, name: &str) -> Result<()> {
+        self.start_without_services(name).await?;
+        self.start_services(name).await
+    }
+
+    /// Like [`start`](Self::start), but starts no program.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the host does not exist.
+    pub async fn start_without_services(&self, name: &str) -> Result<()> {
         let mut state = self.state()?;
         if state.host(name)?.running_init().is_some() {
             return Ok(());

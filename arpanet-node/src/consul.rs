@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::anonymous_access::AnonymousAccess;
 pub(crate) use self::installation::ConsulInstallation;
+pub use self::installation::consul_image;
 use self::key_rotation::ConsulKeyRotation;
 use self::rejoin::rejoin_servers;
 use crate::config::HostConfig;
@@ -41,6 +42,8 @@ const SERF_PORT: u16 = 8301;
 const HTTPS_PORT: u16 = 8501;
 /// Services that are watched by a blocking query each. The node's Consul accepts 4,096 connections.
 const WATCH_CONNECTIONS: u32 = 512;
+/// Consul can end a session before its TTL, when its node fails. The holder of a lock stops within 12 s, see `handlers/kv.rs`.
+const LOCK_DELAY_MS: u32 = 15_000;
 
 /// The parts of a node with Consul.
 #[derive(Debug)]
@@ -73,6 +76,8 @@ impl ConsulBackend {
             // `members` detects failures faster than Consul.
             .node_health(false);
         client.watch_connections = WATCH_CONNECTIONS;
+        client.lists_servers = true;
+        client.lock_delay_ms = LOCK_DELAY_MS;
         let recursors = ResolvConf::for_containers().servers;
         let mut agent = ConsulAgentConfig::new(installation.program(), paths.consul_dir(), socket)
             .domain(domain)
@@ -127,7 +132,7 @@ fn spawn_in_router(router: PathBuf) -> SpawnFn {
 /// Forwards Consul's ports on the loopback interface to its agent, and keeps the agent connected to the other ones.
 #[derive(Debug)]
 pub(crate) struct ConsulSubsystem {
-    agent: Arc<ConsulAgent>,
+    pub(crate) agent: Arc<ConsulAgent>,
     users: AllowedUsers,
     has_tls: bool,
     tasks: Mutex<JoinSet<()>>,

@@ -1,19 +1,20 @@
-//! The Docker API of the node at 10.254.A.B, in the router namespace. Only hosts of the cluster can reach it.
+//! The Docker API of the node at 10.254.A.B, in the router namespace. Only hosts and privileged containers can reach it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT, ROUTER_ADDRESS};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
-use arpanet_core::discovery::Instance;
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result, SystemSubnet};
+use arpanet_core::discovery::{Health, Instance};
+use arpanet_core::watch::Change;
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
 use arpanet_netlink::nftables::OwnedTable;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::task::JoinSet;
 
 use crate::docker_certificates::DockerCertificates;
 use crate::overlay::RouterHost;
@@ -27,13 +28,14 @@ pub(crate) struct DockerApiSubsystem {
     plaintext: bool,
     router: Arc<dyn RouterHost>,
     bridge_address: watch::Receiver<Option<Ipv4Addr>>,
+    cluster: Arc<OnceLock<Cluster>>,
     running: Mutex<Option<RunningDockerApis>>,
 }
 
 #[derive(Debug)]
 struct RunningDockerApis {
     apis: Arc<[DockerApi]>,
-    _dns_updates: AbortOnDropHandle<()>,
+    tasks: JoinSet<()>,
     _published_ports: Option<[OwnedTable; 2]>,
 }
 
@@ -49,13 +51,22 @@ impl DockerApiSubsystem {
         bridge_address: watch::Receiver<Option<Ipv4Addr>>,
         certificates: Arc<DockerCertificates>,
         plaintext: bool,
+        cluster: Arc<OnceLock<Cluster>>,
     ) -> Self {
         let dns = ContainerDns::default()
             .overlay_servers([ROUTER_ADDRESS])
             .search_domains([format!("service.{domain}")]);
         let names = [format!("docker.service.{domain}")];
         Self {
-            config: DockerApiConfig::new(engine).dns(dns).dns_names(names),
+            cluster: Arc::clone(&cluster),
+            config: DockerApiConfig::new(engine)
+                .dns(dns)
+                .dns_names(names)
+                .also_allow(move |ip| {
+                    cluster
+                        .get()
+                        .is_some_and(|cluster| cluster.is_flat_address(ip))
+                }),
             certificates,
             plaintext,
             router,
@@ -98,7 +109,8 @@ impl Subsystem for DockerApiSubsystem {
         let apis: Arc<[DockerApi]> = apis.into();
         let dns = self.config.dns.clone();
         let dns_updates = update_bridge_dns(Arc::clone(&apis), dns, self.bridge_address.clone());
-        let _dns_updates = AbortOnDropHandle::new(tokio::spawn(dns_updates));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(dns_updates);
         let router = self.router.router_namespace().await?;
         let tables = run_blocking(move || published_ports::install(node, &router)).await;
         if let Err(error) = &tables {
@@ -107,7 +119,7 @@ impl Subsystem for DockerApiSubsystem {
         }
         *self.running.lock() = Some(RunningDockerApis {
             apis,
-            _dns_updates,
+            tasks,
             _published_ports: tables.ok(),
         });
         let instance = Instance::new(
@@ -120,7 +132,17 @@ impl Subsystem for DockerApiSubsystem {
             },
             node,
         );
-        context.discovery.register(instance).await.map(drop)
+        context.discovery.register(instance.clone()).await?;
+        if let (Some(running), Some(cluster)) =
+            (self.running.lock().as_mut(), self.cluster.get().cloned())
+        {
+            running.tasks.spawn(async move {
+                if let Err(error) = report_engine_health(&cluster, instance).await {
+                    tracing::warn!(%error, "could not update the health of the Docker API");
+                }
+            });
+        }
+        Ok(())
     }
 
     async fn stop(&self) -> Result<()> {
@@ -132,6 +154,23 @@ impl Subsystem for DockerApiSubsystem {
         }
         Ok(())
     }
+}
+
+/// Makes the instance of the API fail while the engine is unavailable.
+async fn report_engine_health(cluster: &Cluster, instance: Instance) -> Result<()> {
+    let mut containers = cluster.runtime()?.watch().await?;
+    while let Some(change) = containers.next().await {
+        let health = match change {
+            Change::Stale => Health::Critical,
+            Change::Fresh => Health::Passing,
+            _ => continue,
+        };
+        cluster
+            .discovery()
+            .register(instance.clone().health(health))
+            .await?;
+    }
+    Ok(())
 }
 
 /// Updates the DNS server for containers that are not attached to the overlay.

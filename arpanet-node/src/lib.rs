@@ -41,6 +41,7 @@ pub mod systemd;
 pub use self::api::cluster_router;
 pub use self::cleanup::clean_up;
 pub use self::config::HostConfig;
+pub use self::consul::consul_image;
 pub use self::consul::container as consul_container;
 pub use self::network_driver::run_plugin_proxy;
 pub use self::overlay::WEAVE_BRIDGE;

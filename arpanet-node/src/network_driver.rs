@@ -118,19 +118,19 @@ struct RunningNetworkDriver {
 
 impl NetworkDriverSubsystem {
     /// Creates the driver for the Docker engine at this socket. Starts nothing.
-    pub(crate) fn new(paths: &Paths, engine_socket: PathBuf, dns: Arc<ClusterDns>) -> Self {
+    pub(crate) fn new(
+        paths: &Paths,
+        engine_socket: PathBuf,
+        dns: Arc<ClusterDns>,
+        cluster: Arc<OnceLock<Cluster>>,
+    ) -> Self {
         Self {
             paths: paths.clone(),
             engine_socket,
             dns,
-            cluster: Arc::default(),
+            cluster,
             running: Mutex::default(),
         }
-    }
-
-    /// Sets the cluster, which is created after its subsystems. Later calls do nothing.
-    pub(crate) fn set_cluster(&self, cluster: &Cluster) {
-        let _ = self.cluster.set(cluster.clone());
     }
 
     /// Lets containers use Docker's own DNS until the node starts again.
@@ -228,6 +228,18 @@ pub(crate) async fn remove_driver(config: &HostConfig) -> Result<()> {
         && let Err(error) = driver::remove_networks(&config.docker_config().socket).await
     {
         tracing::warn!(%error, "could not remove the networks of the driver from Docker");
+    }
+    // The identity is written once, when the host becomes a node.
+    if let Ok(joined_at) = config
+        .paths()
+        .identity_file()
+        .metadata()
+        .and_then(|file| file.modified())
+        && config.paths().driver_state().exists()
+        && let Err(error) =
+            driver::remove_gateway_bridge(&config.docker_config().socket, joined_at).await
+    {
+        tracing::warn!(%error, "could not remove docker_gwbridge");
     }
     driver::stop_proxy(plugin_socket).await
 }

@@ -1,9 +1,10 @@
 //! Creates a node from its backends: overlay, discovery, runtime, DNS and their subsystems.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arpanet_consul::ConsulAgent;
 use arpanet_core::addr::CONSUL_DNS_PORT;
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::{Cluster, Discovery, ErrorKind, Result, Runtime};
@@ -12,6 +13,7 @@ use arpanet_docker::DockerRuntime;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
+use arpanet_weave::WeaveOverlay;
 use arpanet_wireguard::WireGuardOverlay;
 
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
@@ -31,6 +33,9 @@ use crate::{host, systemd};
 /// Time in which a new first node listens for an existing cluster. Members contact a lost node at least twice per second.
 const CLUSTER_DETECTION_TIME: Duration = Duration::from_millis(550);
 
+/// An engine that takes longer to respond is considered to be starting.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A node, and the parts of it that the API uses.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeParts {
@@ -41,6 +46,8 @@ pub(crate) struct NodeParts {
     pub(crate) peer_search: Option<Arc<PeerSearch>>,
     /// `None` with weave.
     pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
+    pub(crate) weave: Option<Arc<WeaveOverlay>>,
+    pub(crate) consul: Option<Arc<ConsulAgent>>,
     /// `None` without a Docker engine.
     pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
 }
@@ -60,7 +67,13 @@ impl NodeParts {
         let (paths, settings) = (config.paths(), &node.settings);
         let operator_state = Arc::new(OperatorState::open(&paths)?);
         let identity = load_or_create_identity(&paths)?;
-        let overlay = OverlayParts::build(config, settings)?;
+        let mut is_engine_starting = false;
+        if settings.runtime == RuntimeKind::Docker && !is_new {
+            // A starting engine needs the driver, and responds only afterwards. So the node must not wait for its containers.
+            ensure_proxy(&paths).await?;
+            is_engine_starting = !engine_responds(config).await?;
+        }
+        let overlay = OverlayParts::build(config, settings, is_engine_starting)?;
         let gossip = GossipDiscovery::new(
             GossipConfig::default()
                 .advertise(node.advertise)
@@ -98,6 +111,8 @@ impl NodeParts {
         let dns = Arc::new(dns);
         let certificates = Arc::new(DockerCertificates::new(&paths, &domain));
 
+        // Subsystems are created before the cluster that they use.
+        let built_cluster = Arc::new(OnceLock::new());
         let docker_networks = match settings.runtime {
             RuntimeKind::Process => None,
             RuntimeKind::Docker => {
@@ -106,13 +121,10 @@ impl NodeParts {
                     &paths,
                     engine,
                     Arc::clone(&dns),
+                    Arc::clone(&built_cluster),
                 )))
             }
         };
-        if docker_networks.is_some() && !is_new {
-            // The Docker engine may be starting at the same time, and needs the driver.
-            ensure_proxy(&paths).await?;
-        }
         let gossip: Arc<dyn Discovery> = gossip;
         let consul = match settings.discovery {
             DiscoveryKind::Gossip => None,
@@ -122,11 +134,17 @@ impl NodeParts {
                     installation.prepare().await?;
                 }
                 let gossip = Arc::clone(&gossip);
-                let consul = ConsulBackend::new(config, installation, &domain, gossip, is_new)?;
+                let mut consul = ConsulBackend::new(config, installation, &domain, gossip, is_new)?;
+                if is_engine_starting {
+                    consul.discovery = consul.discovery.resume_timeout(Duration::ZERO);
+                }
                 Some(consul)
             }
         };
 
+        let consul_agent = consul
+            .as_ref()
+            .map(|consul| Arc::clone(&consul.subsystem.agent));
         let mut cluster = Cluster::builder()
             .node(node.address)
             .name(node.name.clone())
@@ -168,32 +186,40 @@ impl NodeParts {
                 dns.bridge_address(),
                 certificates,
                 config.docker_api_plaintext.unwrap_or(true),
+                Arc::clone(&built_cluster),
             );
             cluster = cluster
                 .subsystem(Arc::clone(docker_networks) as _)
                 .subsystem(Arc::new(docker_api));
         }
-        // systemd starts Docker after this service is ready.
-        if docker_networks.is_some()
-            && !is_new
-            && systemd::is_service()
-            && !systemd::is_active(systemd::DOCKER_UNIT)
-        {
+        if is_engine_starting && systemd::is_service() {
+            // systemd starts Docker only after this service is ready.
             cluster = cluster.runtime_timeout(Duration::ZERO);
         }
         let cluster = cluster.subsystem(Arc::clone(&peer_search) as _).build()?;
-        if let Some(docker_networks) = &docker_networks {
-            docker_networks.set_cluster(&cluster);
-        }
+        built_cluster.get_or_init(|| cluster.clone());
         Ok(Self {
             cluster,
             dns,
             operator_state,
             peer_search: Some(peer_search),
             wireguard: overlay.wireguard,
+            weave: overlay.weave,
+            consul: consul_agent,
             docker_networks,
         })
     }
+}
+
+async fn engine_responds(config: &HostConfig) -> Result<bool> {
+    if systemd::is_service() && !systemd::is_active(systemd::DOCKER_UNIT) {
+        return Ok(false);
+    }
+    let engine = DockerRuntime::open(config.docker_config())?;
+    Ok(matches!(
+        tokio::time::timeout(ENGINE_TIMEOUT, engine.version()).await,
+        Ok(Ok(_))
+    ))
 }
 
 fn dns_config(config: &HostConfig, node: &NodeSpec) -> DnsConfig {

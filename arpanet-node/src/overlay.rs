@@ -51,6 +51,7 @@ pub(crate) struct OverlayParts {
     pub(crate) datagrams: Arc<dyn DatagramTransport>,
     /// `None` with weave.
     pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
+    pub(crate) weave: Option<Arc<WeaveOverlay>>,
 }
 
 impl OverlayParts {
@@ -58,7 +59,11 @@ impl OverlayParts {
     ///
     /// # Errors
     /// [`Conflict`](arpanet_core::ErrorKind::Conflict) if the port is in use.
-    pub(crate) fn build(config: &HostConfig, settings: &NodeSettings) -> Result<Self> {
+    pub(crate) fn build(
+        config: &HostConfig,
+        settings: &NodeSettings,
+        is_engine_starting: bool,
+    ) -> Result<Self> {
         let router = router_config(config, settings.port);
         match settings.overlay {
             OverlayKind::Wireguard => {
@@ -78,7 +83,7 @@ impl OverlayParts {
                     weave = weave.http_addr(WEAVE_API.to_string());
                 }
                 let program = host::find_weaver(config.weaver.as_deref())?;
-                let engine = host_engine(config).filter(|_| program.is_none());
+                let engine = host_engine(config, is_engine_starting).filter(|_| program.is_none());
                 if let Some(program) = program {
                     weave = weave.binary(program);
                 }
@@ -87,11 +92,14 @@ impl OverlayParts {
                         .password(password)
                         .existing_router(ExistingRouter::Use);
                 }
-                let overlay = Arc::new(weave_overlay(weave, engine)?);
+                let overlay = Arc::new(weave_overlay(weave, engine, is_engine_starting)?);
                 let addr = SocketAddr::from(([0, 0, 0, 0], settings.port));
                 // With the mark, packets to nodes in 10.0.0.0/8 do not enter the overlay.
                 let datagrams = UdpTransport::bind(addr)?.with_fwmark(UNDERLAY_MARK)?;
-                Ok(Self::from_routed(overlay, Arc::new(datagrams)))
+                Ok(Self {
+                    weave: Some(Arc::clone(&overlay)),
+                    ..Self::from_routed(overlay, Arc::new(datagrams))
+                })
             }
         }
     }
@@ -106,6 +114,7 @@ impl OverlayParts {
             overlay,
             datagrams,
             wireguard: None,
+            weave: None,
         }
     }
 }
@@ -129,18 +138,21 @@ fn weave_config(paths: &Paths, router: RouterConfig) -> WeaveConfig {
 fn weave_overlay(
     config: WeaveConfig,
     engine: Option<Arc<dyn HostContainerRuntime>>,
+    is_engine_starting: bool,
 ) -> Result<WeaveOverlay> {
     match engine {
-        Some(engine) => WeaveOverlay::with_transport(Weave::with_engine(config, engine)?),
+        Some(engine) => WeaveOverlay::with_transport(
+            Weave::with_engine(config, engine)?.with_starting_engine(is_engine_starting),
+        ),
         None => WeaveOverlay::new(config),
     }
 }
 
 /// The Docker engine of this host, if it has one.
-fn host_engine(config: &HostConfig) -> Option<Arc<dyn HostContainerRuntime>> {
+fn host_engine(config: &HostConfig, is_starting: bool) -> Option<Arc<dyn HostContainerRuntime>> {
     let docker = config.docker_config();
     let engine = || Arc::new(DockerHostContainers::new(&docker)) as Arc<dyn HostContainerRuntime>;
-    docker.socket.exists().then(engine)
+    (is_starting || docker.socket.exists()).then(engine)
 }
 
 /// Undoes the changes in the undo log, and ends a weave router that an agent has launched.
@@ -148,7 +160,11 @@ pub(crate) async fn undo_host_changes(config: &HostConfig) -> Result<()> {
     let paths = config.paths();
     if paths.weave_dir().exists() {
         let router = RouterConfig::new(paths.undo_log()).pin(paths.router_namespace());
-        let overlay = weave_overlay(weave_config(&paths, router), host_engine(config))?;
+        let overlay = weave_overlay(
+            weave_config(&paths, router),
+            host_engine(config, false),
+            false,
+        )?;
         return overlay.reset().await;
     }
     if !paths.undo_log().exists() {

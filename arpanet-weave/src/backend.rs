@@ -10,9 +10,10 @@ use arpanet_netlink::{Namespace, Netlink};
 use arpanet_router::{LaunchContext, PacketTransport, RoutedOverlay, RouterConfig, underlay_mtu};
 use async_trait::async_trait;
 
+use crate::PeerName;
 use crate::config::{MIN_MTU, WeaveConfig};
 use crate::error::BACKEND;
-use crate::launcher::Launcher;
+use crate::launcher::{Launcher, WeaveRouter};
 use crate::running_weave::RunningWeave;
 
 /// Weave's own default MTU, in bytes.
@@ -32,6 +33,7 @@ pub type WeaveOverlay = RoutedOverlay<Weave>;
 pub struct Weave {
     config: WeaveConfig,
     launcher: Arc<Launcher>,
+    is_engine_starting: bool,
 }
 
 impl Weave {
@@ -44,6 +46,25 @@ impl Weave {
         Self::build(config, &Namespace::current()?, Some(engine))
     }
 
+    /// Lets a launch succeed before the router's container has started. The overlay starts it as soon as the engine responds.
+    ///
+    /// A starting engine waits for the overlay to attach its containers, so the overlay must not wait for the engine.
+    #[must_use]
+    pub const fn with_starting_engine(mut self, is_starting: bool) -> Self {
+        self.is_engine_starting = is_starting;
+        self
+    }
+
+    /// Returns the connections of the router, as the lines of `weave status connections`.
+    ///
+    /// # Errors
+    /// If the router does not respond.
+    pub async fn connections(&self) -> Result<Vec<String>> {
+        let mut connections = self.launcher.client().report().await?.router.connections;
+        connections.sort_by(|a, b| a.address.cmp(&b.address));
+        Ok(connections.iter().map(ToString::to_string).collect())
+    }
+
     fn build(
         config: WeaveConfig,
         host: &Namespace,
@@ -53,6 +74,7 @@ impl Weave {
         Ok(Self {
             launcher: Arc::new(Launcher::new(&config, host, engine)?),
             config,
+            is_engine_starting: false,
         })
     }
 }
@@ -105,7 +127,14 @@ impl PacketTransport for Weave {
     async fn launch(&self, context: LaunchContext) -> Result<RunningWeave> {
         let host = context.host.clone();
         // First, because it fails most often, and it undoes its own changes.
-        let weave_router = self.launcher.ensure_running(&context.membership).await?;
+        let weave_router = match self.is_engine_starting && self.launcher.needs_engine().await {
+            true => WeaveRouter {
+                name: PeerName::from_node(context.membership.local_node.node),
+                is_managed: true,
+                is_new: false,
+            },
+            false => self.launcher.ensure_running(&context.membership).await?,
+        };
         let is_new = weave_router.is_new;
         let (config, launcher) = (self.config.clone(), Arc::clone(&self.launcher));
         let result = RunningWeave::start(config, launcher, context, weave_router).await;

@@ -19,21 +19,17 @@ pub(crate) const UPLINK: &str = "weave0";
 const CARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates the veth pair, or repairs it: the bridge and its ports disappear after `weave reset`.
+/// `bridge` is `None` while the router has yet to start.
 ///
 /// # Errors
 /// [`ErrorKind::Unavailable`] if the bridge does not exist.
 pub(crate) async fn attach_namespace(
     host: &Netlink,
     inside: &Netlink,
-    bridge: &str,
+    bridge: Option<&str>,
     node: NodeAddr,
     mtu: u16,
 ) -> Result<()> {
-    let Some(bridge) = host.link(bridge).await? else {
-        let message =
-            format!("the bridge {bridge} of weave does not exist, although its router is running");
-        return Err(backend_error(ErrorKind::Unavailable, message));
-    };
     let (near, far) = (host.link(PORT).await?, inside.link(UPLINK).await?);
     let is_complete = matches!((&near, &far), (Some(near), Some(far))
         if near.peer == Some(far.index) && far.peer == Some(near.index) && far.mac == Some(uplink_mac_address(node)));
@@ -51,14 +47,26 @@ pub(crate) async fn attach_namespace(
         host.set_mtu(PORT, mtu.into()).await?;
         inside.set_mtu(UPLINK, mtu.into()).await?;
     }
-    if host.require_link(PORT).await?.master != Some(bridge.index) {
-        host.set_master(PORT, Some(&bridge.name)).await?;
+    if let Some(bridge) = bridge {
+        add_to_bridge(host, bridge).await?;
     }
     offload::disable_transmit_checksums(inside.namespace(), UPLINK)?;
     host.set_link_up(PORT, true).await?;
     inside.set_link_up(UPLINK, true).await?;
     host.wait_for_carrier(PORT, CARRIER_TIMEOUT).await?;
     inside.wait_for_carrier(UPLINK, CARRIER_TIMEOUT).await
+}
+
+async fn add_to_bridge(host: &Netlink, bridge: &str) -> Result<()> {
+    let Some(bridge) = host.link(bridge).await? else {
+        let message =
+            format!("the bridge {bridge} of weave does not exist, although its router is running");
+        return Err(backend_error(ErrorKind::Unavailable, message));
+    };
+    if host.require_link(PORT).await?.master != Some(bridge.index) {
+        host.set_master(PORT, Some(&bridge.name)).await?;
+    }
+    Ok(())
 }
 
 /// Disconnects the node from weave's network, and keeps the veth pair for the next launch. Disables the end on the host,

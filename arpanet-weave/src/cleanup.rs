@@ -26,7 +26,7 @@ pub(crate) const DATABASE: &str = "weavedata.db";
 pub(crate) const RESTART_SENTINEL: &str = "restart.sentinel";
 pub(crate) const LOG: &str = "weaver.log";
 
-const TABLES: [&str; 2] = ["filter", "nat"];
+const TABLES: [&str; 3] = ["filter", "nat", "mangle"];
 /// Other chains of weave start with `WEAVE-`.
 const NAT_CHAIN: &str = "WEAVE";
 /// The comment of weave's rule for its HTTP port.

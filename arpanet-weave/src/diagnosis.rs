@@ -192,7 +192,7 @@ impl ConnectionHistory {
         let router = format!("the weave router of node {node}{endpoint}");
         let duration = limit.map_or_else(String::new, |limit| format!(" within {limit:?}"));
         let ports = "check that firewalls allow weave's ports between the hosts (TCP and UDP 6783 and UDP 6784 by default)";
-        let passwords = "all routers need the same password: check that the node is in this cluster, and that arpanet2 has launched its router";
+        let passwords = "all routers need the same password: if the cluster has joined an existing weave network, each node needs its --weave-password";
         let error = |kind, problem: &str| backend_error(kind, format!("{router} {problem}"));
         let timeout = |problem: &str| error(ErrorKind::Timeout, &format!("{problem}{duration}"));
         match failure {

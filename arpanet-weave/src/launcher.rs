@@ -136,10 +136,21 @@ impl Launcher {
         }
     }
 
-    /// Whether the launched router has exited unexpectedly.
+    /// Whether no router is running, and one would be launched in a container.
+    pub(crate) async fn needs_engine(&self) -> bool {
+        matches!(self.program(), Ok(RouterProgram::Image(_)))
+            && self.has_exited()
+            && self
+                .client
+                .report()
+                .await
+                .is_err_and(|error| is_not_running(&error))
+    }
+
+    /// Whether no launched router is running.
     pub(crate) fn has_exited(&self) -> bool {
         RouterRecord::read(&self.config.directory)
-            .is_ok_and(|record| record.is_some_and(|record| !record.is_running()))
+            .is_ok_and(|record| record.is_none_or(|record| !record.is_running()))
     }
 
     /// Stops the launched router and removes its traces from the host. Keeps unmanaged routers, and a bridge that existed
@@ -215,7 +226,7 @@ impl Launcher {
         if self.config.existing_router == ExistingRouter::Reject {
             return conflict(
                 "",
-                "stop it with \"weave reset\", or use it: existing_router = \"use\", with its password (--weave-password)",
+                "stop it with \"weave reset\", or join its network with --weave-password",
             );
         }
         let Some(name) = router.peer_name() else {

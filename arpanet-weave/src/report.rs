@@ -79,6 +79,16 @@ pub(crate) struct ReportedConnection {
     pub(crate) info: String,
 }
 
+impl std::fmt::Display for ReportedConnection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let direction = if self.outbound { "->" } else { "<-" };
+        let state = format!("{:?}", self.state).to_lowercase();
+        let [address, info] =
+            [&self.address, &self.info].map(|text| arpanet_core::Error::sanitize(text));
+        write!(f, "{direction} {address:21} {state:11} {info}")
+    }
+}
+
 /// The state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]

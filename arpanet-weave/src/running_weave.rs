@@ -112,8 +112,8 @@ impl RunningWeave {
         let namespace = self.router.namespace().netlink()?;
         let mtu = self.mtu.load(Ordering::Relaxed);
         let node = self.membership.local_node.node;
-        bridge_port::attach_namespace(&self.host, &namespace, &self.config.bridge, node, mtu)
-            .await?;
+        let bridge = (!self.has_router_exited()).then_some(&*self.config.bridge);
+        bridge_port::attach_namespace(&self.host, &namespace, bridge, node, mtu).await?;
         self.router.enable_uplink().await
     }
 
@@ -147,7 +147,7 @@ impl RunningWeave {
     /// Restarts the router if it has exited, and repairs its bridge and its targets.
     async fn restore(&self) -> Result<()> {
         if self.has_router_exited() {
-            tracing::warn!("the weave router has exited and is restarted");
+            tracing::warn!("the weave router is not running; starting it");
             self.launcher.ensure_running(&self.membership).await?;
         }
         self.attach_namespace().await?;

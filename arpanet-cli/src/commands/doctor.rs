@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_docker::DockerHostContainers;
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
 use arpanet_node::host;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, TunnelMode};
@@ -83,12 +84,13 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     findings.push(check_disk(context));
     findings.extend(docker::findings(context).await?);
     findings.extend(weave::findings(context, is_running).await?);
-    findings.extend(check_consul(context));
+    findings.extend(check_consul(context).await);
     findings.extend(firewall::findings(context).await);
     findings.extend(check_service(context));
     findings.extend(check_privileges(context, is_running).await);
     if is_running {
         findings.extend(check_path_mtus(context).await);
+        findings.extend(check_containers(context).await);
         findings.extend(check_split_networks(context).await);
     }
     findings.push(match is_running {
@@ -155,11 +157,51 @@ fn check_service(context: &CommandContext) -> Option<Finding> {
     })
 }
 
-/// Checks the program consul if the configuration selects Consul.
-fn check_consul(context: &CommandContext) -> Option<Finding> {
+async fn check_image(
+    context: &CommandContext,
+    check: &'static str,
+    part: &str,
+    image: &str,
+) -> Finding {
+    let message = format!("{part} is the image {image}");
+    match DockerHostContainers::new(&context.config.docker_config())
+        .has_image(image)
+        .await
+    {
+        Ok(true) => Finding::pass(check, message),
+        Ok(false) => Finding::note(
+            check,
+            format!("{message}, which is missing"),
+            "arpanet2 setup downloads it, or else the first start of the node",
+        ),
+        Err(error) => Finding::from_error(check, &error),
+    }
+}
+
+/// Lists the requests of containers that had no effect.
+async fn check_containers(context: &CommandContext) -> Option<Finding> {
+    let listed = context.client().ok()?.containers().await.ok()?;
+    let mut containers = listed
+        .iter()
+        .map(|listed| &listed.container)
+        .filter(|container| !container.problems.is_empty());
+    let first = containers.next()?;
+    let message = format!("{}: {}", first.name, first.problems.join("; "));
+    Some(Finding::note(
+        "containers",
+        message,
+        "arpanet2 ps shows the problems of all containers",
+    ))
+}
+
+/// Checks the program or image of Consul if the configuration selects Consul.
+async fn check_consul(context: &CommandContext) -> Option<Finding> {
     let config = &context.config;
     if config.discovery_kind() != DiscoveryKind::Consul {
         return None;
+    }
+    if let Some(image) = arpanet_node::consul_image(config) {
+        return Some(check_image(context, "consul", "its agent", image).await);
     }
     Some(match host::find_consul(config.consul.as_deref()) {
         Ok(program) => Finding::pass("consul", format!("the program is {}", program.display())),

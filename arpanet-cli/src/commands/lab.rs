@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_lab::{HostStatus, HostSupervisorCommand, Lab, LabConfig, Protocol, StopMode};
 use arpanet_node::{Paths, host};
@@ -174,7 +175,15 @@ pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitC
 
 /// Powers on a host, and resumes its node if it is a member of a cluster, as systemd does on a real host.
 async fn start_host(lab: &Lab, host: &str) -> Result<()> {
-    lab.start(host).await?;
+    lab.start_without_services(host).await?;
+    // Both start at once, because an engine with networks of the driver waits for the node.
+    let (node_lab, node_host) = (lab.clone(), host.to_owned());
+    let node = run_blocking(move || resume_node(&node_lab, &node_host));
+    let (engine, node) = tokio::join!(lab.start_services(host), node);
+    node.and(engine)
+}
+
+fn resume_node(lab: &Lab, host: &str) -> Result<()> {
     let program = host::current_program()?;
     let node_file = Paths::default().node_file();
     let is_member = ["test".as_ref(), "-e".as_ref(), node_file.as_os_str()];

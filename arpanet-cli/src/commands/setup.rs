@@ -7,11 +7,12 @@ mod engine;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use arpanet_core::Result;
+use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::DockerHostContainers;
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
-use arpanet_node::files::{remove_file, write_public};
-use arpanet_node::settings::{OverlayKind, StackKind};
+use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
+use arpanet_node::settings::{DiscoveryKind, OverlayKind, StackKind};
+use arpanet_node::state_files::NodeState;
 use arpanet_node::{host, systemd};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -80,6 +81,9 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     let root = Path::new("/");
     let context = &mut context.clone();
     context.config.stack = args.stack.or(context.config.stack);
+    if let Some(stack) = args.stack {
+        check_stack(context, stack)?;
+    }
     let mut report = SetupReport::default();
     if args.undo {
         report.docker = engine::plan_undo(root)?;
@@ -133,13 +137,40 @@ async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> R
 /// Returns the images that the stack needs and the engine does not have. Ignores errors, which the checks report.
 async fn missing_images(context: &CommandContext) -> Vec<String> {
     let config = &context.config;
-    let needs_image = config.overlay_kind() == OverlayKind::Weave
+    let needs_weave = config.overlay_kind() == OverlayKind::Weave
         && matches!(host::find_weaver(config.weaver.as_deref()), Ok(None));
-    let image = config.weave_image();
+    let consul = arpanet_node::consul_image(config)
+        .filter(|_| config.discovery_kind() == DiscoveryKind::Consul);
     let engine = DockerHostContainers::new(&config.docker_config());
-    match needs_image && matches!(engine.has_image(image).await, Ok(false)) {
-        true => vec![image.to_owned()],
-        false => Vec::new(),
+    let mut missing = Vec::new();
+    for image in needs_weave
+        .then(|| config.weave_image())
+        .into_iter()
+        .chain(consul)
+    {
+        if matches!(engine.has_image(image).await, Ok(false)) {
+            missing.push(image.to_owned());
+        }
+    }
+    missing
+}
+
+/// Fails if `boot` would not use this stack.
+fn check_stack(context: &CommandContext, stack: StackKind) -> Result<()> {
+    let (config, backends) = (&context.config, (stack.overlay(), stack.discovery()));
+    let conflict = |message, hint| Err(Error::new(ErrorKind::Conflict, message).with_hint(hint));
+    if (config.overlay_kind(), config.discovery_kind()) != backends {
+        return conflict(
+            "config.toml sets another overlay or discovery, which takes precedence over the stack",
+            "remove that setting first",
+        );
+    }
+    match NodeState::read(&context.paths())? {
+        Some(node) if (node.settings.overlay, node.settings.discovery) != backends => conflict(
+            "this host is a node of a cluster with another stack",
+            "run arpanet2 reset first",
+        ),
+        _ => Ok(()),
     }
 }
 
@@ -161,11 +192,22 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
         Some(config) => config.clone(),
         None => root.join(DEFAULT_CONFIG_FILE.trim_start_matches('/')),
     };
-    if !config.exists() {
+    let existing =
+        if_exists(std::fs::read_to_string(&config)).map_err(file_error("read", &config))?;
+    let text = with_stack(
+        existing.as_deref().unwrap_or(CONFIG_TEMPLATE),
+        context.config.stack,
+    );
+    if existing.as_ref() != Some(&text) {
+        let description = if existing.is_some() {
+            "the stack"
+        } else {
+            "the configuration, with comments about all settings"
+        };
         changes.push(FileChange {
             path: config,
-            description: "the configuration, with all defaults",
-            text: config_text(context.config.stack),
+            description,
+            text,
         });
     }
     Ok(changes)
@@ -195,13 +237,24 @@ pub(crate) fn remove_config(context: &CommandContext) -> Result<()> {
     Ok(())
 }
 
-fn config_text(stack: Option<StackKind>) -> String {
-    match stack {
-        Some(StackKind::Classic) => {
-            CONFIG_TEMPLATE.replace("#stack = \"embedded\"", "stack = \"classic\"")
-        }
-        _ => CONFIG_TEMPLATE.to_owned(),
+/// Sets the stack in the text of a configuration, and keeps all other lines.
+fn with_stack(text: &str, stack: Option<StackKind>) -> String {
+    let Some(stack) = stack.and_then(|stack| stack.to_possible_value()) else {
+        return text.to_owned();
+    };
+    let setting = format!("stack = \"{}\"", stack.get_name());
+    let mut lines: Vec<&str> = text.lines().collect();
+    let find = |key| {
+        lines
+            .iter()
+            .position(|line| line.split('=').next().map(str::trim) == Some(key))
+    };
+    match find("stack").or_else(|| find("#stack")) {
+        Some(index) if lines[index].starts_with(&setting) => return text.to_owned(),
+        Some(index) => lines[index] = &setting,
+        None => lines.push(&setting),
     }
+    lines.join("\n") + "\n"
 }
 
 fn render(report: &SetupReport) -> String {
@@ -282,10 +335,16 @@ mod tests {
 
     #[test]
     fn writes_the_chosen_stack_to_the_configuration() {
-        let config: HostConfig = toml::from_str(&config_text(Some(StackKind::Classic))).unwrap();
-        assert_eq!(config.stack, Some(StackKind::Classic));
-        for stack in [None, Some(StackKind::Embedded)] {
-            assert_eq!(config_text(stack), CONFIG_TEMPLATE);
+        for text in [
+            CONFIG_TEMPLATE,
+            "port = 7",
+            "#stack = 1\n stack='embedded'\n",
+        ] {
+            let changed = with_stack(text, Some(StackKind::Classic));
+            let config: HostConfig = toml::from_str(&changed).unwrap();
+            assert_eq!(config.stack, Some(StackKind::Classic));
+            assert_eq!(with_stack(&changed, config.stack), changed);
+            assert_eq!(with_stack(text, None), text);
         }
     }
 

@@ -32,6 +32,13 @@ stack {}{tunnel} + {} + {}, DNS by {}, version {}
             nodes::render(&status.nodes),
             services::render(&status.services),
         );
+        if !status.connections.is_empty() {
+            let _ = write!(
+                text,
+                "\n\nWEAVE CONNECTIONS\n{}",
+                status.connections.join("\n")
+            );
+        }
         if status.stale {
             text.push_str(
                 "\n\nthe service catalog is unreachable, so the list of services can be outdated",

@@ -11,10 +11,10 @@ use crate::container_dns::{occupy_bridge_port, wait_for_bridge_warning};
 use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, consul_program, wait_for};
 
 /// An image with Debian's Consul, the libraries that it needs, and a shell, like Consul's own image.
-const IMAGE: &str = "arpanet2-test-consul";
+pub(crate) const IMAGE: &str = "arpanet2-test-consul";
 const CONTAINER: &str = "arpanet2-consul";
 
-fn import_image(lab: &TestLab, host: &str, program: &Path) {
+pub(crate) fn import_image(lab: &TestLab, host: &str, program: &Path) {
     let program = program.display();
     let script = format!(
         "set -e; tree=$(mktemp -d); mkdir $tree/bin $tree/tmp

@@ -187,6 +187,10 @@ fn recommends_an_odd_number_of_servers() {
         let join = format!("server 0.{number} Apples 0.1 {SEED}");
         lab.arpanet2(&format!("node{number}"), &join);
         wait_for_advice(expected);
+        if expected.is_none() {
+            let peers = lab.arpanet2("node1", "consul operator raft list-peers");
+            assert_eq!(peers.matches(" true ").count(), 3, "{peers}");
+        }
     }
     let status = lab.arpanet2("node4", "status");
     assert!(status.contains("advice: 4 servers"), "{status}");

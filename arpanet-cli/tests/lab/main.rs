@@ -50,6 +50,7 @@ mod attacks;
 mod bad_input;
 mod chaos;
 mod churn;
+mod classic;
 mod clients;
 mod cluster;
 mod commands;

@@ -166,13 +166,14 @@ impl TestLab {
         Some(lab.configure_weave(hosts, &settings, weave_program()))
     }
 
-    /// Starts hosts that run the simulated weave router in a container.
+    /// Starts hosts that run the weave router in a container.
     pub(crate) fn start_with_weave_image(hosts: u8) -> Option<Self> {
         let lab = Self::start_with_docker(hosts)?;
         let lab = lab.configure_weave(hosts, "overlay = \"weave\"", None);
         for number in 1..=hosts {
             let host = format!("node{number}");
-            let program = lab.weave_directory(&host).join("weaver");
+            let program =
+                weave_program().unwrap_or_else(|| lab.weave_directory(&host).join("weaver"));
             // The entrypoint changes to the directory that arpanet2 mounts, like the one of weave's image.
             let entrypoint = format!(
                 "[\"/bin/busybox\",\"nsenter\",\"-t\",\"1\",\"-m\",\"--\",\"/bin/sh\",\"-c\",\"cd /var/lib/arpanet2/weave && exec {} \\\"$@\\\"\",\"weaver\"]",
@@ -219,6 +220,7 @@ impl TestLab {
             // The first query creates the kernel's tables. Tests would otherwise find them after a reset.
             self.try_run(&host, "iptables -S");
             self.try_run(&host, "iptables -t nat -S");
+            self.try_run(&host, "iptables -t mangle -S");
         }
         self
     }
@@ -494,6 +496,16 @@ impl TestLab {
     /// Starts a host again, and waits until its Docker engine responds. The agent is not started.
     pub(crate) fn power_on(&self, host: &str) {
         block_on(|| self.hosts.start(host)).unwrap();
+    }
+
+    /// Cuts the power of a host, and starts it with `arpanet2 lab start`.
+    pub(crate) fn reboot(&self, host: &str) {
+        self.power_off(host);
+        let mut command = std::process::Command::new(BINARY);
+        command
+            .args(["lab", "start", host])
+            .env("ARPANET2_LAB_DIR", self.directory.path().join("lab"));
+        expect_success(host, "lab start", command.output().unwrap().into());
     }
 
     /// Stops the Docker engine of a host with SIGTERM.

@@ -113,8 +113,8 @@ fn setup_checks_the_classic_stack_and_lists_downloads() {
     assert!(report.contains(text), "{report}");
     lab.run("node1", "sed -i /consul/d /etc/arpanet2/config.toml");
     let report = lab.try_run("node1", &format!("env PATH=/usr/bin:/bin {BINARY} {setup}"));
-    assert_eq!(report.code, Some(1), "{report:?}");
-    assert_contains(&report.out, &["FAIL consul: "]);
+    assert!(report.is_success(), "{report:?}");
+    assert_contains(&report.out, &["would download the image hashicorp/consul"]);
 }
 
 #[test]
@@ -202,6 +202,12 @@ fn joins_an_existing_router_with_its_password_and_keeps_it() {
     lab.arpanet2("node2", "reset --yes");
     let wrong_password = format!("{join} --replace --weave-password Plums");
     lab.expect_error("node2", &wrong_password, 1, &["password"]);
+    lab.expect_error(
+        "node2",
+        &format!("{join} --replace"),
+        1,
+        &["--weave-password"],
+    );
     lab.arpanet2("node1", "reset --yes");
     assert!(is_listening());
     lab.run("node1", &format!("kill {pid}"));

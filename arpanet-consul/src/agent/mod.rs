@@ -247,6 +247,14 @@ impl ConsulAgent {
         supervisor::join_any(&self.client, agents).await
     }
 
+    /// Counts the servers that vote. A new server gets its vote after it has been stable for 10 to 20 s.
+    ///
+    /// # Errors
+    /// [`Unavailable`](ErrorKind::Unavailable) if no server responds.
+    pub async fn voters(&self) -> Result<usize> {
+        self.cluster_client.voters().await
+    }
+
     /// Stops monitoring the process, which keeps running. A later start finds it. A second call does nothing.
     pub async fn detach(&self) {
         self.running.lock().await.take();

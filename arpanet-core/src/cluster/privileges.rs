@@ -18,6 +18,16 @@ pub(super) fn is_privileged(addr: AttachAddr) -> bool {
 }
 
 impl Cluster {
+    /// Whether a container of any node holds this address as a flat (/8) address.
+    #[must_use]
+    pub fn is_flat_address(&self, ip: Ipv4Addr) -> bool {
+        self.node
+            .view()
+            .records
+            .holder(ip)
+            .is_some_and(|claim| claim.net().is_none())
+    }
+
     /// Returns the addresses by which a container can reach every host and Docker API of the cluster.
     ///
     /// These are addresses in plugin subnets and flat (/8) addresses. The container does not have to run.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -21,14 +21,14 @@ use crate::roster::{Roster, RosterEntry};
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 
-/// Retry interval for starting the catalog after the node resumed.
+/// Retry interval for starting the catalog after the node resumed, and for pending changes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after which a resuming node continues without its catalog.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Limit for a change to appear in the catalog's watch.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a caller waits until the catalog shows a change. The change is then applied in the background.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time limit for leaving the catalog when the node is removed.
 const CATALOG_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,6 +42,7 @@ const MIN_LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// - Members, the roster, admission and records use the backend `members`. Instances use the backend `catalog`.
 /// - The catalog starts in [`start_after_overlay`](Discovery::start_after_overlay). Instances that are registered
 ///   earlier are sent to it then.
+/// - While the catalog is unreachable, registrations and their removals succeed at once, and are applied when it returns.
 /// - Lookups and watches use the last known instances. While the catalog is unreachable, they continue and report
 ///   [`Stale`](Change::Stale).
 /// - An instance is suspended if either backend reports that its node is unreachable. The faster backend therefore
@@ -49,6 +50,7 @@ const MIN_LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct LayeredDiscovery {
     shared: Arc<LayeredState>,
+    resume_timeout: Duration,
 }
 
 #[derive(derive_more::Debug)]
@@ -63,8 +65,9 @@ struct LayeredState {
 struct StartedState {
     membership: Membership,
     hub: WatchHub<InstanceId, Instance>,
-    /// Registered instances that the catalog has not received yet.
-    pending: BTreeMap<InstanceId, Instance>,
+    /// Changes that the catalog has not confirmed yet. `None` is a removal.
+    pending: BTreeMap<InstanceId, Option<Instance>>,
+    pending_added: Arc<Notify>,
     catalog_state: CatalogState,
 }
 
@@ -72,7 +75,7 @@ enum CatalogState {
     Stopped,
     /// Retries until the catalog is started.
     Starting(AbortHandle),
-    /// Forwards changes of the catalog.
+    /// Forwards changes of the catalog, and applies pending ones.
     Running(AbortHandle),
 }
 
@@ -121,7 +124,15 @@ impl LayeredDiscovery {
                 catalog,
                 started: Mutex::default(),
             }),
+            resume_timeout: RESUME_TIMEOUT,
         }
+    }
+
+    /// Sets the time that a resuming node waits for its catalog. The default is 5 s.
+    #[must_use]
+    pub const fn resume_timeout(mut self, timeout: Duration) -> Self {
+        self.resume_timeout = timeout;
+        self
     }
 }
 
@@ -182,71 +193,83 @@ impl LayeredState {
         Ok(watches)
     }
 
-    /// Registers pending instances until none is left, and then marks the catalog as running.
-    async fn register_pending(&self, watches: CatalogWatches) -> Result<()> {
-        loop {
-            let pending: Vec<Instance> = self.with_started("start", |state| {
-                Ok(state.pending.values().cloned().collect())
-            })?;
-            for instance in &pending {
-                match self.catalog.register(instance.clone()).await {
-                    Err(error) if error.is_retryable() => return Err(error),
-                    Err(error) => {
-                        tracing::warn!(%error, id = %instance.id, "failed to register an instance")
-                    }
-                    Ok(_) => {}
-                }
-            }
-            let mut state = self.started.lock();
-            let Some(state) = state.as_mut() else {
-                return Ok(());
-            };
-            // An instance that was replaced in the meantime remains pending.
-            state
-                .pending
-                .retain(|id, now| !pending.iter().any(|done| done.id == *id && done == now));
-            if state.pending.is_empty() {
-                watches.publish(&state.hub, watches.merged.ids());
-                state.hub.set_stale(false);
-                let task = forward_changes(state.hub.clone(), watches);
-                state.catalog_state = CatalogState::Running(tokio::spawn(task).abort_handle());
-                return Ok(());
-            }
+    /// Applies the pending changes, and marks the catalog as running.
+    async fn finish_start(self: &Arc<Self>, watches: CatalogWatches) -> Result<()> {
+        self.apply_pending().await?;
+        if let Some(state) = self.started.lock().as_mut() {
+            watches.publish(&state.hub, watches.merged.ids());
+            state.hub.set_stale(false);
+            let tasks = futures_util::future::join(
+                forward_changes(state.hub.clone(), watches),
+                retry_pending(Arc::downgrade(self), Arc::clone(&state.pending_added)),
+            );
+            state.catalog_state = CatalogState::Running(tokio::spawn(tasks).abort_handle());
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, id: &InstanceId, instance: Option<&Instance>) -> Result<WriteResult> {
+        match instance {
+            Some(instance) => self.catalog.register(instance.clone()).await,
+            None => self
+                .catalog
+                .deregister(id)
+                .await
+                .map(|()| WriteResult::default()),
         }
     }
 
-    /// Waits until a change of an instance is visible in the catalog. Fails at once while the catalog is unreachable.
-    async fn wait_until_visible(
-        &self,
-        id: &InstanceId,
-        is_expected: impl Fn(Option<&Instance>) -> bool,
-    ) -> Result<()> {
-        let hub = self.hub("wait")?;
-        let watched_id = id.clone();
-        let mut watch = hub.watch_where(move |id, _| *id == watched_id);
-        let visible = async {
-            while let Some(change) = watch.next().await {
-                let matches = match &change {
-                    Change::Snapshot(set) => is_expected(set.get(id)),
-                    Change::Upsert(_, instance) => is_expected(Some(instance)),
-                    Change::Removed(_) => is_expected(None),
-                    Change::Stale => return false,
-                    Change::Fresh => false,
-                };
-                if matches {
-                    return true;
-                }
+    /// Applies the pending changes. Stops at the first one that has to be retried.
+    async fn apply_pending(&self) -> Result<()> {
+        let pending = self.with_started("register", |state| Ok(state.pending.clone()))?;
+        for (id, instance) in pending {
+            match self.apply(&id, instance.as_ref()).await {
+                Err(error) if error.is_retryable() => return Err(error),
+                Err(error) => tracing::warn!(%error, %id, "the catalog rejected a change"),
+                Ok(_) => {}
             }
-            false
-        };
-        match tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("the catalog accepted the change of {id} but does not show it yet"),
-            )
-            .with_hint("it is unreachable or has no leader; it will show the change later")),
+            // A change that was replaced in the meantime remains pending.
+            if let Some(state) = self.started.lock().as_mut()
+                && state.pending.get(&id) == Some(&instance)
+            {
+                state.pending.remove(&id);
+            }
         }
+        Ok(())
+    }
+
+    /// Registers or removes an instance. The change becomes pending if the catalog does not show it in time.
+    async fn write(
+        &self,
+        operation: &'static str,
+        id: &InstanceId,
+        instance: Option<Instance>,
+    ) -> Result<WriteResult> {
+        let (hub, is_ready) = self.with_started(operation, |state| {
+            let is_running = matches!(state.catalog_state, CatalogState::Running(_));
+            Ok((state.hub.clone(), is_running && state.pending.is_empty()))
+        })?;
+        let write = async {
+            let result = self.apply(id, instance.as_ref()).await?;
+            wait_until_visible(&hub, id, instance.as_ref()).await;
+            Ok(result)
+        };
+        if is_ready {
+            tokio::select! {
+                biased;
+                () = wait_until_stale(&hub) => {}
+                result = write => if !result.as_ref().is_err_and(Error::is_retryable) {
+                    return result;
+                },
+                () = tokio::time::sleep(WRITE_TIMEOUT) => {}
+            }
+        }
+        self.with_started(operation, |state| {
+            state.pending.insert(id.clone(), instance.clone());
+            state.pending_added.notify_one();
+            Ok(())
+        })?;
+        self.unacknowledged_by_all().await
     }
 
     /// Removes this node from the catalog. Later registrations wait for the next start.
@@ -271,6 +294,41 @@ impl LayeredState {
             .filter(|member| member.state != MemberState::Down)
             .map(|member| member.node);
         Ok(WriteResult::unacknowledged_by(alive.collect()))
+    }
+}
+
+async fn wait_until_stale(hub: &WatchHub<InstanceId, Instance>) {
+    let mut watch = hub.watch_where(|_, _| false);
+    while !matches!(watch.next().await, None | Some(Change::Stale)) {}
+}
+
+async fn wait_until_visible(
+    hub: &WatchHub<InstanceId, Instance>,
+    id: &InstanceId,
+    expected: Option<&Instance>,
+) {
+    // The health can differ, because the catalog can be slower than the members.
+    let without_health = |instance: Instance| instance.health(Health::Passing);
+    let expected = expected.cloned().map(without_health);
+    let watched_id = id.clone();
+    let mut watch = hub.watch_where(move |id, _| *id == watched_id);
+    while watch.next().await.is_some() && hub.get(id).map(without_health) != expected {}
+}
+
+/// Applies pending changes whenever there are any.
+async fn retry_pending(shared: Weak<LayeredState>, pending_added: Arc<Notify>) {
+    loop {
+        let result = match shared.upgrade() {
+            Some(shared) => shared.apply_pending().await,
+            None => return,
+        };
+        match result {
+            Ok(()) => pending_added.notified().await,
+            Err(error) => {
+                tracing::warn!(%error, "registrations are waiting for the catalog");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
     }
 }
 
@@ -308,7 +366,7 @@ async fn retry_start(
         };
         let started = async {
             let watches = shared.start_catalog(&membership, true).await?;
-            shared.register_pending(watches).await
+            shared.finish_start(watches).await
         };
         match started.await {
             Ok(()) => {
@@ -345,6 +403,7 @@ impl Discovery for LayeredDiscovery {
                 membership: membership.clone(),
                 hub,
                 pending: BTreeMap::new(),
+                pending_added: Arc::default(),
                 catalog_state: CatalogState::Stopped,
             });
         }
@@ -364,7 +423,7 @@ impl Discovery for LayeredDiscovery {
         };
         if !resuming {
             let watches = shared.start_catalog(&membership, false).await?;
-            return shared.register_pending(watches).await;
+            return shared.finish_start(watches).await;
         }
         let (done, started) = oneshot::channel();
         shared.with_started("start after the overlay", |state| {
@@ -373,49 +432,25 @@ impl Discovery for LayeredDiscovery {
             Ok(())
         })?;
         // After the timeout, the task continues in the background.
-        let _ = tokio::time::timeout(RESUME_TIMEOUT, started).await;
+        let _ = tokio::time::timeout(self.resume_timeout, started).await;
         Ok(())
     }
 
     async fn register(&self, instance: Instance) -> Result<WriteResult> {
-        let is_pending = self.shared.with_started("register", |state| {
+        self.shared.with_started("register", |state| {
             if instance.node != state.membership.local_node.node {
                 let message = format!("{} is an instance of another node", instance.id);
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
-            let is_pending = !matches!(state.catalog_state, CatalogState::Running(_));
-            if is_pending {
-                state.pending.insert(instance.id.clone(), instance.clone());
-            }
-            Ok(is_pending)
+            Ok(())
         })?;
-        if is_pending {
-            return self.shared.unacknowledged_by_all().await;
-        }
-        let write_result = self.shared.catalog.register(instance.clone()).await?;
-        let is_registered = |visible: Option<&Instance>| {
-            // The health can differ, because the catalog can be slower than the members.
-            visible.is_some_and(|visible| visible.clone().health(instance.health) == instance)
-        };
         self.shared
-            .wait_until_visible(&instance.id, is_registered)
-            .await?;
-        Ok(write_result)
+            .write("register", &instance.id.clone(), Some(instance))
+            .await
     }
 
     async fn deregister(&self, id: &InstanceId) -> Result<()> {
-        let is_pending = self.shared.with_started("deregister", |state| {
-            let is_pending = !matches!(state.catalog_state, CatalogState::Running(_));
-            state.pending.remove(id);
-            Ok(is_pending)
-        })?;
-        if is_pending {
-            return Ok(());
-        }
-        self.shared.catalog.deregister(id).await?;
-        self.shared
-            .wait_until_visible(id, |visible| visible.is_none())
-            .await
+        self.shared.write("deregister", id, None).await.map(drop)
     }
 
     async fn lookup(&self, service: &ServiceName) -> Result<Vec<Instance>> {

@@ -69,6 +69,16 @@ impl FromStr for NetRequest {
                     .with_hint("a network is a CIDR, as in 10.1.0.0/16, or the name of a network")
             });
         };
+        if text.parse() == Ok(crate::addr::OVERLAY) {
+            let message = format!(
+                "{text} is the whole overlay, in which no address is assigned automatically"
+            );
+            return Err(
+                Error::new(crate::ErrorKind::InvalidInput, message).with_hint(
+                    "use a network such as 10.1.0.0/16, or a privileged address such as 10.3.0.9/8",
+                ),
+            );
+        }
         // A CIDR without host bits is a network, any other one an address.
         text.parse().map(Self::Net).or_else(|net: Error| {
             let is_address = prefix == "8" || !ip.ends_with(".0");

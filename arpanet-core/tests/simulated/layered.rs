@@ -127,8 +127,11 @@ async fn resumes_without_the_catalog_and_connects_to_it_later() {
     catalog.expect_start_after_overlay().returning(|_| Ok(()));
     let hub = engine.clone();
     catalog.expect_watch().returning(move |_| Ok(hub.watch()));
-    let hub = engine.clone();
+    let (hub, up) = (engine.clone(), Arc::clone(&is_up));
     catalog.expect_register().returning(move |instance| {
+        if !up.load(Ordering::Relaxed) {
+            return Err(Error::new(ErrorKind::Unavailable, "no leader"));
+        }
         hub.upsert(instance.id.clone(), instance);
         Ok(WriteResult::default())
     });
@@ -152,11 +155,24 @@ async fn resumes_without_the_catalog_and_connects_to_it_later() {
         watch.next().await,
         Some(Change::Upsert(web.id.clone(), web.clone()))
     );
-    // If the catalog is unreachable, a registration that it does not show fails at once.
+    // If the catalog is unreachable, a registration returns at once and is applied later.
+    is_up.store(false, Ordering::Relaxed);
     engine.set_stale(true);
     assert_eq!(watch.next().await, Some(Change::Stale));
-    let error = node.register(web.tagged(["blue".parse().unwrap()])).await;
-    assert_eq!(error.unwrap_err().kind(), ErrorKind::Unavailable);
+    let (blue, started) = (
+        web.tagged(["blue".parse().unwrap()]),
+        tokio::time::Instant::now(),
+    );
+    let result = node.register(blue.clone()).await.unwrap();
+    assert!(started.elapsed().is_zero() && !result.unacknowledged.is_empty());
+    tokio::time::timeout(Duration::from_secs(60), watch.next())
+        .await
+        .unwrap_err();
+    is_up.store(true, Ordering::Relaxed);
+    assert_eq!(
+        watch.next().await,
+        Some(Change::Upsert(blue.id.clone(), blue))
+    );
 }
 
 #[tokio::test(start_paused = true)]

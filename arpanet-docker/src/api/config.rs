@@ -1,5 +1,6 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 
@@ -41,7 +42,7 @@ impl ContainerDns {
 }
 
 /// Configuration of a [`DockerApi`](super::DockerApi).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(derive_more::Debug, Clone)]
 #[non_exhaustive]
 pub struct DockerApiConfig {
     /// The engine's socket.
@@ -52,6 +53,8 @@ pub struct DockerApiConfig {
     pub dns_names: Vec<String>,
     /// Sources that may connect; by default the system subnets, 10.241.0.0/16 to 10.255.0.0/16.
     pub allowed_sources: Vec<Ipv4Net>,
+    #[debug(skip)]
+    is_extra_source: Arc<dyn Fn(Ipv4Addr) -> bool + Send + Sync>,
 }
 
 impl DockerApiConfig {
@@ -63,6 +66,7 @@ impl DockerApiConfig {
             engine_socket: engine.socket.clone(),
             dns: ContainerDns::default(),
             dns_names: Vec::new(),
+            is_extra_source: Arc::new(|_| false),
             allowed_sources: (241..=255).map(system_subnet).collect(),
         }
     }
@@ -80,6 +84,21 @@ impl DockerApiConfig {
         let names = names.into_iter().map(|name| name.to_ascii_lowercase());
         self.dns_names = names.collect();
         self
+    }
+
+    /// Accepts further sources. The function is called for each connection, and must not block.
+    #[must_use]
+    pub fn also_allow(
+        mut self,
+        is_allowed: impl Fn(Ipv4Addr) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.is_extra_source = Arc::new(is_allowed);
+        self
+    }
+
+    pub(super) fn allows(&self, source: Ipv4Addr) -> bool {
+        self.allowed_sources.iter().any(|net| net.contains(&source))
+            || (self.is_extra_source)(source)
     }
 
     /// Replaces the sources that may connect. Every client has root access to this host.
@@ -100,7 +119,7 @@ mod tests {
     #[test]
     fn allows_only_system_subnets() {
         let config = DockerApiConfig::new(&DockerConfig::default());
-        let allows = |ip: Ipv4Addr| config.allowed_sources.iter().any(|net| net.contains(&ip));
+        let allows = |ip: Ipv4Addr| config.allows(ip);
         for octet in 0..=255 {
             let ip = Ipv4Addr::new(10, octet, 2, 12);
             assert_eq!(allows(ip), SystemSubnet::containing(ip).is_some(), "{ip}");

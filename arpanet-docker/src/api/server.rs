@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use ipnet::IpNet;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
@@ -175,8 +174,7 @@ async fn handle_connection(
     peer: SocketAddr,
     context: &ServerContext,
 ) -> io::Result<()> {
-    let mut allowed = context.config.allowed_sources.iter();
-    if !allowed.any(|net| IpNet::V4(*net).contains(&peer.ip().to_canonical())) {
+    if !matches!(peer.ip().to_canonical(), std::net::IpAddr::V4(ip) if context.config.allows(ip)) {
         tracing::warn!(%peer, "rejected a client of the docker API");
         let message = format!("{} has no access to the docker API of this node", peer.ip());
         let response = error_response("403 Forbidden", &message);

@@ -48,7 +48,7 @@ use serde_json::{Value, json};
 
 pub use self::backend::NetworkBackend;
 pub use self::engine_repair::EngineRepair;
-pub use self::network_sync::{NetworkSync, remove_networks};
+pub use self::network_sync::{NetworkSync, remove_gateway_bridge, remove_networks};
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{
     PROXY_VERSION, PluginProxyConfig, proxy_version, run_proxy, stop_proxy,

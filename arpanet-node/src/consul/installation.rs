@@ -41,6 +41,25 @@ fn choose(
     }
 }
 
+fn choose_for_host(config: &HostConfig, runtime: RuntimeKind) -> InstallationChoice<'_> {
+    choose(
+        config.consul_image.as_deref(),
+        config.consul.is_some(),
+        host::find_consul(None).is_ok(),
+        runtime == RuntimeKind::Docker,
+        container::exists(config),
+    )
+}
+
+/// Returns the image in which this host would run Consul, or `None` if it would run the program.
+#[must_use]
+pub fn consul_image(config: &HostConfig) -> Option<&str> {
+    match choose_for_host(config, config.runtime_kind()) {
+        InstallationChoice::Image(image) => Some(image),
+        InstallationChoice::Program => None,
+    }
+}
+
 impl ConsulInstallation {
     /// Chooses the installation for a node with this runtime.
     ///
@@ -48,17 +67,11 @@ impl ConsulInstallation {
     /// [`NotFound`](ErrorKind::NotFound) if the program is missing, [`InvalidInput`](ErrorKind::InvalidInput) for an image without
     /// Docker.
     pub(crate) fn from_config(config: &HostConfig, runtime: RuntimeKind) -> Result<Self> {
-        let program = host::find_consul(config.consul.as_deref());
         let has_docker = runtime == RuntimeKind::Docker;
-        let choice = choose(
-            config.consul_image.as_deref(),
-            config.consul.is_some(),
-            program.is_ok(),
-            has_docker,
-            container::exists(config),
-        );
-        match choice {
-            InstallationChoice::Program => program.map(Self::Program),
+        match choose_for_host(config, runtime) {
+            InstallationChoice::Program => {
+                host::find_consul(config.consul.as_deref()).map(Self::Program)
+            }
             InstallationChoice::Image(_) if !has_docker => {
                 let message = "consul in a container needs a docker engine";
                 Err(Error::new(ErrorKind::InvalidInput, message)

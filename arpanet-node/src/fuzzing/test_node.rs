@@ -87,6 +87,8 @@ impl SimulatedNode {
             dns: Arc::new(dns),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),
             wireguard: None,
+            weave: None,
+            consul: None,
             peer_search: None,
             docker_networks: None,
         };

@@ -14,16 +14,18 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use futures_util::stream;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::json_lines;
 use crate::api_error::{ApiError, ApiResult};
 
 /// Time until the lock of a failed agent expires.
-const SESSION_TTL: Duration = Duration::from_secs(10);
+const SESSION_TTL: Duration = Duration::from_secs(15);
 
-/// Allows three renewals before a session expires.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time that a client has to stop its work after the loss of a lock is reported. `arpanet2 kv lock` needs 2 s.
+const STOP_TIME: Duration = Duration::from_secs(5);
 
 /// Limit for requests. The store can have a lower limit for values.
 const MAX_VALUE_BYTES: usize = 1024 * 1024;
@@ -111,9 +113,10 @@ async fn lock(
 ) -> Result<Response, ApiError> {
     let key: Key = query.key.parse()?;
     let store = Arc::clone(store(&cluster)?);
+    let opened_at = Instant::now();
     let session = store.open_session(SESSION_TTL).await?;
     let (events, mut receiver) = mpsc::channel(1);
-    tokio::spawn(hold_lock(store, key, session, events));
+    tokio::spawn(hold_lock(store, key, session, opened_at, events));
     let events = stream::poll_fn(move |context| receiver.poll_recv(context));
     Ok(json_lines(events).into_response())
 }
@@ -123,23 +126,23 @@ async fn hold_lock(
     store: Arc<dyn KeyValue>,
     key: Key,
     session: SessionId,
+    opened_at: Instant,
     events: mpsc::Sender<LockEvent>,
 ) {
     let hold = async {
-        let campaign = store.campaign(&key, &session);
-        let lock = run_with_renewal(&*store, &session, campaign).await?;
-        let acquired = LockEvent::Acquired(lock.fencing_token);
-        if events.send(acquired).await.is_err() {
-            return Ok(());
-        }
-        let forever = std::future::pending::<Result<()>>();
-        run_with_renewal(&*store, &session, forever).await
+        let lock = store.campaign(&key, &session).await?;
+        let _ = events.send(LockEvent::Acquired(lock.fencing_token)).await;
+        std::future::pending::<Result<()>>().await
     };
-    tokio::select! {
-        () = events.closed() => {}
-        result = hold => if let Err(error) = &result {
-            let _ = events.send(LockEvent::Lost(error.into())).await;
-        },
+    let error = tokio::select! {
+        biased;
+        () = events.closed() => None,
+        error = renew_until_failure(&*store, &session, opened_at) => Some(error),
+        result = hold => result.err(),
+    };
+    if let Some(error) = &error {
+        let _ = events.send(LockEvent::Lost(error.into())).await;
+        let _ = timeout(STOP_TIME, events.closed()).await;
     }
     let release = async {
         store.unlock(&key, &session).await?;
@@ -150,34 +153,33 @@ async fn hold_lock(
     }
 }
 
-/// Runs an operation while renewing the session. Fails before the session can expire.
-async fn run_with_renewal<T>(
+/// Renews a session. Fails at least [`STOP_TIME`] before the session can expire.
+async fn renew_until_failure(
     store: &dyn KeyValue,
     session: &SessionId,
-    operation: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    let renewals = async {
-        let mut last_renewal = Instant::now();
-        loop {
-            sleep(RENEWAL_INTERVAL).await;
-            match timeout(RENEWAL_INTERVAL, store.renew_session(session)).await {
-                Ok(Ok(())) => last_renewal = Instant::now(),
-                Ok(Err(error)) if !error.is_retryable() => return error,
-                // The next renewal could complete too late.
-                failed if last_renewal.elapsed() + RENEWAL_INTERVAL >= SESSION_TTL => {
-                    let message = "the session could not be renewed in time";
-                    let error = Error::new(ErrorKind::Timeout, message);
-                    return match failed {
-                        Ok(Err(source)) => error.with_source(source),
-                        _ => error,
-                    };
-                }
-                _ => {}
-            }
+    mut renewed_at: Instant,
+) -> Error {
+    let mut sent_at = renewed_at;
+    loop {
+        let deadline = renewed_at + SESSION_TTL - STOP_TIME;
+        sleep_until(deadline.min(sent_at + RENEWAL_INTERVAL)).await;
+        // The store may have restarted the TTL at any time after this.
+        sent_at = Instant::now();
+        if sent_at >= deadline {
+            return Error::new(
+                ErrorKind::Timeout,
+                "the session could not be renewed in time",
+            );
         }
-    };
-    tokio::select! {
-        result = operation => result,
-        error = renewals => Err(error),
+        match timeout_at(
+            deadline.min(sent_at + RENEWAL_INTERVAL),
+            store.renew_session(session),
+        )
+        .await
+        {
+            Ok(Ok(())) => renewed_at = sent_at,
+            Ok(Err(error)) if !error.is_retryable() => return error,
+            _ => {}
+        }
     }
 }

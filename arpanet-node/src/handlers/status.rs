@@ -1,15 +1,21 @@
 //! The status of the node and its cluster.
 
+use std::time::Duration;
+
 use arpanet_client::{NodeSummary, StackInfo, Status};
 use arpanet_core::{Error, ErrorKind};
 use arpanet_wireguard::TunnelKind;
 use axum::Json;
 use axum::extract::State;
+use tokio::time::timeout;
 
 use crate::api_error::ApiResult;
 use crate::handlers::cluster::list_nodes;
 use crate::handlers::services::to_listed_services;
 use crate::node_builder::NodeParts;
+
+/// The status must be available while weave or Consul hang.
+const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let cluster = &state.cluster;
@@ -20,11 +26,25 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let catalog = cluster.catalog().await?;
     let Json(nodes) = list_nodes(State(cluster.clone())).await?;
     let mut advice = Vec::new();
-    if cluster.discovery().name() == "consul" {
+    if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
         advice.extend(consul_advice(servers));
+        if let Ok(Ok(voters)) = timeout(BACKEND_TIMEOUT, consul.voters()).await
+            && voters < servers
+        {
+            advice.push(format!("only {voters} of {servers} servers vote in Consul; a new server gets its vote within half a minute"));
+        }
     }
     advice.extend(state.dns.advice());
+    let mut connections = Vec::new();
+    if let Some(weave) = &state.weave {
+        match timeout(BACKEND_TIMEOUT, weave.transport().connections()).await {
+            Ok(Ok(lines)) => connections = lines,
+            _ => advice.push(
+                "the weave router does not respond; see arpanet2 doctor and the log".to_owned(),
+            ),
+        }
+    }
     let wireguard = state.wireguard.as_ref();
     let tunnel = wireguard.and_then(|overlay| overlay.transport().tunnel_kind());
     Ok(Json(Status {
@@ -55,6 +75,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         stale: catalog.is_stale,
         hidden: state.operator_state.hidden_subnets(),
         advice,
+        connections,
     }))
 }
 

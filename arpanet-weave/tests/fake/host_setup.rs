@@ -26,7 +26,11 @@ fn append_unique(table: &str, chain: &str, rule: &[&str]) {
 pub(super) fn create(options: &Options) {
     let bridge = options.bridge.as_str();
     // Weave flushes these chains at each start.
-    for (table, chain) in [("filter", "WEAVE-EXPOSE"), ("nat", "WEAVE")] {
+    for (table, chain) in [
+        ("filter", "WEAVE-EXPOSE"),
+        ("nat", "WEAVE"),
+        ("mangle", "WEAVE-CANARY"),
+    ] {
         if !iptables(&["-t", table, "-N", chain]) {
             iptables(&["-t", table, "-F", chain]);
         }

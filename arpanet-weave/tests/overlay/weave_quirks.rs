@@ -319,7 +319,7 @@ async fn rejects_or_uses_an_existing_router() {
     ] {
         assert_eq!(error.kind(), ErrorKind::Conflict, "{error:?}");
         let message = full_message(&error);
-        for word in ["version 2.9.0", name, "existing_router = \"use\""] {
+        for word in ["version 2.9.0", name, "--weave-password"] {
             assert!(message.contains(word), "{message}");
         }
     }

@@ -1,7 +1,6 @@
 //! Checks of the weave router and its network.
 
 use arpanet_core::Result;
-use arpanet_docker::DockerHostContainers;
 use arpanet_netlink::{Link, Namespace, TransportProtocol, process_using_port};
 use arpanet_node::settings::OverlayKind;
 use arpanet_node::state_files::NodeState;
@@ -64,15 +63,7 @@ async fn check_image(context: &CommandContext) -> Finding {
             "install weaver and set its path in config.toml: weaver = \"/PATH\"; or install Docker",
         );
     }
-    match DockerHostContainers::new(&engine).has_image(image).await {
-        Ok(true) => Finding::pass("weave", format!("its router is the image {image}")),
-        Ok(false) => Finding::note(
-            "weave",
-            format!("its router is the image {image}, which is missing"),
-            "setup --stack classic downloads it; otherwise it is downloaded when the node starts",
-        ),
-        Err(error) => Finding::from_error("weave", &error),
-    }
+    super::check_image(context, "weave", "its router", image).await
 }
 
 fn check_port(

@@ -1,16 +1,18 @@
 //! Runs a command while holding a lock.
 
+use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;
-use std::process::ExitCode;
+use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use arpanet_client::NodeClient;
 use arpanet_client::kv::LockEvent;
 use arpanet_core::kv::Key;
 use arpanet_core::{Error, ErrorKind, Result};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Time between SIGTERM and SIGKILL after the loss of the lock. The agent reports the loss before another client can get the lock.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +27,21 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
     };
     let mut arguments = command.iter();
     let program = arguments.next().map(String::as_str).unwrap_or_default();
+    // The end of this process releases the lock, so the command has to end first.
+    let failed =
+        |source| Error::new(ErrorKind::Internal, "could not handle signals").with_source(source);
+    let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupted = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
+    // In its own process group, the command could not read from the terminal.
+    let stdin = if std::io::stdin().is_terminal() {
+        Stdio::null()
+    } else {
+        Stdio::inherit()
+    };
     let mut child = Command::new(program)
+        .process_group(0)
+        .stdin(stdin)
         .args(arguments)
         .env("ARPANET2_FENCING", fencing_token.to_string())
         .kill_on_drop(true)
@@ -44,7 +60,7 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
             }
         }
     };
-    tokio::select! {
+    let signal = tokio::select! {
         status = child.wait() => {
             let status = status.map_err(|source| {
                 let message = "could not wait for the command";
@@ -52,27 +68,32 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
             })?;
             // Shells use the same code for commands that a signal has ended.
             let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
-            Ok(ExitCode::from(u8::try_from(code).unwrap_or(255)))
+            return Ok(ExitCode::from(u8::try_from(code).unwrap_or(255)));
         }
         error = loss => {
             terminate(&mut child).await;
-            Err(error.context(format!("the lock {key} was lost, and the command was ended")))
+            return Err(error.context(format!("the lock {key} was lost, and the command was ended")));
         }
-    }
+        _ = terminated.recv() => Signal::SIGTERM,
+        _ = interrupted.recv() => Signal::SIGINT,
+        _ = hung_up.recv() => Signal::SIGHUP,
+    };
+    terminate(&mut child).await;
+    Ok(ExitCode::from(128 + signal as u8))
 }
 
 fn agent_stopped() -> Error {
     Error::new(ErrorKind::Unavailable, "the agent stopped")
 }
 
+/// Ends the command and the other processes of its group.
 async fn terminate(child: &mut Child) {
-    let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-    if let Some(pid) = pid {
-        // Fails if the command has just ended.
-        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
-    }
-    let exit = tokio::time::timeout(TERMINATION_TIMEOUT, child.wait());
-    if exit.await.is_err() {
-        let _ = child.kill().await;
-    }
+    let Some(group) = child.id().map(|pid| Pid::from_raw(pid.cast_signed())) else {
+        return;
+    };
+    // The signals fail if all processes have ended.
+    let _ = killpg(group, Signal::SIGTERM);
+    let _ = tokio::time::timeout(TERMINATION_TIMEOUT, child.wait()).await;
+    let _ = killpg(group, Signal::SIGKILL);
+    let _ = child.wait().await;
 }

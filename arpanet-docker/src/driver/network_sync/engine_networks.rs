@@ -232,6 +232,25 @@ impl EngineNetworks {
     }
 }
 
+/// Removes the network `docker_gwbridge` if it is unused and was created after `since`. An engine creates it for the first container
+/// in a network of the driver, and never removes it.
+///
+/// # Errors
+/// Those of the engine.
+pub async fn remove_gateway_bridge(socket: &Path, since: std::time::SystemTime) -> Result<()> {
+    const NAME: &str = "docker_gwbridge";
+    let engine = EngineNetworks::new(socket.to_owned());
+    if let Some(network) = if_found(engine.0.inspect_network(NAME).await)?
+        && network.created.is_some_and(|created| created > since)
+        && network
+            .containers
+            .is_none_or(|containers| containers.is_empty())
+    {
+        engine.remove(NAME).await?;
+    }
+    Ok(())
+}
+
 /// Removes all networks of the driver from an engine, and disconnects their containers. Used before the driver is removed.
 ///
 /// # Errors

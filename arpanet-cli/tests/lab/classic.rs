@@ -1,0 +1,185 @@
+//! The classic stack, with weave and Consul as programs and as images.
+
+use std::time::{Duration, Instant};
+
+use crate::consul_container::{IMAGE, import_image};
+use crate::test_lab::{
+    BINARY, ProcessOutput, SEED, TIMEOUT, TestLab, assert_contains, consul_program,
+    shared_directory, wait_for, wait_for_success, wait_for_text, wait_for_within,
+};
+
+/// An engine waits 15 s for a missing driver, and a request to Consul takes 10 s without a leader.
+const MAX_DELAY: Duration = Duration::from_secs(15);
+
+#[track_caller]
+fn assert_prompt<T>(operation: impl FnOnce() -> T) {
+    let started = Instant::now();
+    operation();
+    assert!(started.elapsed() < MAX_DELAY, "{:?}", started.elapsed());
+}
+
+#[test]
+fn works_with_programs() {
+    if let Some(lab) = TestLab::start_with_classic_stack(2) {
+        check_stack(&lab);
+    }
+}
+
+#[test]
+fn works_with_images() {
+    let Some(consul) = consul_program() else {
+        return;
+    };
+    let Some(lab) = TestLab::start_with_weave_image(2) else {
+        return;
+    };
+    for host in ["node1", "node2"] {
+        import_image(&lab, host, &consul);
+        lab.add_settings(
+            host,
+            &format!("stack = \"embedded\"\nconsul_image = \"{IMAGE}\""),
+        );
+        assert_contains(
+            &lab.arpanet2(host, "setup --stack classic"),
+            &[
+                "ok   consul: its agent is the image",
+                "config.toml: the stack",
+            ],
+        );
+    }
+    check_stack(&lab);
+}
+
+fn check_stack(lab: &TestLab) {
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    lab.arpanet2("node2", &format!("client 0.2 Apples 0.1 {SEED}"));
+    assert_eq!(
+        lab.wait_for_addresses("node2", "consul.service.consul", 1),
+        ["10.253.0.1"]
+    );
+    wait_for_text("established encrypted", || lab.arpanet2("node2", "status"));
+    lab.create_docker_network("node1", "shop", "10.1.0.0/16");
+    for name in ["web1", "web2"] {
+        lab.docker_run_idle(
+            "node1",
+            name,
+            "--network shop --restart always --stop-timeout 0",
+        );
+    }
+    lab.docker_run_idle("node2", "client", "--network shop");
+    let check_containers = || {
+        assert_eq!(
+            lab.docker("node1", "inspect -f {{.State.Running}} web1 web2"),
+            "true\ntrue"
+        );
+        let ping = || lab.try_docker("node2", "exec client ping -c1 -W1 web1");
+        wait_for_within("a reply", 2 * TIMEOUT, ping, ProcessOutput::is_success);
+    };
+    check_containers();
+    lab.stop_docker("node1");
+    assert_prompt(|| lab.start_docker("node1"));
+    check_containers();
+    lab.power_off("node1");
+    assert_prompt(|| lab.reboot("node1"));
+    check_containers();
+
+    lab.docker_run_idle("node2", "flat", "--label arpanet.ip=10.3.0.9/8");
+    for ip in ["10.254.0.1", "10.254.0.2"] {
+        let fetch = |name| {
+            lab.try_docker(
+                "node2",
+                &format!("exec {name} timeout 3 wget -qO- http://{ip}:2375/version"),
+            )
+        };
+        wait_for_success(|| fetch("flat"));
+        assert!(!fetch("client").is_success());
+    }
+    lab.docker_run_idle("node2", "invalid", "--label arpanet.net=10.0.0.0/8");
+    for command in ["ps", "doctor"] {
+        wait_for_text("10.3.0.9/8)", || lab.try_arpanet2("node2", command).out);
+    }
+
+    for host in ["node2", "node1"] {
+        lab.arpanet2(host, "reset --yes");
+        let remains = lab.shell(host, "iptables-save; ip link").to_lowercase();
+        assert!(
+            !remains.contains("weave") && !remains.contains("gwbridge"),
+            "{remains}"
+        );
+    }
+}
+
+test_each_stack!(the_api_of_a_dead_engine_leaves_dns, 1, docker);
+fn the_api_of_a_dead_engine_leaves_dns(lab: TestLab) {
+    lab.create_cluster();
+    lab.wait_for_addresses("node1", "docker", 1);
+    lab.kill_docker("node1");
+    lab.wait_for_addresses("node1", "docker", 0);
+    lab.start_docker("node1");
+    lab.wait_for_addresses("node1", "docker", 1);
+}
+
+#[test]
+fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
+    let Some(lab) = TestLab::start_with_consul(2) else {
+        return;
+    };
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    lab.arpanet2("node2", &format!("client 0.2 Apples 0.1 {SEED}"));
+    lab.run_hello("node2", "early", "early");
+    let directory = shared_directory();
+    let file = directory.path().join("tokens");
+    let tokens = || -> Vec<u64> {
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        text.lines().map(|line| line.parse().unwrap()).collect()
+    };
+    // The worker is a child of the command, and ignores SIGTERM.
+    let worker = format!(
+        "trap \"\" TERM; while sleep 0.1; do echo $ARPANET2_FENCING >> {}; done & wait",
+        file.display()
+    );
+    for host in ["node2", "node1"] {
+        lab.shell(
+            host,
+            &format!("{BINARY} kv lock -- job sh -c '{worker}' >/dev/null 2>&1 &"),
+        );
+        wait_for("the first holder", tokens, |tokens| !tokens.is_empty());
+    }
+    lab.cut("node2");
+    assert_prompt(|| lab.run_hello("node2", "late", "late"));
+    let first = tokens()[0];
+    let later_tokens = || {
+        std::thread::park_timeout(Duration::from_millis(100));
+        tokens().into_iter().filter(|token| *token > first).count()
+    };
+    wait_for_within("the second holder", 3 * TIMEOUT, later_tokens, |count| {
+        *count > 10
+    });
+    assert!(tokens().is_sorted(), "{:?}", tokens());
+    lab.heal();
+    lab.wait_for_addresses("node1", "late", 1);
+}
+
+#[test]
+fn a_write_survives_a_change_of_leader() {
+    let Some(lab) = TestLab::start_with_consul(3) else {
+        return;
+    };
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    for number in [2, 3] {
+        lab.arpanet2(
+            &format!("node{number}"),
+            &format!("server 0.{number} Apples 0.1 {SEED}"),
+        );
+    }
+    let peers = || {
+        lab.try_arpanet2("node1", "consul operator raft list-peers")
+            .out
+    };
+    wait_for_within("three voters", 2 * TIMEOUT, peers, |peers| {
+        peers.matches(" true ").count() == 3
+    });
+    lab.arpanet2("node2", "kv put key before");
+    lab.cut("node1");
+    lab.arpanet2("node2", "kv put key after");
+}

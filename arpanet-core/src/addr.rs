@@ -365,6 +365,11 @@ impl FromStr for AppNet {
 pub struct AppAddr(Ipv4Net);
 
 impl AppAddr {
+    /// Returns the bounds of all addresses in a CIDR, with any prefix, for lookups in sorted collections.
+    pub(crate) fn bounds(cidr: Ipv4Net) -> std::ops::RangeInclusive<Self> {
+        Self(Ipv4Net::new_assert(cidr.network(), 0))..=Self(cidr.broadcast().into())
+    }
+
     /// Validates an address and its prefix.
     ///
     /// # Errors

@@ -33,6 +33,11 @@ pub struct AgentLock {
     last_descriptor: Option<OwnedFd>,
 }
 
+/// Grows the table of file descriptors for [`acquire`]. That takes milliseconds as soon as the process has a second thread.
+pub fn prepare() {
+    let _ = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), LAST_DESCRIPTOR);
+}
+
 fn open(paths: &Paths) -> Result<File> {
     create_dir(paths.run_dir(), 0o700)?;
     OpenOptions::new()

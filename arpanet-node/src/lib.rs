@@ -7,6 +7,7 @@ mod api_error;
 mod bridge_dns;
 mod bridge_filter;
 mod cleanup;
+mod cluster_detection;
 pub mod config;
 mod consul;
 mod consul_settings;
@@ -40,6 +41,7 @@ pub mod systemd;
 
 pub use self::api::cluster_router;
 pub use self::cleanup::clean_up;
+pub use self::cluster_detection::CLUSTER_DETECTION_TIME;
 pub use self::config::HostConfig;
 pub use self::consul::consul_image;
 pub use self::consul::container as consul_container;

@@ -16,6 +16,7 @@ use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
 use arpanet_weave::WeaveOverlay;
 use arpanet_wireguard::WireGuardOverlay;
 
+use crate::cluster_detection::detection_time;
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
 use crate::consul::{ConsulBackend, ConsulInstallation};
 use crate::dns::ClusterDns;
@@ -29,9 +30,6 @@ use crate::settings::{DiscoveryKind, DnsKind, RuntimeKind};
 use crate::start_protocol::NodeSpec;
 use crate::state_files::{MembershipFile, NodeState, load_or_create_identity};
 use crate::{host, systemd};
-
-/// Time in which a new first node listens for an existing cluster. Members contact a lost node at least twice per second.
-const CLUSTER_DETECTION_TIME: Duration = Duration::from_millis(550);
 
 /// An engine that takes longer to respond is considered to be starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,7 +90,7 @@ impl NodeParts {
         let join = JoinConfig::default()
             .listen(std::net::SocketAddr::from(([0, 0, 0, 0], settings.port)))
             .udp_port(settings.port)
-            .cluster_detection_time(CLUSTER_DETECTION_TIME);
+            .cluster_detection_time(detection_time(&paths));
         let password_hash = state.and_then(|state| state.verifier.clone());
         let admission = JoinAdmission::new(join, identity).with_password_hash(password_hash);
         let admission = Arc::new(admission);

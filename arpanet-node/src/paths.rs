@@ -159,6 +159,11 @@ impl Paths {
         self.run_dir.join("start.sock")
     }
 
+    /// Exists if a node has run since the last reboot or reset.
+    pub(crate) fn started_marker(&self) -> PathBuf {
+        self.run_dir.join("started")
+    }
+
     /// The lock that a running agent holds.
     pub(crate) fn lock_file(&self) -> PathBuf {
         self.run_dir.join("agent.lock")

@@ -196,6 +196,9 @@ async fn serve_until_shutdown(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let cluster = parts.cluster.clone();
+    if let Err(error) = std::fs::write(config.paths().started_marker(), "") {
+        tracing::warn!(%error, "could not record the start of the node");
+    }
     let docker_networks = parts.docker_networks.clone();
     let _metrics_server = config.metrics_address.map(|addr| {
         metrics::serve(addr, parts.clone()).inspect_err(|error| {

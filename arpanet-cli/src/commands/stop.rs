@@ -46,6 +46,13 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
     }
     setup::contexts::remove(&paths)?;
     setup::remove_config(context)?;
+    if paths.node_file().exists() {
+        print_message(
+            "the node was not running, so its cluster still lists it; run arpanet2 forget on another node",
+        );
+        // A later `boot` relies on the kernel having counted a datagram of that cluster.
+        tokio::time::sleep(arpanet_node::CLUSTER_DETECTION_TIME).await;
+    }
     remove_dir(paths.state_dir())?;
     remove_dir(paths.run_dir())
 }

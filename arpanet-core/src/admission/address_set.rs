@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -39,7 +40,10 @@ pub(crate) fn address_at(block: AppNet, offset: u16) -> Ipv4Addr {
 ///
 /// The text form lists runs (`2-255,300`), or is a bitmap if that is shorter. It has at most 10,924 characters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AddressSet(RangeInclusiveSet<u16>);
+pub struct AddressSet(
+    /// Shared, so that unchanged sets are cloned and compared in constant time.
+    Arc<RangeInclusiveSet<u16>>,
+);
 
 impl AddressSet {
     pub(crate) fn full() -> Self {
@@ -51,11 +55,11 @@ impl AddressSet {
     }
 
     pub(crate) fn insert(&mut self, first: u16, last: u16) {
-        self.0.insert(first..=last);
+        Arc::make_mut(&mut self.0).insert(first..=last);
     }
 
     pub(crate) fn remove(&mut self, first: u16, last: u16) {
-        self.0.remove(first..=last);
+        Arc::make_mut(&mut self.0).remove(first..=last);
     }
 
     /// Iterates over the runs between two offsets, both inclusive.
@@ -71,18 +75,20 @@ impl AddressSet {
 
     /// Returns all addresses of the /16 that are not in this set.
     pub(crate) fn complement(&self) -> Self {
-        Self(self.0.gaps(&(0..=u16::MAX)).collect())
+        Self(Arc::new(self.0.gaps(&(0..=u16::MAX)).collect()))
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        Self(&self.0 & &other.0)
+        Self(Arc::new(&*self.0 & &*other.0))
     }
 }
 
 /// Returns the union of the runs, which can be in any order.
 impl FromIterator<(u16, u16)> for AddressSet {
     fn from_iter<I: IntoIterator<Item = (u16, u16)>>(runs: I) -> Self {
-        Self(runs.into_iter().map(|(first, last)| first..=last).collect())
+        Self(Arc::new(
+            runs.into_iter().map(|(first, last)| first..=last).collect(),
+        ))
     }
 }
 

@@ -49,8 +49,8 @@ impl Cluster {
                 if let Some(net) = requested_net(&request) {
                     view.check_no_overlap(net)?;
                 }
-                let in_use = view.addresses_in_use();
-                let addr = view.assign_address(node.addr, name, &request, &in_use)?;
+
+                let addr = view.assign_address(node.addr, name, &request, &[].into())?;
                 let overrides = previous
                     .clone()
                     .with_address(addr, view.records.next_logical_time());

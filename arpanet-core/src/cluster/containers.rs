@@ -167,7 +167,7 @@ impl NodeInner {
     /// Adds everything that the cluster decides: addresses, DNS servers and the logical time of the claims.
     fn complete_spec(&self, spec: &ContainerSpec, name: ContainerName) -> Result<ContainerSpec> {
         let mut view = self.view();
-        let mut in_use = view.addresses_in_use();
+        let mut in_use = std::collections::BTreeSet::new();
         let mut complete_spec = spec.clone();
         let nets: Vec<AppNet> = spec.nets.iter().filter_map(requested_net).collect();
         for (index, net) in nets.iter().enumerate() {
@@ -267,10 +267,13 @@ impl NodeInner {
     async fn reconcile_ended_container(&self, name: &ContainerName, is_removed: bool) {
         {
             let mut view = self.view();
-            if is_removed {
-                view.containers.remove(name);
-            } else if let Some(container) = view.containers.get_mut(name) {
-                container.state = ContainerState::Exited { code: 0 };
+            if let Some(container) = view.containers.remove(name)
+                && !is_removed
+            {
+                view.containers.insert(
+                    name.clone(),
+                    container.state(ContainerState::Exited { code: 0 }),
+                );
             }
         }
         if !self.reconcile().await.is_ok() {

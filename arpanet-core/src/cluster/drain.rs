@@ -2,8 +2,6 @@
 //!
 //! The state of a node is a shared record with a logical time. A few replica nodes publish it for the whole cluster.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -17,24 +15,41 @@ struct DrainVersion {
     drained: bool,
 }
 
-fn drain_key(node: NodeAddr) -> String {
+pub(super) fn drain_key(node: NodeAddr) -> String {
     format!("{}{node}", record::DRAIN_PREFIX)
 }
 
 impl NodeView {
-    fn drain_version(&self, node: NodeAddr) -> Option<DrainVersion> {
-        // Only the exact key has an empty remainder.
-        Some(self.latest_shared(&drain_key(node)).get("")?.0)
+    /// Returns the latest of the published and stored versions.
+    fn latest_drain<'a>(&'a self, key: &'a str) -> Option<(DrainVersion, &'a Bytes)> {
+        let published = self
+            .records
+            .shared_with_prefix(key)
+            .take_while(|(suffix, _)| suffix.is_empty());
+        let values = published
+            .map(|(_, record)| &record.value)
+            .chain(self.drain_records.get(key));
+        values
+            .filter_map(|value| Some((record::decode(value)?, value)))
+            .max()
     }
 
-    /// Returns the latest drain record of each member.
-    pub(super) fn drain_records(&self) -> BTreeMap<String, Bytes> {
-        self.latest_shared::<DrainVersion>(record::DRAIN_PREFIX)
-            .into_iter()
-            .filter_map(|(node, (_, value))| Some((node.parse().ok()?, value)))
-            .filter(|(node, _)| self.roster.holder(*node).is_some())
-            .map(|(node, value)| (drain_key(node), value.clone()))
-            .collect()
+    fn drain_version(&self, node: NodeAddr) -> Option<DrainVersion> {
+        Some(self.latest_drain(&drain_key(node))?.0)
+    }
+
+    /// Stores the latest drain record of a node while it is a member. Ignores other keys.
+    pub(super) fn update_drain_record(&mut self, key: &str) {
+        let node = key
+            .strip_prefix(record::DRAIN_PREFIX)
+            .and_then(|node| node.parse().ok());
+        match node
+            .and_then(|node| self.roster.holder(node))
+            .and_then(|_| self.latest_drain(key))
+        {
+            Some((_, value)) => self.drain_records.insert(key.to_owned(), value.clone()),
+            None => self.drain_records.remove(key),
+        };
     }
 
     pub(super) fn is_drained(&self, node: NodeAddr) -> bool {

@@ -45,8 +45,11 @@ pub fn records(bytes: &[u8]) {
     for id in keys {
         records.apply_change(Change::Removed(id));
     }
-    assert_eq!(records.claims().count(), 0);
-    assert!(records.claimed_nets().next().is_none() && records.claimed_addresses().is_empty());
+    assert_eq!(records.claims_in(crate::addr::OVERLAY).count(), 0);
+    assert!(
+        records.claimed_nets().next().is_none()
+            && records.claimed_addresses(crate::addr::OVERLAY).is_empty()
+    );
     assert!((0..4).all(|index| {
         let node = NodeAddr::from_index(index).unwrap_or(first_node());
         records.requesting_nodes(node).next().is_none()
@@ -145,14 +148,14 @@ fn check_index(records: &RecordIndex, owner: NodeAddr) {
             .claims_of(owner)
             .all(|(_, claim)| claim.node == owner)
     );
-    let in_use = records.claimed_addresses();
+    let in_use = records.claimed_addresses(crate::addr::OVERLAY);
     for ip in &in_use {
         assert!(records.holder(*ip).is_some());
     }
     for addr in records.addresses_of(owner) {
         assert_eq!(records.holder(addr.ip()).unwrap().node, owner);
     }
-    for (_, record) in records.shared_with_prefix(record::NETWORK_PREFIX) {
+    for (_, record) in records.shared_with_prefix(record::DRAIN_PREFIX) {
         let _ = record::decode::<serde_json::Value>(&record.value);
     }
 }

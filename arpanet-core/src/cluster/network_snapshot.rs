@@ -33,7 +33,7 @@ impl Cluster {
             .extend(members.map(|member| (member.node, member.state)));
         snapshot.claims = view.records.winning_claims();
         // A container replaces the reservation that it uses.
-        for claim in view.records.claims() {
+        for claim in view.records.claims_in(crate::addr::OVERLAY) {
             if let Some(winner) = snapshot.claims.get_mut(&claim.addr.ip())
                 && is_reservation(claim.node, winner)
             {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 
 use super::health::CheckScheduler;
 use super::ipam::AllocatorState;
+use super::local_containers::LocalContainers;
 use super::record;
 use super::record_index::RecordIndex;
 use crate::admission::{ClusterKeys, IpamState};
@@ -26,7 +26,7 @@ pub(super) const REPLICA_NODES: usize = 8;
 pub(super) struct NodeView {
     pub(super) members: BTreeMap<NodeAddr, Member>,
     pub(super) records: RecordIndex,
-    pub(super) containers: BTreeMap<ContainerName, Container>,
+    pub(super) containers: LocalContainers,
     /// Whether the runtime has listed the containers once.
     ///
     /// Until then, the attachments and claims of an earlier process stay in place. Containers can run while their engine is
@@ -40,14 +40,16 @@ pub(super) struct NodeView {
     pub(super) failed_containers: BTreeSet<ContainerName>,
     /// Manually registered instances.
     pub(super) registrations: BTreeMap<InstanceId, Instance>,
+    /// Registrations that have not been applied yet.
+    pub(super) changed_registrations: BTreeSet<InstanceId>,
     /// The part of the IPAM state that is stored with the membership.
     pub(super) ipam: IpamState,
     pub(super) roster: Roster,
     /// The cluster keys, if discovery supports key rotation.
     pub(super) keys: Option<ClusterKeys>,
     pub(super) allocator: AllocatorState,
-    /// Latest versions of the shared records, by key.
-    pub(super) shared_records: BTreeMap<String, Bytes>,
+    /// The latest drain record of each member, by key.
+    pub(super) drain_records: BTreeMap<String, Bytes>,
     pub(super) checks: CheckScheduler,
     /// Members that have changed since the last reconciliation.
     changed_members: BTreeSet<NodeAddr>,
@@ -55,12 +57,13 @@ pub(super) struct NodeView {
 
 impl NodeView {
     pub(super) fn apply_container_change(&mut self, change: Change<ContainerName, Container>) {
-        match &change {
+        match change {
             Change::Stale => self.containers_stale = true,
             Change::Fresh => self.containers_stale = false,
-            _ => {}
+            Change::Snapshot(containers) => self.containers.replace_all(containers),
+            Change::Upsert(name, container) => self.containers.insert(name, container),
+            Change::Removed(name) => drop(self.containers.remove(&name)),
         }
-        change.apply_to(&mut self.containers);
     }
 
     /// Must be called after all pending changes of the runtime have been applied.
@@ -136,32 +139,11 @@ impl NodeView {
         replicas.any(|member| member.node == node)
     }
 
-    /// Returns the latest version of each shared record with this key prefix, among the published and stored ones.
-    ///
-    /// The result maps the remainder of each key to the decoded and the encoded value.
-    pub(super) fn latest_shared<'a, V: DeserializeOwned + Ord>(
-        &'a self,
-        prefix: &'a str,
-    ) -> BTreeMap<&'a str, (V, &'a Bytes)> {
-        let published = self.records.shared_with_prefix(prefix);
-        let published = published.map(|(key, record)| (key, &record.value));
-        let stored = self.shared_records.iter();
-        let stored = stored.filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
-        let mut latest: BTreeMap<&str, (V, &Bytes)> = BTreeMap::new();
-        for (key, value) in published.chain(stored) {
-            if let Some(version) = record::decode::<V>(value)
-                && latest.get(key).is_none_or(|(other, _)| *other < version)
-            {
-                latest.insert(key, (version, value));
-            }
+    /// Returns the latest version of a network's or drained node's record.
+    pub(super) fn shared_record(&self, key: &str) -> Option<&Bytes> {
+        match key.strip_prefix(record::NETWORK_PREFIX) {
+            Some(name) => self.records.networks.record(name),
+            None => self.drain_records.get(key),
         }
-        latest
-    }
-
-    /// Stores the latest version of each shared record: networks and drained nodes.
-    pub(super) fn update_shared_records(&mut self) {
-        let mut latest = self.network_records();
-        latest.extend(self.drain_records());
-        self.shared_records = latest;
     }
 }

@@ -49,6 +49,10 @@ pub(super) fn claim_key(ip: Ipv4Addr, container: &ContainerName) -> String {
     format!("{CLAIM_PREFIX}{ip}/{container}")
 }
 
+pub(super) fn network_key(name: &crate::ServiceName) -> String {
+    format!("{NETWORK_PREFIX}{name}")
+}
+
 /// Returns the key of a node's owned addresses in a /16.
 pub(super) fn range_key(block: AppNet) -> String {
     format!("{RANGE_PREFIX}{block}")

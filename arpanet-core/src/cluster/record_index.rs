@@ -1,9 +1,12 @@
 //! An index of all nodes' records. Each record is decoded once, when it changes.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
+
+use super::multimap::{decrement, remove_from};
+use super::network_table::{NetworkTable, find_overlapping};
 use super::record;
 use crate::admission::{AddressSet, RangeGrant, RangeRequests};
 use crate::discovery::{Record, RecordKey};
@@ -59,13 +62,18 @@ impl RecordContent {
 pub(super) struct RecordChanges {
     /// Nodes whose announcement or addresses have changed.
     pub(super) nodes: BTreeSet<NodeAddr>,
-    pub(super) claims: bool,
-    /// Networks or drained nodes.
-    pub(super) shared_records: bool,
+    /// Addresses whose claims have changed.
+    pub(super) claims: BTreeSet<Ipv4Addr>,
+    /// Keys of networks and drained nodes.
+    pub(super) shared_records: BTreeSet<RecordKey>,
     /// Address ranges, requests or grants.
     pub(super) ranges: bool,
-    /// The set of networks, by name or by claim.
-    pub(super) nets: bool,
+    /// /16s in which addresses may have lost their owner.
+    pub(super) blocks: BTreeSet<AppNet>,
+    /// Networks with a new name, or with their first claim.
+    pub(super) new_nets: BTreeSet<AppNet>,
+    /// Whether a name now stands for another network, or for none.
+    pub(super) network_names: bool,
 }
 
 /// The records of all nodes, with indexes of their contents.
@@ -77,6 +85,11 @@ pub(super) struct RecordIndex {
     pub(super) changes: RecordChanges,
     /// Number of claims in each network.
     claims_per_net: BTreeMap<AppNet, usize>,
+    /// Number of claims for each flat address.
+    flat_claims: BTreeMap<Ipv4Addr, usize>,
+    /// Number of claims with each logical time.
+    logical_times: BTreeMap<u64, usize>,
+    pub(super) networks: NetworkTable,
     /// Nodes that publish a shared key, for lookups by key.
     publishers: BTreeMap<RecordKey, BTreeSet<NodeAddr>>,
     /// Nodes with an open address request, by the requested owner.
@@ -120,9 +133,13 @@ impl RecordIndex {
             claims_of_ip.push((claim.clone(), record.suspended));
             if let Some(net) = claim.net() {
                 let claims = self.claims_per_net.entry(net).or_default();
-                self.changes.nets |= *claims == 0;
+                self.changes.new_nets.extend((*claims == 0).then_some(net));
                 *claims += 1;
+            } else {
+                *self.flat_claims.entry(claim.addr.ip()).or_default() += 1;
             }
+            *self.logical_times.entry(claim.logical_time).or_default() += 1;
+            self.changes.claims.insert(claim.addr.ip());
             let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
             self.changes.nodes.extend(claimants);
         }
@@ -133,6 +150,15 @@ impl RecordIndex {
                     .or_default()
                     .insert(owner);
             }
+        }
+        if let Some(name) = key.strip_prefix(record::NETWORK_PREFIX)
+            && let Some(merge) = self.networks.merge(name, &record.value)
+        {
+            self.changes.new_nets.extend(merge.created);
+            self.changes.network_names |= merge.is_replacement;
+            self.changes
+                .shared_records
+                .extend(merge.expired.as_ref().map(record::network_key));
         }
         if is_shared(&key) {
             let nodes = self.publishers.entry(key.clone()).or_default();
@@ -148,24 +174,30 @@ impl RecordIndex {
         };
         self.mark_changed(owner, key);
         if is_shared(key) {
-            remove_from(&mut self.publishers, key, owner);
+            remove_from(&mut self.publishers, key, &owner);
         }
         if let RecordContent::RangeRequests(requests) = &decoded.content {
             for requested_owner in requests.open.keys() {
-                remove_from(&mut self.requesting_nodes, requested_owner, owner);
+                remove_from(&mut self.requesting_nodes, requested_owner, &owner);
             }
+        }
+        if let RecordContent::RangeGrants(grants) = &decoded.content {
+            let block = |grant: &RangeGrant| {
+                AppNet::new(Ipv4Net::new_assert(grant.range?.0, 16).trunc()).ok()
+            };
+            self.changes
+                .blocks
+                .extend(grants.values().filter_map(block));
         }
         let RecordContent::Claim(claim) = decoded.content else {
             return;
         };
-        if let Some(net) = claim.net()
-            && let Some(claims) = self.claims_per_net.get_mut(&net)
-        {
-            *claims -= 1;
-            if *claims == 0 {
-                self.claims_per_net.remove(&net);
-            }
+        match claim.net() {
+            Some(net) => decrement(&mut self.claims_per_net, &net),
+            None => decrement(&mut self.flat_claims, &claim.addr.ip()),
         }
+        decrement(&mut self.logical_times, &claim.logical_time);
+        self.changes.claims.insert(claim.addr.ip());
         if let Some(claims_of_ip) = self.claims.get_mut(&claim.addr.ip()) {
             let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
             self.changes.nodes.extend(claimants);
@@ -179,14 +211,12 @@ impl RecordIndex {
     }
 
     fn mark_changed(&mut self, owner: NodeAddr, key: &str) {
-        if key.starts_with(record::CLAIM_PREFIX) {
-            self.changes.claims = true;
-        } else if key.starts_with(record::NETWORK_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
-            self.changes.shared_records = true;
-            self.changes.nets = true;
-        } else if key.starts_with(record::RANGE_PREFIX)
-            || key.starts_with(record::RANGE_GRANTS_PREFIX)
-            || key == record::RANGE_REQUESTS_KEY
+        if key.starts_with(record::NETWORK_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
+            self.changes.shared_records.insert(key.to_owned());
+        } else if let Some(block) = key.strip_prefix(record::RANGE_PREFIX) {
+            self.changes.ranges = true;
+            self.changes.blocks.extend(block.parse::<AppNet>());
+        } else if key.starts_with(record::RANGE_GRANTS_PREFIX) || key == record::RANGE_REQUESTS_KEY
         {
             self.changes.ranges = true;
         } else if key == record::ANNOUNCEMENT_KEY {
@@ -264,6 +294,16 @@ impl RecordIndex {
         self.claims_per_net.keys().copied()
     }
 
+    /// Returns a claim in a different network that overlaps `net`.
+    pub(super) fn overlapping_claim(&self, net: AppNet) -> Option<(AppNet, &Claim)> {
+        let other = find_overlapping(&self.claims_per_net, net)?;
+        Some((
+            other,
+            self.claims_in(other.cidr())
+                .find(|claim| claim.net() == Some(other))?,
+        ))
+    }
+
     pub(super) fn get(&self, owner: NodeAddr, key: &str) -> Option<&Record> {
         Some(&self.by_owner.get(&owner)?.get(key)?.record)
     }
@@ -291,7 +331,8 @@ impl RecordIndex {
         self.by_owner
             .get(&owner)
             .into_iter()
-            .flatten()
+            .flat_map(|records| records.range(record::CLAIM_PREFIX.to_owned()..))
+            .take_while(|(key, _)| key.starts_with(record::CLAIM_PREFIX))
             .filter_map(|(key, decoded)| Some((key, decoded.content.claim()?)))
     }
 
@@ -307,14 +348,17 @@ impl RecordIndex {
         keys.take_while(move |key| key.starts_with(prefix))
     }
 
-    /// Iterates over all claims, including those of suspended nodes.
-    pub(super) fn claims(&self) -> impl Iterator<Item = &Claim> {
-        self.claims.values().flatten().map(|(claim, _)| claim)
+    /// Iterates over the claims in a CIDR, including those of suspended nodes.
+    pub(super) fn claims_in(&self, cidr: Ipv4Net) -> impl Iterator<Item = &Claim> {
+        let claims = self.claims.range(cidr.network()..=cidr.broadcast());
+        claims
+            .flat_map(|(_, claims)| claims)
+            .map(|(claim, _)| claim)
     }
 
-    /// Returns all claimed addresses, including those of suspended nodes.
-    pub(super) fn claimed_addresses(&self) -> BTreeSet<Ipv4Addr> {
-        self.claims.keys().copied().collect()
+    /// Returns the claimed addresses in a CIDR, including those of suspended nodes.
+    pub(super) fn claimed_addresses(&self, cidr: Ipv4Net) -> BTreeSet<Ipv4Addr> {
+        self.claims_in(cidr).map(|claim| claim.addr.ip()).collect()
     }
 
     /// Returns the claim that holds an address. Claims of suspended nodes are ignored.
@@ -355,10 +399,9 @@ impl RecordIndex {
     /// Returns the flat (/8) addresses in use.
     pub(super) fn flat_addresses(&self) -> Vec<AppAddr> {
         let is_flat = |claim: &Claim| claim.net().is_none();
-        self.claims
-            .iter()
-            .filter(|(_, claims_of_ip)| claims_of_ip.iter().any(|(claim, _)| is_flat(claim)))
-            .filter_map(|(ip, _)| self.holder(*ip))
+        self.flat_claims
+            .keys()
+            .filter_map(|ip| self.holder(*ip))
             .filter(|claim| is_flat(claim))
             .map(|claim| claim.addr)
             .collect()
@@ -366,32 +409,15 @@ impl RecordIndex {
 
     /// Returns the next logical time, which is later than that of every known claim.
     pub(super) fn next_logical_time(&self) -> u64 {
-        record::next_logical_time(self.claims().map(|claim| claim.logical_time).max())
+        record::next_logical_time(self.logical_times.keys().next_back().copied())
     }
 }
 
-/// Whether several nodes can publish the same key.
+/// Whether a key is looked up across all of its publishers.
 fn is_shared(key: &str) -> bool {
-    [
-        record::NETWORK_PREFIX,
-        record::DRAIN_PREFIX,
-        record::RANGE_PREFIX,
-    ]
-    .iter()
-    .any(|prefix| key.starts_with(prefix))
-}
-
-fn remove_from<K: Ord + Borrow<Q>, Q: Ord + ?Sized>(
-    nodes: &mut BTreeMap<K, BTreeSet<NodeAddr>>,
-    key: &Q,
-    node: NodeAddr,
-) {
-    if let Some(nodes_of_key) = nodes.get_mut(key) {
-        nodes_of_key.remove(&node);
-        if nodes_of_key.is_empty() {
-            nodes.remove(key);
-        }
-    }
+    [record::DRAIN_PREFIX, record::RANGE_PREFIX]
+        .iter()
+        .any(|prefix| key.starts_with(prefix))
 }
 
 /// Returns the claim with the highest precedence, and whether its node is suspended. Reachable nodes come first.
@@ -470,9 +496,9 @@ mod tests {
             }
             let times = all.values().map(|(claim, _)| claim.logical_time);
             prop_assert_eq!(records.next_logical_time(), times.max().unwrap_or(0) + 1);
-            prop_assert_eq!(records.claims().count(), all.len());
+            prop_assert_eq!(records.claims_in(crate::addr::OVERLAY).count(), all.len());
             let addrs: BTreeSet<Ipv4Addr> = all.values().map(|(claim, _)| claim.addr.ip()).collect();
-            prop_assert_eq!(records.claimed_addresses(), addrs);
+            prop_assert_eq!(records.claimed_addresses(crate::addr::OVERLAY), addrs);
         }
     }
 }

@@ -3,19 +3,16 @@
 use super::Cluster;
 use super::node_view::NodeView;
 use crate::discovery::{Health, Instance};
-use crate::{Error, ErrorKind, InstanceId, NodeAddr, Result};
+use crate::{Error, ErrorKind, InstanceId, Result};
 
 impl NodeView {
-    /// Returns the manually registered instances. They are critical while the node is drained.
-    pub(super) fn effective_registrations(&self, local_node: NodeAddr) -> Vec<Instance> {
-        let drained = self.is_drained(local_node);
-        let registered = self.registrations.values().cloned();
-        registered
-            .map(|instance| match drained {
-                true => instance.health(Health::Critical),
-                false => instance,
-            })
-            .collect()
+    /// Returns a manually registered instance. It is critical while the node is drained.
+    pub(super) fn effective_registration(&self, id: &InstanceId) -> Option<Instance> {
+        let instance = self.registrations.get(id)?.clone();
+        Some(match self.is_drained(instance.node) {
+            true => instance.health(Health::Critical),
+            false => instance,
+        })
     }
 }
 
@@ -37,11 +34,13 @@ impl Cluster {
         }
         let id = instance.id.clone();
         let previous = node.view().registrations.insert(id.clone(), instance);
+        node.view().changed_registrations.insert(id.clone());
         let Some(error) = node.reconcile().await.registration_errors.remove(&id) else {
             return Ok(());
         };
         {
             let mut view = node.view();
+            view.changed_registrations.insert(id.clone());
             match previous {
                 Some(previous) => view.registrations.insert(id, previous),
                 None => view.registrations.remove(&id),
@@ -63,6 +62,8 @@ impl Cluster {
         {
             let mut applied = node.applied.lock().await;
             let previous = node.view().registrations.remove(id);
+            // The instance may belong to a container.
+            applied.containers_current &= previous.is_some();
             if let Err(error) = node.discovery.deregister(id).await {
                 node.view()
                     .registrations

@@ -55,6 +55,8 @@ struct CheckState {
 pub(crate) struct CheckScheduler {
     containers: BTreeMap<ContainerName, MonitoredContainer>,
     last_probe_id: u64,
+    /// Containers whose checks have a new status. The reconciler clears this.
+    pub(crate) changed: std::collections::BTreeSet<ContainerName>,
 }
 
 impl CheckScheduler {
@@ -91,6 +93,10 @@ impl CheckScheduler {
             self.containers.insert(container.name.clone(), monitored);
         }
         changed || !previous.is_empty()
+    }
+
+    pub(crate) fn is_monitored(&self, name: &ContainerName) -> bool {
+        self.containers.contains_key(name)
     }
 
     fn checks(&self) -> impl Iterator<Item = &CheckState> {
@@ -154,7 +160,7 @@ impl CheckScheduler {
         result: Result<(), String>,
         jitter: f64,
     ) -> bool {
-        for monitored in self.containers.values_mut() {
+        for (name, monitored) in &mut self.containers {
             let pairs = monitored.run.checks.iter().zip(&mut monitored.checks);
             for (check, state) in pairs {
                 if state.pending_probe != Some(probe_id) {
@@ -165,7 +171,9 @@ impl CheckScheduler {
                 state.due = now + state.thresholds.next_delay(check, jitter);
                 state.pending_probe = None;
                 state.has_result = true;
-                return state.thresholds.status() != previous;
+                let is_changed = state.thresholds.status() != previous;
+                self.changed.extend(is_changed.then(|| name.clone()));
+                return is_changed;
             }
         }
         false

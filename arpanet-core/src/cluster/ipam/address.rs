@@ -18,16 +18,21 @@ pub(super) fn address_held_error(holder: &Claim) -> Error {
 
 impl NodeView {
     /// Returns the requested address if it is free or belongs to this container, or assigns one of the requested network.
+    /// The assigned address is none of `excluded`.
     pub(crate) fn assign_address(
         &mut self,
         local_node: NodeAddr,
         name: &ContainerName,
         request: &NetRequest,
-        in_use: &BTreeSet<Ipv4Addr>,
+        excluded: &BTreeSet<Ipv4Addr>,
     ) -> Result<AppAddr> {
         let addr = match self.resolve_net(request)? {
             NetRequest::Addr(addr) => addr,
-            NetRequest::Net(net) => return self.assign_free_address(local_node, net, in_use),
+            NetRequest::Net(net) => {
+                let mut in_use = self.addresses_in_use(net);
+                in_use.extend(excluded);
+                return self.assign_free_address(local_node, net, &in_use);
+            }
             NetRequest::Named(name) => return Err(unknown_network_error(&name)),
         };
         match self.records.holder(addr.ip()) {

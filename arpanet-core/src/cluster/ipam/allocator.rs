@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -39,6 +40,9 @@ const RECLAIM_DELAY: Duration = Duration::from_secs(2);
 /// Time that an assigned address is reserved for a container that is being created.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(30);
 
+/// Networks in which a share is requested at the same time.
+const MAX_SHARE_DEMANDS: usize = 8;
+
 /// A network in which this node needs an address and has none.
 #[derive(Debug)]
 struct AddressDemand {
@@ -65,8 +69,12 @@ pub(crate) struct AllocatorState {
     unowned: Option<(Instant, BTreeMap<AppNet, AddressSet>)>,
     /// Whether the next reconciliation must update the ranges.
     pub(crate) needs_update: bool,
-    /// Whether members or networks have changed. This node may then need a share of a network in advance.
-    pub(crate) may_need_share: bool,
+    /// Whether members have changed, so that all networks have to be checked again.
+    pub(crate) have_members_changed: bool,
+    /// Networks in which this node may need a share in advance.
+    unchecked_nets: BTreeSet<AppNet>,
+    /// /16s that may have addresses without an owner.
+    unchecked_blocks: BTreeSet<AppNet>,
     /// Why the ranges could not be stored or published.
     pub(crate) last_error: Option<String>,
 }
@@ -139,7 +147,7 @@ impl NodeView {
         };
         let ranges = &self.ipam.ranges;
         ranges
-            .first_free(owner, net, &self.addresses_in_use())
+            .first_free(owner, net, &self.addresses_in_use(net))
             .is_some()
     }
 
@@ -158,7 +166,7 @@ impl NodeView {
         if let Some(failure) = &self.allocator.last_error {
             return Error::new(ErrorKind::Unavailable, failure.clone());
         }
-        let in_use = self.addresses_in_use();
+        let in_use = self.addresses_in_use(net);
         let demand = self.allocator.demands.get(&net);
         let has_declined = |node| demand.is_some_and(|demand| demand.declined_by.contains(&node));
         let owners = self.roster.holders().map(|holder| holder.node);
@@ -198,15 +206,32 @@ impl NodeView {
             return;
         };
         self.allocator.needs_update = false;
+        self.collect_range_changes(local_node);
         self.complete_transfers(owner);
         self.answer_requests(owner);
         self.reclaim_unowned(owner);
-        if std::mem::take(&mut self.allocator.may_need_share)
-            && self.is_replica_node(local_node, |_| true)
-        {
-            self.demand_shares(owner);
-        }
+        self.drop_finished_demands(owner);
+        self.demand_shares(owner);
         self.send_requests(owner);
+    }
+
+    /// Queues the networks and /16s that changes may have affected.
+    fn collect_range_changes(&mut self, local_node: NodeAddr) {
+        let mut nets = take(&mut self.records.changes.new_nets);
+        let mut blocks = take(&mut self.records.changes.blocks);
+        // The node that reclaims addresses is a replica node, too.
+        if !self.is_replica_node(local_node, |_| true) {
+            self.allocator.unchecked_nets.clear();
+            return;
+        }
+        if take(&mut self.allocator.have_members_changed) {
+            let named = self.records.networks.existing().map(|(_, net)| net);
+            nets.extend(named.chain(self.records.claimed_nets()));
+            blocks.extend(self.records.owned_blocks());
+        }
+        blocks.extend(nets.iter().copied().map(block_of));
+        self.allocator.unchecked_blocks.extend(blocks);
+        self.allocator.unchecked_nets.extend(nets);
     }
 
     fn complete_transfers(&mut self, local: RangeOwner) {
@@ -242,15 +267,13 @@ impl NodeView {
             .filter(|node| *node != local.node)
             .filter_map(|node| self.range_owner(node))
             .collect();
-        if receivers.is_empty() {
-            return;
-        }
-        let in_use = self.addresses_in_use();
+
         for receiver in receivers {
             let requests = self.records.range_requests(receiver.node);
             let request = requests.and_then(|requests| requests.open.get(&local.node));
             if let Some(request) = request.filter(|request| request.generation == local.generation)
             {
+                let in_use = self.addresses_in_use(request.net);
                 let ranges = &mut self.ipam.ranges;
                 ranges.answer_request(local, receiver, request, &in_use);
             }
@@ -289,7 +312,9 @@ impl NodeView {
     /// Only the member with the lowest address does this. All members must be reachable and have published their ranges.
     fn reclaim_unowned(&mut self, local: RangeOwner) {
         let first = self.roster.holders().next();
-        if first.is_none_or(|first| first.node != local.node) {
+        if first.is_none_or(|first| first.node != local.node)
+            || self.allocator.unchecked_blocks.is_empty()
+        {
             return;
         }
         let last_search = self.allocator.last_search;
@@ -307,12 +332,15 @@ impl NodeView {
             self.allocator.unowned = None;
             return;
         }
-        let mut blocks = self.records.owned_blocks();
-        blocks.extend(self.known_nets().into_iter().map(block_of));
-        let unowned = blocks
-            .into_iter()
-            .map(|block| (block, self.unowned_addresses(local.node, block)));
-        let mut unowned: BTreeMap<AppNet, AddressSet> = unowned.collect();
+        let mut unowned: BTreeMap<AppNet, AddressSet> = self
+            .allocator
+            .unchecked_blocks
+            .iter()
+            .map(|block| (*block, self.unowned_addresses(local.node, *block)))
+            .filter(|(_, unowned)| !unowned.is_empty())
+            .collect();
+        self.allocator.unchecked_blocks = unowned.keys().copied().collect();
+        self.allocator.needs_update |= !unowned.is_empty();
         let previous = self.allocator.unowned.take();
         let since = previous.map_or_else(Instant::now, |(since, previous)| {
             let none = AddressSet::default();
@@ -332,18 +360,14 @@ impl NodeView {
         } else {
             self.allocator.unowned = Some((since, unowned));
         }
-        self.allocator.needs_update = true;
-    }
-
-    fn known_nets(&self) -> BTreeSet<AppNet> {
-        let named = self.networks().into_iter().map(|network| network.net);
-        named.chain(self.records.claimed_nets()).collect()
     }
 
     /// Requests a share of each network in advance, so that the network does not depend on one node.
     fn demand_shares(&mut self, local: RangeOwner) {
         let none = BTreeSet::new();
-        for net in self.known_nets() {
+        while self.allocator.demands.len() < MAX_SHARE_DEMANDS
+            && let Some(net) = self.allocator.unchecked_nets.pop_first()
+        {
             let owned = self.ipam.ranges.free_addresses(local, net, &none);
             if owned.is_empty() {
                 self.allocator.add_demand(net);
@@ -351,28 +375,33 @@ impl NodeView {
         }
     }
 
+    fn drop_finished_demands(&mut self, local: RangeOwner) {
+        let mut demands = take(&mut self.allocator.demands);
+        demands.retain(|net, demand| {
+            demand.last_needed.elapsed() < DEMAND_TTL && !self.has_free_address(local.node, *net)
+        });
+        self.allocator.demands = demands;
+    }
+
     /// Requests addresses in networks where this node needs one and has none.
     fn send_requests(&mut self, local: RangeOwner) {
-        if self.allocator.demands.is_empty() {
-            return;
-        }
-        let in_use = self.addresses_in_use();
-        let mut demands = std::mem::take(&mut self.allocator.demands);
-        demands.retain(|net, demand| {
-            let ranges = &self.ipam.ranges;
-            demand.last_needed.elapsed() < DEMAND_TTL
-                && ranges.first_free(local, *net, &in_use).is_none()
-        });
-        for (net, demand) in &mut demands {
+        let mut demands = take(&mut self.allocator.demands);
+        // Older demands come first, so that a container never waits for the shares of all networks.
+        let mut by_age: Vec<_> = demands.iter_mut().collect();
+        by_age.sort_by_key(|(_, demand)| demand.created);
+        for (net, demand) in by_age {
             if demand
                 .last_request
                 .is_some_and(|requested_at| requested_at.elapsed() < REQUEST_TIMEOUT)
             {
                 continue;
             }
-            if let Some(owner) =
-                self.choose_granting_node(local.node, *net, &in_use, &demand.declined_by)
-            {
+            if let Some(owner) = self.choose_granting_node(
+                local.node,
+                *net,
+                &self.addresses_in_use(*net),
+                &demand.declined_by,
+            ) {
                 let share = self.share_size(local.node, *net);
                 self.ipam.ranges.request(owner, *net, share);
                 demand.last_request = Some(Instant::now());

@@ -3,20 +3,14 @@
 //! A network is a shared record with a logical time, and the latest version wins. Removal is a later version, too. All nodes
 //! store the latest versions and a few replica nodes publish them, so a network outlives the node that created it.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::OVERLAY;
+use crate::cluster::network_table::NetworkVersion;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, record};
 use crate::runtime::NetRequest;
 use crate::{AppNet, Error, ErrorKind, Result, ServiceName};
-
-/// Removed networks to remember. If more are removed while a node is away, that node can restore an older one.
-const MAX_REMOVED: usize = 500;
 
 /// A named application network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,13 +20,6 @@ pub struct NamedNetwork {
     pub name: ServiceName,
     /// The address range.
     pub net: AppNet,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct NetworkVersion {
-    logical_time: u64,
-    removed: bool,
-    net: AppNet,
 }
 
 /// Returns the network of a request. Flat (/8) addresses and named networks have none.
@@ -66,63 +53,35 @@ impl NodeView {
         Ok(NetRequest::Net(net))
     }
 
-    /// Returns the latest version of each network, including removed ones.
-    fn network_versions(&self) -> BTreeMap<&str, (NetworkVersion, &Bytes)> {
-        self.latest_shared(record::NETWORK_PREFIX)
-    }
-
-    /// Returns the latest records of all networks. The number of removed ones is limited.
-    pub(crate) fn network_records(&self) -> BTreeMap<String, Bytes> {
-        let versions = self.network_versions();
-        let removed = versions.values().filter(|(version, _)| version.removed);
-        let mut removed: Vec<u64> = removed.map(|(version, _)| version.logical_time).collect();
-        removed.sort_unstable_by_key(|logical_time| Reverse(*logical_time));
-        let oldest = removed.get(MAX_REMOVED).copied();
-        versions
-            .into_iter()
-            .filter(|(_, (version, _))| {
-                !version.removed || oldest.is_none_or(|oldest| version.logical_time > oldest)
-            })
-            .map(|(name, (_, value))| (format!("{}{name}", record::NETWORK_PREFIX), value.clone()))
-            .collect()
-    }
-
     pub(crate) fn networks(&self) -> Vec<NamedNetwork> {
-        self.network_versions()
-            .into_iter()
-            .filter(|(_, (version, _))| !version.removed)
-            .filter_map(|(name, (version, _))| {
-                Some(NamedNetwork {
-                    name: name.parse().ok()?,
-                    net: version.net,
-                })
+        self.records
+            .networks
+            .existing()
+            .map(|(name, net)| NamedNetwork {
+                name: name.clone(),
+                net,
             })
             .collect()
     }
 
     /// Returns the address range of a named network.
     pub(crate) fn find_network(&self, name: &ServiceName) -> Option<AppNet> {
-        let versions = self.network_versions();
-        let (version, _) = versions.get(name.as_str())?;
-        (!version.removed).then_some(version.net)
+        self.records.networks.find(name)
     }
 
     /// Returns an error if `net` overlaps a different network that has a name or a container.
     pub(crate) fn check_no_overlap(&self, net: AppNet) -> Result<()> {
-        let is_overlapping = |other: AppNet| other != net && other.overlaps(net);
         let other = self
-            .networks()
-            .into_iter()
-            .find(|network| is_overlapping(network.net))
-            .map(|network| format!("the network {} ({})", network.name, network.net));
+            .records
+            .networks
+            .overlapping(net)
+            .map(|(name, other)| format!("the network {name} ({other})"));
         let claimed = || {
-            self.records.claims().find_map(|claim| {
-                let other = claim.addr.net().filter(|other| is_overlapping(*other))?;
-                Some(format!(
-                    "{other}, which {} on node {} uses",
-                    claim.container, claim.node
-                ))
-            })
+            let (other, claim) = self.records.overlapping_claim(net)?;
+            Some(format!(
+                "{other}, which {} on node {} uses",
+                claim.container, claim.node
+            ))
         };
         match other.or_else(claimed) {
             None => Ok(()),
@@ -135,11 +94,7 @@ impl NodeView {
 
     /// Fails if a container uses the network. The error names the container.
     fn check_unused(&self, name: &ServiceName, net: AppNet) -> Result<()> {
-        let Some(claim) = self
-            .records
-            .claims()
-            .find(|claim| net.contains(claim.addr.ip()))
-        else {
+        let Some(claim) = self.records.claims_in(net.cidr()).next() else {
             return Ok(());
         };
         let (container, node) = (&claim.container, claim.node);
@@ -182,24 +137,26 @@ impl Cluster {
     ) -> Result<NamedNetwork> {
         let net = {
             let view = self.node.view();
-            let networks = view.networks();
-            if let Some(existing) = networks.iter().find(|network| network.name == name) {
-                if net.is_none_or(|net| net == existing.net) {
-                    return Ok(existing.clone());
+            if let Some(existing) = view.find_network(&name) {
+                if net.is_none_or(|net| net == existing) {
+                    return Ok(NamedNetwork {
+                        name,
+                        net: existing,
+                    });
                 }
                 return Err(Error::new(
                     ErrorKind::AlreadyExists,
-                    format!("the network {name} exists with the CIDR {}", existing.net),
+                    format!("the network {name} exists with the CIDR {existing}"),
                 ));
             }
             let net = match net {
                 Some(net) => net,
                 None => view.find_free_network(&[])?,
             };
-            if let Some(other) = networks.iter().find(|network| network.net == net) {
+            if let Some(other) = view.records.networks.name_of(net) {
                 return Err(Error::new(
                     ErrorKind::Conflict,
-                    format!("{net} is already used by the network {}", other.name),
+                    format!("{net} is already used by the network {other}"),
                 ));
             }
             view.check_no_overlap(net)?;
@@ -222,17 +179,13 @@ impl Cluster {
     }
 
     async fn publish_network(&self, name: &ServiceName, net: AppNet, removed: bool) -> Result<()> {
-        let latest = {
-            let view = self.node.view();
-            let versions = view.network_versions().into_values();
-            versions.map(|(version, _)| version.logical_time).max()
-        };
+        let latest = self.node.view().records.networks.last_logical_time;
         let version = NetworkVersion {
             logical_time: record::next_logical_time(latest),
             removed,
             net,
         };
-        let key = format!("{}{name}", record::NETWORK_PREFIX);
+        let key = record::network_key(name);
         self.node.publish_shared(key, &version).await
     }
 }

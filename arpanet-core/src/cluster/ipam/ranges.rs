@@ -226,10 +226,10 @@ impl OwnedRanges {
         *owned = owned.runs().chain(unowned.runs()).collect();
     }
 
-    /// Returns the records in the order of publication.
+    /// Returns the records in the order of publication. Omits the /16s that have not changed since `published`.
     ///
     /// A transferred address is in at least one record at any time, even if other nodes have received only some of them.
-    pub(crate) fn to_records(&self) -> Result<Vec<(String, Bytes)>> {
+    pub(crate) fn to_records(&self, published: Option<&Self>) -> Result<Vec<(String, Bytes)>> {
         let mut grants: BTreeMap<String, BTreeMap<NodeAddr, &RangeGrant>> = BTreeMap::new();
         for (receiver, grant) in &self.grants {
             let record = grants.entry(record::grants_key(*receiver)).or_default();
@@ -240,7 +240,9 @@ impl OwnedRanges {
             records.push((key, record::encode(&grants)?));
         }
         for (block, owned) in &self.owned {
-            records.push((record::range_key(*block), record::encode(owned)?));
+            if published.and_then(|published| published.owned.get(block)) != Some(owned) {
+                records.push((record::range_key(*block), record::encode(owned)?));
+            }
         }
         let requests = record::encode(&self.requests)?;
         records.push((record::RANGE_REQUESTS_KEY.to_owned(), requests));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use super::address::address_held_error;
-use super::overrides;
+use crate::addr::OVERLAY;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, NodeInner, record};
 use crate::runtime::NetRequest;
@@ -38,11 +38,16 @@ impl NodeView {
         self.ipam.reserved.extend(reservations);
     }
 
-    /// Returns the claims of all reservations, by record key.
-    pub(crate) fn reservation_claims(&self, local_node: NodeAddr) -> BTreeMap<String, Claim> {
-        let reserved = self.ipam.reserved.keys();
-        reserved
-            .filter_map(|addr| self.reservation_claim(local_node, *addr))
+    /// Returns the claims of the reservations in a CIDR, by record key.
+    pub(crate) fn reservation_claims(
+        &self,
+        local_node: NodeAddr,
+        cidr: ipnet::Ipv4Net,
+    ) -> BTreeMap<String, Claim> {
+        self.ipam
+            .reserved
+            .range(AppAddr::bounds(cidr))
+            .filter_map(|(addr, _)| self.reservation_claim(local_node, *addr))
             .map(|claim| (record::claim_key(claim.addr.ip(), &claim.container), claim))
             .collect()
     }
@@ -63,25 +68,40 @@ impl NodeView {
 
     /// Stores the addresses of this host's containers. A restarted node needs them while the runtime is not available.
     pub(crate) fn record_container_addresses(&mut self) {
-        if self.containers_known {
-            let container_addrs = self.containers.values();
-            let container_addrs = container_addrs
-                .flat_map(|container| overrides::effective_addresses(&container.spec));
-            self.ipam.container_addrs = container_addrs.map(|(addr, _)| addr).collect();
+        if self.containers_known
+            && !std::mem::replace(&mut self.containers.are_addresses_recorded, true)
+        {
+            self.ipam.container_addrs = self
+                .containers
+                .addresses_in(OVERLAY)
+                .map(|(addr, _)| *addr)
+                .collect();
         }
     }
 
-    /// Returns the addresses that must not be assigned: claimed and reserved ones, and those of exited containers.
-    pub(crate) fn addresses_in_use(&self) -> BTreeSet<Ipv4Addr> {
-        let mut in_use = self.records.claimed_addresses();
+    /// Returns the addresses of a network that must not be assigned: claimed and reserved ones, and those of exited containers.
+    pub(crate) fn addresses_in_use(&self, net: AppNet) -> BTreeSet<Ipv4Addr> {
+        let cidr = net.cidr();
+        let mut in_use = self.records.claimed_addresses(cidr);
         in_use.extend(self.recently_assigned());
-        in_use.extend(self.ipam.reserved.keys().map(|addr| addr.ip()));
-        for container in self.containers.values() {
-            let container_addrs = overrides::effective_addresses(&container.spec);
-            in_use.extend(container_addrs.into_iter().map(|(addr, _)| addr.ip()));
-        }
+        in_use.extend(
+            self.ipam
+                .reserved
+                .range(AppAddr::bounds(cidr))
+                .map(|(addr, _)| addr.ip()),
+        );
+        in_use.extend(
+            self.containers
+                .addresses_in(cidr)
+                .map(|(addr, _)| addr.ip()),
+        );
         if !self.containers_known {
-            in_use.extend(self.ipam.container_addrs.iter().map(|addr| addr.ip()));
+            in_use.extend(
+                self.ipam
+                    .container_addrs
+                    .range(AppAddr::bounds(cidr))
+                    .map(|addr| addr.ip()),
+            );
         }
         in_use
     }
@@ -123,6 +143,7 @@ impl Cluster {
                 }
             }
         };
+        node.view().records.changes.claims.insert(addr.ip());
         let mut report = node.reconcile().await;
         let saved = match node.save_current_ipam_state() {
             Ok(()) => node.membership.flush().await,
@@ -191,8 +212,8 @@ impl NodeView {
             return Ok(*addr);
         }
         let name: ContainerName = RESERVATION_NAME.parse()?;
-        let in_use = self.addresses_in_use();
-        self.assign_address(local_node, &name, request, &in_use)
+
+        self.assign_address(local_node, &name, request, &BTreeSet::new())
     }
 
     /// Returns the logical time of the existing claim, or the next one.
@@ -215,13 +236,13 @@ impl NodeView {
 impl NodeInner {
     /// Stores the current IPAM state in the background.
     pub(crate) fn save_current_ipam_state(&self) -> Result<()> {
-        let ipam = self.view().ipam.clone();
         // During startup, nothing is stored yet. The next reconciliation stores the state.
-        self.membership.save_ipam_state(&ipam).map(drop)
+        self.membership.save_ipam_state(&self.view().ipam).map(drop)
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {
         self.view().ipam.reserved.remove(&addr);
+        self.view().records.changes.claims.insert(addr.ip());
         let mut report = self.reconcile().await;
         report
             .other_errors

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::desired_state::{self, DesiredContainer};
+use super::desired_state::DesiredContainer;
+use super::scope::ReconcileScope;
 use super::{AppliedState, ReconcileReport};
 use crate::cluster::ipam::is_reservation_key;
 use crate::cluster::privileges::is_privileged;
@@ -10,7 +11,7 @@ use crate::cluster::{ClusterEvent, NodeInner, record};
 use crate::discovery::Instance;
 use crate::overlay::{AttachAddr, Attachment};
 use crate::runtime::ContainerState;
-use crate::{Claim, ContainerName, InstanceId, Result};
+use crate::{Claim, ContainerName, Result};
 
 impl NodeInner {
     pub(crate) async fn reconcile_containers(
@@ -20,31 +21,58 @@ impl NodeInner {
     ) {
         if let Err(error) = self.load_attachments(applied).await {
             report.other_errors.push(error);
-            return;
+            let registrations = self.view().changed_registrations.clone();
+            return self
+                .apply_registrations(applied, registrations, report)
+                .await;
         }
         let containers_known = self.runtime.is_none() || self.view().containers_known;
         if !containers_known {
             report.add_result(self.republish_adopted(applied).await);
         } else if !std::mem::replace(&mut applied.containers_were_known, true) {
-            self.update_monitored_containers(applied);
+            let names = self.view().containers.keys().cloned().collect();
+            self.update_monitored_containers(applied, &names);
             self.wait_for_first_results().await;
         }
         self.remove_failed_containers(report).await;
-        let desired = desired_state::desired_containers(&self.view(), self.addr);
-        self.release_stale(applied, &desired, containers_known, report)
+        let scope = self.take_scope(applied);
+        self.release_stale(applied, &scope, containers_known, report)
             .await;
-        self.claim_reservations(applied, report).await;
-        for container in &desired {
+        for (key, claim) in &scope.reservations {
+            if let Err(error) = self.publish_claim(applied, key, claim).await {
+                report.reservation_errors.insert(claim.addr, error);
+            }
+        }
+        for container in &scope.desired {
             if let Err(error) = self.apply_container(applied, container).await {
                 report
                     .container_errors
                     .insert(container.name.clone(), error);
             }
         }
-        self.update_monitored_containers(applied);
-        self.report_health_changes(applied);
+        self.update_monitored_containers(applied, &scope.names);
+        self.report_health_changes(applied, &scope.names);
         if containers_known {
-            self.restore_stale_resolvers(&desired, report);
+            self.restore_stale_resolvers(&scope.names, &scope.desired, report);
+        }
+        self.apply_registrations(applied, scope.registrations, report)
+            .await;
+        applied.containers_current = containers_known && report.is_ok();
+    }
+
+    async fn apply_registrations(
+        &self,
+        applied: &mut AppliedState,
+        ids: BTreeSet<crate::InstanceId>,
+        report: &mut ReconcileReport,
+    ) {
+        for id in ids {
+            let instance = self.view().effective_registration(&id);
+            if let Some(instance) = instance
+                && let Err(error) = self.register_instance(applied, instance).await
+            {
+                report.registration_errors.insert(id, error);
+            }
         }
     }
 
@@ -64,33 +92,23 @@ impl NodeInner {
     async fn release_stale(
         &self,
         applied: &mut AppliedState,
-        desired: &[DesiredContainer],
+        scope: &ReconcileScope,
         containers_known: bool,
         report: &mut ReconcileReport,
     ) {
         if containers_known {
-            self.deregister_stale_instances(applied, desired, report)
+            self.deregister_stale_instances(applied, scope, report)
                 .await;
-            self.detach_stale_addresses(applied, desired, report).await;
+            self.detach_stale_addresses(applied, scope, report).await;
         }
-        let mut claims = self.view().reservation_claims(self.addr);
-        claims.extend(
-            desired
-                .iter()
-                .flat_map(|container| container.claims.clone()),
-        );
-        let mut stale: BTreeSet<String> = applied.claims.keys().cloned().collect();
-        stale.extend(
-            self.view()
-                .records
-                .keys_of(self.addr, record::CLAIM_PREFIX)
-                .cloned(),
-        );
-        stale.retain(|key| containers_known || is_reservation_key(key));
-        for key in stale.into_iter().filter(|key| !claims.contains_key(key)) {
-            match self.discovery.retract(&key).await {
+        for key in scope
+            .stale_claims
+            .iter()
+            .filter(|key| containers_known || is_reservation_key(key))
+        {
+            match self.discovery.retract(key).await {
                 Ok(()) => {
-                    applied.claims.remove(&key);
+                    applied.claims.remove(key);
                 }
                 Err(error) => report.other_errors.push(error),
             }
@@ -100,19 +118,13 @@ impl NodeInner {
     async fn deregister_stale_instances(
         &self,
         applied: &mut AppliedState,
-        desired: &[DesiredContainer],
+        scope: &ReconcileScope,
         report: &mut ReconcileReport,
     ) {
-        let mut instances: BTreeSet<InstanceId> = desired
-            .iter()
-            .flat_map(|container| container.instances.keys().cloned())
-            .collect();
-        instances.extend(self.view().registrations.keys().cloned());
-        let registered: BTreeSet<_> = applied.instances.keys().cloned().collect();
-        for id in &registered - &instances {
-            match self.discovery.deregister(&id).await {
+        for id in &scope.stale_instances {
+            match self.discovery.deregister(id).await {
                 Ok(()) => {
-                    applied.instances.remove(&id);
+                    applied.instances.remove(id);
                 }
                 Err(error) => report.other_errors.push(error),
             }
@@ -122,25 +134,32 @@ impl NodeInner {
     async fn detach_stale_addresses(
         &self,
         applied: &mut AppliedState,
-        desired: &[DesiredContainer],
+        scope: &ReconcileScope,
         report: &mut ReconcileReport,
     ) {
-        let addrs: BTreeSet<(ContainerName, AttachAddr)> = desired
+        let addrs: BTreeSet<(ContainerName, AttachAddr)> = scope
+            .desired
             .iter()
             .flat_map(|container| {
                 let addrs = container.attach_addrs();
                 addrs.map(|addr| (container.name.clone(), addr))
             })
             .collect();
-        let attached: BTreeSet<_> = applied.attached.keys().cloned().collect();
+        let attached: BTreeSet<_> = scope
+            .names
+            .iter()
+            .flat_map(|name| applied.attachments_of(name))
+            .cloned()
+            .collect();
         for key in &attached - &addrs {
             if let Err(error) = self.detach_address(applied, &key).await {
                 report.release_errors.insert(key.0, error);
             }
         }
-        applied
-            .lost_addresses
-            .retain(|(name, addr)| addrs.contains(&(name.clone(), AttachAddr::Application(*addr))));
+        applied.lost_addresses.retain(|(name, addr)| {
+            !scope.names.contains(name)
+                || addrs.contains(&(name.clone(), AttachAddr::Application(*addr)))
+        });
     }
 
     async fn detach_address(
@@ -288,29 +307,5 @@ impl NodeInner {
             });
         }
         Ok(())
-    }
-
-    pub(crate) async fn reconcile_registrations(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
-        let registrations = self.view().effective_registrations(self.addr);
-        for instance in registrations {
-            let id = instance.id.clone();
-            if let Err(error) = self.register_instance(applied, instance).await {
-                report.registration_errors.insert(id, error);
-            }
-        }
-    }
-
-    /// Publishes a claim for each reserved address.
-    async fn claim_reservations(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
-        let claims = self.view().reservation_claims(self.addr);
-        for (key, claim) in claims {
-            if let Err(error) = self.publish_claim(applied, &key, &claim).await {
-                report.reservation_errors.insert(claim.addr, error);
-            }
-        }
     }
 }

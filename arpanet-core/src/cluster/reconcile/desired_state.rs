@@ -1,6 +1,6 @@
 //! Derives the desired claims, addresses and instances from the containers of this host, without I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use crate::addr::PluginBlock;
@@ -134,12 +134,17 @@ pub(crate) fn is_instance_of(
     instance.ip == ip && suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
-/// Returns the desired state of all containers that have not exited.
+/// Returns the desired state of the named containers that have not exited.
 ///
 /// Existing claims and reservations keep their logical time.
-pub(crate) fn desired_containers(view: &NodeView, local_node: NodeAddr) -> Vec<DesiredContainer> {
-    view.containers
-        .values()
+pub(crate) fn desired_containers(
+    view: &NodeView,
+    local_node: NodeAddr,
+    names: &BTreeSet<ContainerName>,
+) -> Vec<DesiredContainer> {
+    names
+        .iter()
+        .filter_map(|name| view.containers.get(name))
         .filter(|container| !matches!(container.state, ContainerState::Exited { .. }))
         .filter_map(|container| {
             let mut desired = DesiredContainer {

@@ -2,7 +2,8 @@
 //!
 //! Assigned addresses are stored in a label of the container, so they exist as long as the container does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 
 use crate::cluster::NodeInner;
 use crate::cluster::ipam::{AddressOverrides, effective_addresses};
@@ -37,22 +38,27 @@ impl NodeView {
     }
 
     /// Returns the containers that need an address or have an invalid request.
-    fn containers_without_address(&self) -> Vec<ContainerName> {
-        let containers = self.containers.values();
-        containers
-            .filter(|container| is_attachable(container))
-            .filter(|container| {
-                self.unassigned_nets(container)
-                    .map_or(true, |nets| !nets.is_empty())
+    fn containers_without_address(&mut self) -> BTreeSet<ContainerName> {
+        let mut names = take(&mut self.containers.maybe_unassigned);
+        if take(&mut self.records.changes.network_names) {
+            names.extend(self.containers.keys().cloned());
+        }
+        names.retain(|name| {
+            self.containers.get(name).is_some_and(|container| {
+                is_attachable(container)
+                    && !self
+                        .unassigned_nets(container)
+                        .is_ok_and(|nets| nets.is_empty())
             })
-            .map(|container| container.name.clone())
-            .collect()
+        });
+        self.containers.maybe_unassigned.clone_from(&names);
+        names
     }
 
     /// Iterates over the invalid labels of this host's containers.
     pub(crate) fn label_problems(&self) -> impl Iterator<Item = (&ContainerName, &String)> {
         self.containers
-            .values()
+            .with_problems()
             .filter(|container| is_attachable(container))
             .flat_map(|container| {
                 let problems = container.problems.iter();
@@ -113,10 +119,11 @@ impl NodeInner {
         let overrides = {
             let mut view = self.view();
             let mut overrides = AddressOverrides::from_spec(&container.spec);
-            let mut in_use = view.addresses_in_use();
+
             for net in nets {
-                let addr = view.assign_address(self.addr, name, &NetRequest::Net(net), &in_use)?;
-                in_use.insert(addr.ip());
+                let addr =
+                    view.assign_address(self.addr, name, &NetRequest::Net(net), &[].into())?;
+
                 new_ips.push(addr.ip());
                 overrides = overrides.with_address(addr, view.records.next_logical_time());
             }

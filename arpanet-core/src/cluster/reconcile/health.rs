@@ -1,5 +1,6 @@
 //! Selects the containers whose health is checked, and reports changes of their health.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use tokio::time::Instant;
@@ -14,20 +15,35 @@ use crate::{ContainerName, NodeAddr};
 impl AppliedState {
     /// Returns the lowest address that a container is attached to.
     fn lowest_address(&self, local_node: NodeAddr, name: &ContainerName) -> Option<Ipv4Addr> {
-        let attached = self.attached.keys();
-        let addrs = attached.filter(|(container, _)| container == name);
-        let ips = addrs.filter_map(|(_, addr)| match addr {
-            AttachAddr::Application(addr) => (!self.has_lost(name, *addr)).then(|| addr.ip()),
-            AttachAddr::Plugin(block) => Some(local_node.plugin(*block)),
-        });
+        let ips = self
+            .attachments_of(name)
+            .filter_map(|(_, addr)| match addr {
+                AttachAddr::Application(addr) => (!self.has_lost(name, *addr)).then(|| addr.ip()),
+                AttachAddr::Plugin(block) => Some(local_node.plugin(*block)),
+            });
         ips.min()
     }
 }
 
 impl NodeInner {
     /// Selects the containers to check: those that run and have an address.
-    pub(crate) fn update_monitored_containers(&self, applied: &AppliedState) {
+    pub(crate) fn update_monitored_containers(
+        &self,
+        applied: &AppliedState,
+        changed: &BTreeSet<ContainerName>,
+    ) {
         let view = &mut *self.view();
+        let has_checks = |name| {
+            view.containers
+                .get(name)
+                .is_some_and(|container| !container.spec.checks.is_empty())
+        };
+        if !changed
+            .iter()
+            .any(|name| has_checks(name) || view.checks.is_monitored(name))
+        {
+            return;
+        }
         let monitored = view.containers.values().filter_map(|container| {
             let running = container.state == ContainerState::Running;
             let is_monitored = running && !container.spec.checks.is_empty();
@@ -40,10 +56,26 @@ impl NodeInner {
     }
 
     /// Emits an event for each container whose health has changed.
-    pub(crate) fn report_health_changes(&self, applied: &mut AppliedState) {
-        let current = self.view().health_by_container();
-        for (container, health) in &current {
-            let is_changed = match applied.reported_health.get(container) {
+    pub(crate) fn report_health_changes(
+        &self,
+        applied: &mut AppliedState,
+        changed: &BTreeSet<ContainerName>,
+    ) {
+        for container in changed {
+            let health = {
+                let view = self.view();
+                view.containers
+                    .get(container)
+                    .and_then(|container| view.health(container))
+            };
+            let Some(health) = &health else {
+                applied.reported_health.remove(container);
+                continue;
+            };
+            let is_changed = match applied
+                .reported_health
+                .insert(container.clone(), health.clone())
+            {
                 Some(previous) => !previous.has_same_state(health),
                 None => !matches!(health, ContainerHealth::Starting { .. }),
             };
@@ -54,6 +86,5 @@ impl NodeInner {
                 });
             }
         }
-        applied.reported_health = current;
     }
 }

@@ -8,21 +8,27 @@ mod external_containers;
 mod health;
 mod ranges;
 mod resolvers;
+mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::mem::{replace, take};
 
 use bytes::Bytes;
 
 pub(super) use self::desired_state::{LOGICAL_TIME_LABEL, is_made_from};
 pub(super) use self::resolvers::ContainerResolvers;
-use super::{ClusterEvent, NodeInner, record};
+use self::scope::ContainerFootprint;
+use super::drain::drain_key;
+use super::{ClusterEvent, NodeInner};
 use crate::admission::{ClusterKeys, OwnedRanges};
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace, PeerSpec};
 use crate::roster::Roster;
 use crate::{AppAddr, ContainerName, Error, InstanceId, NodeAddr, Result};
+
+/// Shared records that one reconciliation publishes. A new server must not publish all of them before it is ready.
+const SHARED_RECORDS_PER_PASS: usize = 8;
 
 /// State that was applied to the overlay and discovery since the node has started.
 ///
@@ -35,7 +41,10 @@ pub(crate) struct AppliedState {
     peers: BTreeMap<NodeAddr, PeerSpec>,
     member_states: BTreeMap<NodeAddr, MemberState>,
     flat_addresses: Vec<AppAddr>,
-    flat_addresses_current: bool,
+    /// Whether the last reconciliation of the containers has succeeded, so that the next one needs only the changes.
+    pub(crate) containers_current: bool,
+    footprints: BTreeMap<ContainerName, ContainerFootprint>,
+    is_drained: bool,
     /// Whether the list of containers has been known once.
     pub(crate) containers_were_known: bool,
     /// Whether the instances of adopted containers have been registered again.
@@ -52,7 +61,9 @@ pub(crate) struct AppliedState {
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
-    shared_records_current: bool,
+    /// Keys of shared records that may have to be published or retracted.
+    pending_shared_records: BTreeSet<String>,
+    is_replica: bool,
     roster: Roster,
     roster_current: bool,
     pub(crate) keys: Option<ClusterKeys>,
@@ -88,6 +99,18 @@ impl ReconcileReport {
 }
 
 impl AppliedState {
+    fn attachments_of<'a>(
+        &'a self,
+        name: &'a ContainerName,
+    ) -> impl Iterator<Item = &'a (ContainerName, AttachAddr)> {
+        let lowest = AttachAddr::Application(*AppAddr::bounds(crate::addr::OVERLAY).start());
+        let keys = self
+            .attached
+            .range((name.clone(), lowest)..)
+            .map(|(key, _)| key);
+        keys.take_while(move |(other, _)| other == name)
+    }
+
     /// Whether a container has lost this address to an earlier claim.
     pub(crate) fn has_lost(&self, name: &ContainerName, addr: AppAddr) -> bool {
         self.lost_addresses.contains(&(name.clone(), addr))
@@ -103,8 +126,7 @@ impl NodeInner {
         self.reconcile_peers(&mut applied, &mut report).await;
         self.reconcile_ranges(&mut applied, &mut report).await;
         self.reconcile_containers(&mut applied, &mut report).await;
-        self.reconcile_registrations(&mut applied, &mut report)
-            .await;
+
         self.reconcile_shared_records(&mut applied, &mut report)
             .await;
         report
@@ -115,13 +137,17 @@ impl NodeInner {
         let mut view = self.view();
         let members = view.take_changed_members();
         applied.roster_current &= members.is_empty();
-        view.allocator.may_need_share |= !members.is_empty();
-        applied.shared_records_current &= members.is_empty();
+        view.allocator.have_members_changed |= !members.is_empty();
+        view.allocator.needs_update |= !members.is_empty();
+        applied
+            .pending_shared_records
+            .extend(members.iter().copied().map(drain_key));
         applied.pending_nodes.extend(members);
         let changes = &mut view.records.changes;
         applied.pending_nodes.append(&mut changes.nodes);
-        applied.flat_addresses_current &= !take(&mut changes.claims);
-        applied.shared_records_current &= !take(&mut changes.shared_records);
+        applied
+            .pending_shared_records
+            .extend(take(&mut changes.shared_records));
     }
 
     async fn reconcile_peers(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
@@ -206,15 +232,12 @@ impl NodeInner {
     }
 
     async fn reconcile_flat_addresses(&self, applied: &mut AppliedState) -> Result<()> {
-        if applied.flat_addresses_current {
-            return Ok(());
-        }
         let flat_addresses = self.view().records.flat_addresses();
         if applied.flat_addresses != flat_addresses {
             self.overlay.allow_flat(&flat_addresses).await?;
             applied.flat_addresses = flat_addresses;
         }
-        applied.flat_addresses_current = true;
+
         Ok(())
     }
 
@@ -231,6 +254,7 @@ impl NodeInner {
             if view.roster != roster && self.discovery.capabilities().records {
                 view.roster = roster.clone();
                 view.allocator.needs_update = true;
+                view.allocator.have_members_changed = true;
             }
         }
         let context = |error: Error| error.context("could not store the roster");
@@ -248,45 +272,60 @@ impl NodeInner {
         applied: &mut AppliedState,
         report: &mut ReconcileReport,
     ) {
-        if applied.shared_records_current || !self.discovery.capabilities().records {
+        if applied.pending_shared_records.is_empty() || !self.discovery.capabilities().records {
             return;
         }
-        let records = {
-            let mut view = self.view();
-            view.update_shared_records();
-            let published_before = [record::NETWORK_PREFIX, record::DRAIN_PREFIX]
-                .into_iter()
-                .flat_map(|prefix| view.records.keys_of(self.addr, prefix))
-                .map(|key| (key.clone(), view.shared_records.get(key).cloned()));
-            let mut records: BTreeMap<String, Option<Bytes>> = published_before.collect();
-            if view.is_replica_node(self.addr, |member| member.role.admits()) {
-                let latest = view.shared_records.iter();
-                records.extend(latest.map(|(key, value)| (key.clone(), Some(value.clone()))));
-            }
-            records
-        };
-        let mut all_published = true;
-        for (key, value) in records {
-            if value.is_some() && applied.shared_records.get(&key) == value.as_ref() {
-                continue;
-            }
-            let published = match &value {
-                Some(value) => self.discovery.publish(&key, value.clone()).await.map(drop),
-                None => self.discovery.retract(&key).await,
-            };
-            match (published, value) {
-                (Ok(()), Some(value)) => {
-                    applied.shared_records.insert(key, value);
-                }
-                (Ok(()), None) => {
-                    applied.shared_records.remove(&key);
-                }
-                (Err(error), _) => {
-                    report.other_errors.push(error);
-                    all_published = false;
-                }
+        {
+            let view = self.view();
+            let is_replica = view.is_replica_node(self.addr, |member| member.role.admits());
+            if !replace(&mut applied.is_replica, is_replica) && is_replica {
+                let keys = view
+                    .records
+                    .networks
+                    .keys()
+                    .chain(view.drain_records.keys().cloned());
+                applied.pending_shared_records.extend(keys);
             }
         }
-        applied.shared_records_current = all_published;
+        let mut writes = 0;
+        for key in applied.pending_shared_records.clone() {
+            if writes == SHARED_RECORDS_PER_PASS {
+                return self.wake_reconciler.notify_one();
+            }
+            match self.sync_shared_record(applied, &key).await {
+                Ok(is_written) => {
+                    writes += usize::from(is_written);
+                    applied.pending_shared_records.remove(&key);
+                }
+                Err(error) => report.other_errors.push(error),
+            }
+        }
+    }
+
+    /// Publishes or retracts a record if necessary. Returns whether it was.
+    async fn sync_shared_record(&self, applied: &mut AppliedState, key: &str) -> Result<bool> {
+        let (latest, is_published) = {
+            let mut view = self.view();
+            view.update_drain_record(key);
+            (
+                view.shared_record(key).cloned(),
+                view.records.get(self.addr, key).is_some(),
+            )
+        };
+        match latest {
+            Some(value)
+                if (is_published || applied.is_replica)
+                    && applied.shared_records.get(key) != Some(&value) =>
+            {
+                self.discovery.publish(key, value.clone()).await?;
+                applied.shared_records.insert(key.to_owned(), value);
+            }
+            None if is_published => {
+                self.discovery.retract(key).await?;
+                applied.shared_records.remove(key);
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
     }
 }

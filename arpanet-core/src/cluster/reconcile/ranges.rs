@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use super::{AppliedState, ReconcileReport};
-use crate::cluster::NodeInner;
+use crate::cluster::{NodeInner, record};
 use crate::{Error, Result};
 
 impl NodeInner {
@@ -19,10 +19,10 @@ impl NodeInner {
         let changed = {
             let mut view = self.view();
             let view = &mut *view;
-            view.allocator.may_need_share |= take(&mut view.records.changes.nets);
+
             if take(&mut view.records.changes.ranges)
                 || view.allocator.needs_update
-                || view.allocator.may_need_share
+                || !view.records.changes.new_nets.is_empty()
             {
                 view.update_ranges(self.addr);
             }
@@ -63,14 +63,19 @@ impl NodeInner {
             }
             view.allocator.stored.clone()
         };
-        let records = stored.to_records()?;
+        let records = stored.to_records(applied.published_ranges.take().as_ref())?;
         for (key, value) in &records {
             if applied.range_records.get(key) != Some(value) {
                 self.discovery.publish(key, value.clone()).await?;
                 applied.range_records.insert(key.clone(), value.clone());
             }
         }
-        let mut stale: Vec<String> = applied.range_records.keys().cloned().collect();
+        // Only the records of grants ever disappear.
+        let keys = applied.range_records.keys();
+        let mut stale: Vec<String> = keys
+            .filter(|key| key.starts_with(record::RANGE_GRANTS_PREFIX))
+            .cloned()
+            .collect();
         stale.retain(|key| records.iter().all(|(current, _)| current != key));
         for key in stale {
             self.discovery.retract(&key).await?;

@@ -44,11 +44,19 @@ struct ResolverEntry {
 
 /// The DNS configuration of all containers. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ContainerResolvers(Arc<Mutex<BTreeMap<ContainerName, ResolverEntry>>>);
+pub(crate) struct ContainerResolvers {
+    entries: Arc<Mutex<BTreeMap<ContainerName, ResolverEntry>>>,
+    /// Containers whose update has failed. The reconciler clears this.
+    pub(super) failed: Arc<Mutex<BTreeSet<ContainerName>>>,
+}
 
 impl ContainerResolvers {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<ContainerName, ResolverEntry>> {
-        self.0.lock()
+        self.entries.lock()
+    }
+
+    pub(super) fn containers(&self) -> Vec<ContainerName> {
+        self.entries().keys().cloned().collect()
     }
 
     pub(crate) fn clear(&self) {
@@ -93,6 +101,7 @@ impl ResolverUpdater {
                 Ok(()) => entry.progress = UpdateProgress::Done,
                 Err(error) => {
                     entry.progress = UpdateProgress::Failed(error);
+                    self.resolvers.failed.lock().insert(self.name.clone());
                     self.wake_reconciler.notify_one();
                 }
             }
@@ -201,14 +210,17 @@ impl NodeInner {
     /// Restores the DNS servers of containers that are no longer in the cluster.
     pub(crate) fn restore_stale_resolvers(
         &self,
+        changed: &BTreeSet<ContainerName>,
         desired: &[DesiredContainer],
         report: &mut ReconcileReport,
     ) {
         let desired: BTreeSet<&ContainerName> =
             desired.iter().map(|container| &container.name).collect();
-        let mut stale: Vec<ContainerName> = self.resolvers.entries().keys().cloned().collect();
-        stale.retain(|name| !desired.contains(name));
-        for name in stale {
+        for name in changed
+            .iter()
+            .filter(|name| !desired.contains(name))
+            .cloned()
+        {
             if let Err(error) = self.set_resolver_target(&name, ResolverTarget::EngineDefault) {
                 report.release_errors.insert(name, error);
             }

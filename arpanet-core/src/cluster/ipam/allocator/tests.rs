@@ -64,7 +64,7 @@ impl TestCluster {
         for index in 0..self.nodes.len() {
             self.run_on(index, NodeView::update_ranges);
             let (node, state) = &self.nodes[index];
-            let records = state.ipam.ranges.to_records().unwrap();
+            let records = state.ipam.ranges.to_records(None).unwrap();
             let stale: Vec<String> = self
                 .view
                 .records
@@ -91,7 +91,7 @@ impl TestCluster {
         for _ in 0..100 {
             let mut claims = Vec::new();
             waiting.retain(|index| {
-                let in_use = self.view.records.claimed_addresses();
+                let in_use = self.view.records.claimed_addresses(crate::addr::OVERLAY);
                 self.run_on(*index, |view, local_node| {
                     if !view.has_free_address(local_node, net) {
                         view.allocator.add_demand(net);
@@ -138,7 +138,7 @@ async fn a_thousand_nodes_share_a_network_with_small_records() {
         cluster.longest_record
     );
     for (node, state) in &cluster.nodes {
-        let records = state.ipam.ranges.to_records().unwrap();
+        let records = state.ipam.ranges.to_records(None).unwrap();
         assert!(records.len() <= 2, "{node} has {} records", records.len());
         assert!(records.iter().all(|(_, value)| value.len() < 100), "{node}");
     }

@@ -1,0 +1,273 @@
+//! Compares builds of arpanet2 on three simulated hosts: start times, idle costs, and the processor time of single events.
+//!
+//! `arpanet-costs PROGRAM...` needs root, and prints a table with one column per program.
+
+#![allow(clippy::unwrap_used, clippy::print_stdout)]
+
+use std::fs;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use arpanet_cli::block_on;
+use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig};
+use arpanet_netlink::Namespace;
+use clap::Parser;
+use itertools::Itertools;
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
+
+const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
+const START_ROUNDS: usize = 5;
+const EVENTS: usize = 20;
+const IDLE_TIME: Duration = Duration::from_secs(5);
+/// Time for all nodes to finish one event.
+const EVENT_INTERVAL: Duration = Duration::from_millis(60);
+
+#[derive(Debug, Parser)]
+struct CostArgs {
+    /// The numbers of networks, services and containers
+    #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
+    sizes: Vec<usize>,
+    /// Builds of arpanet2
+    #[arg(required = true)]
+    programs: Vec<PathBuf>,
+}
+
+type Measurements = Vec<(String, f64)>;
+
+#[derive(Debug, Clone, Copy)]
+enum ObjectKind {
+    Network,
+    Service,
+    Container,
+}
+
+/// Three members, and a fourth host that can join. Dropping it removes the hosts.
+struct MeasuredCluster {
+    lab: Lab,
+    program: PathBuf,
+    /// The number of objects of each kind.
+    counts: [usize; 3],
+    agents: [i32; 3],
+}
+
+impl MeasuredCluster {
+    /// Returns the cluster, and the milliseconds of its boot and its first join.
+    fn start(program: PathBuf) -> (Self, [f64; 2]) {
+        let directory = std::env::temp_dir().join(format!("arpanet-costs-{}", std::process::id()));
+        let supervisor = HostSupervisorCommand::new(program.clone(), ["host-supervisor"]);
+        let lab = block_on(Lab::up(LabConfig::new(directory, supervisor), 4)).unwrap();
+        let mut cluster = Self {
+            lab,
+            program,
+            agents: [0; 3],
+            counts: [0; 3],
+        };
+        // Real hosts are older than a second.
+        sleep(Duration::from_millis(1100));
+        let times = [cluster.run("node1", "boot 0.1 Apples"), cluster.join(2)];
+        cluster.join(3);
+        cluster.agents = HOSTS.map(|host| cluster.find_agent(host));
+        (cluster, times)
+    }
+
+    /// Runs a command, and returns its milliseconds.
+    fn run(&self, host: &str, line: &str) -> f64 {
+        let arguments = [self.program.to_str().unwrap()]
+            .into_iter()
+            .chain(line.split(' '))
+            .collect_vec();
+        let started = Instant::now();
+        let output = self.lab.output(host, &arguments).unwrap();
+        assert!(output.status.success(), "{host}: {line}: {output:?}");
+        started.elapsed().as_secs_f64() * 1e3
+    }
+
+    fn join(&self, number: u8) -> f64 {
+        self.run(
+            &format!("node{number}"),
+            &format!("server 0.{number} Apples 0.1 192.168.8.120"),
+        )
+    }
+
+    fn create(&mut self, kind: ObjectKind) {
+        let index = self.counts[kind as usize];
+        self.counts[kind as usize] += 1;
+        let line = match kind {
+            ObjectKind::Network => format!(
+                "networks create n{index} 10.{}.{}.0/24",
+                1 + index % 240,
+                index / 240
+            ),
+            ObjectKind::Service => format!("register s{index} --port 80"),
+            ObjectKind::Container => format!("run --name c{index} --net n{} sleep 1h", index % 10),
+        };
+        self.run(HOSTS[index % HOSTS.len()], &line);
+    }
+
+    fn fill(&mut self, kind: ObjectKind, count: usize) {
+        while self.counts[kind as usize] < count {
+            self.create(kind);
+        }
+    }
+
+    /// Returns the mean of a value over the agents of the members.
+    fn mean(&self, read: impl Fn(i32) -> f64) -> f64 {
+        self.agents.iter().copied().map(read).sum::<f64>() / HOSTS.len() as f64
+    }
+
+    /// Finds the process id that an agent has outside of its host.
+    fn find_agent(&self, host: &str) -> i32 {
+        let namespace = self.lab.namespace(host).unwrap();
+        let is_agent = |pid: &i32| {
+            fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.contains("\0agent\0"))
+                && Namespace::open(format!("/proc/{pid}/ns/net"))
+                    .is_ok_and(|other| other.same_as(&namespace))
+        };
+        let processes = fs::read_dir("/proc").unwrap().flatten();
+        processes
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(is_agent)
+            .unwrap()
+    }
+
+    fn resident_megabytes(&self) -> f64 {
+        self.mean(|pid| read_field(format!("/proc/{pid}/smaps_rollup").into(), "Rss:") / 1024.0)
+    }
+
+    fn processor_milliseconds(&self) -> f64 {
+        self.mean(|pid| {
+            let time = clock_getcpuclockid(Pid::from_raw(pid))
+                .and_then(ClockId::now)
+                .unwrap();
+            Duration::from(time).as_secs_f64() * 1e3
+        })
+    }
+
+    fn wakeups(&self) -> f64 {
+        self.mean(|pid| {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+            threads
+                .map(|thread| read_field(thread.path().join("status"), "voluntary_ctxt_switches:"))
+                .sum()
+        })
+    }
+
+    /// Returns the increase of a counter per second while nothing happens.
+    fn idle_rate(&self, counter: impl Fn(&Self) -> f64) -> f64 {
+        let before = counter(self);
+        sleep(IDLE_TIME);
+        (counter(self) - before) / IDLE_TIME.as_secs_f64()
+    }
+
+    /// Returns the milliseconds of processor time that an agent needs for a new object.
+    fn event_cost(&mut self, kind: ObjectKind, idle_rate: f64) -> f64 {
+        let (before, started) = (self.processor_milliseconds(), Instant::now());
+        for _ in 0..EVENTS {
+            self.create(kind);
+            sleep(EVENT_INTERVAL);
+        }
+        (self.processor_milliseconds() - before - idle_rate * started.elapsed().as_secs_f64())
+            / EVENTS as f64
+    }
+}
+
+impl Drop for MeasuredCluster {
+    fn drop(&mut self) {
+        block_on(self.lab.down()).unwrap();
+    }
+}
+
+fn read_field(path: PathBuf, name: &str) -> f64 {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    value.map_or(0.0, |value| value.parse().unwrap())
+}
+
+fn measure(program: PathBuf, sizes: &[usize]) -> Measurements {
+    let mut rows = Measurements::new();
+    let mut add = |name: &str, value| rows.push((name.to_owned(), value));
+    let starts = (0..START_ROUNDS)
+        .map(|_| MeasuredCluster::start(program.clone()).1)
+        .collect_vec();
+    let median = |index: usize| {
+        starts
+            .iter()
+            .map(|times| times[index])
+            .sorted_by(f64::total_cmp)
+            .nth(START_ROUNDS / 2)
+            .unwrap()
+    };
+    add("boot, ms", median(0));
+    add("join, ms", median(1));
+
+    let (mut cluster, _) = MeasuredCluster::start(program.clone());
+    // Tokio ends its idle threads after 10 s, and their counters disappear.
+    sleep(Duration::from_secs(13));
+    add(
+        "idle wake-ups per second",
+        cluster.idle_rate(MeasuredCluster::wakeups),
+    );
+    let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
+    add("idle CPU, ms per second", idle_rate);
+    add("idle memory, MiB", cluster.resident_megabytes());
+    cluster.fill(ObjectKind::Network, 300);
+    cluster.fill(ObjectKind::Service, 600);
+    sleep(IDLE_TIME);
+    add(
+        "memory with 300 networks and 600 services, MiB",
+        cluster.resident_megabytes(),
+    );
+    add("join of that cluster, ms", cluster.join(4));
+    drop(cluster);
+
+    let (mut cluster, _) = MeasuredCluster::start(program);
+    let kinds = [
+        ObjectKind::Network,
+        ObjectKind::Service,
+        ObjectKind::Container,
+    ];
+    let mut events = Vec::new();
+    for size in sizes {
+        kinds.iter().for_each(|kind| cluster.fill(*kind, *size));
+        sleep(IDLE_TIME);
+        for kind in kinds {
+            let name = format!("new {kind:?} with {size} of each").to_lowercase();
+            events.push((
+                kind as usize,
+                format!("{name}, ms of CPU"),
+                cluster.event_cost(kind, idle_rate),
+            ));
+        }
+    }
+    events.sort_by_key(|(kind, ..)| *kind);
+    events.iter().for_each(|(_, name, value)| add(name, *value));
+    rows
+}
+
+fn main() {
+    let args = CostArgs::parse();
+    let columns = args
+        .programs
+        .iter()
+        .map(|program| measure(program.canonicalize().unwrap(), &args.sizes))
+        .collect_vec();
+    println!(
+        "| | {} |",
+        args.programs
+            .iter()
+            .map(|program| program.display())
+            .join(" | ")
+    );
+    println!("| --- |{}", " ---: |".repeat(columns.len()));
+    for (row, (name, _)) in columns[0].iter().enumerate() {
+        println!(
+            "| {name} | {:.1} |",
+            columns.iter().map(|column| column[row].1).format(" | ")
+        );
+    }
+}

@@ -1,0 +1,135 @@
+//! Selects the containers, claims and instances that one reconciliation handles.
+//!
+//! Usually these are only the changed ones. After a start, an error, a cancellation or a drain, all of them are checked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::{replace, take};
+
+use ipnet::Ipv4Net;
+
+use super::AppliedState;
+use super::desired_state::{DesiredContainer, desired_containers};
+use crate::addr::OVERLAY;
+use crate::cluster::{NodeInner, record};
+use crate::{Claim, ContainerName, InstanceId};
+
+/// The work of one reconciliation, from a consistent state of the node.
+#[derive(Debug, Default)]
+pub(super) struct ReconcileScope {
+    /// Containers to check, including removed ones.
+    pub(super) names: BTreeSet<ContainerName>,
+    /// Those of them that have not exited.
+    pub(super) desired: Vec<DesiredContainer>,
+    /// Claims of reservations, by record key.
+    pub(super) reservations: BTreeMap<String, Claim>,
+    pub(super) registrations: BTreeSet<InstanceId>,
+    /// Keys of claims that nothing needs any more.
+    pub(super) stale_claims: BTreeSet<String>,
+    pub(super) stale_instances: BTreeSet<InstanceId>,
+}
+
+impl NodeInner {
+    /// Takes the pending changes. Unless the caller then sets `containers_current`, the next scope is complete.
+    pub(super) fn take_scope(&self, applied: &mut AppliedState) -> ReconcileScope {
+        let view = &mut *self.view();
+        let mut scope = ReconcileScope {
+            names: take(&mut view.containers.changed),
+            registrations: take(&mut view.changed_registrations),
+            ..ReconcileScope::default()
+        };
+        scope.names.append(&mut view.checks.changed);
+        scope.names.append(&mut self.resolvers.failed.lock());
+        let mut ips = take(&mut view.records.changes.claims);
+        let is_drained = view.is_drained(self.addr);
+        let has_drain_changed = replace(&mut applied.is_drained, is_drained) != is_drained;
+        // The addresses to check, each with the prefix of its claims' keys.
+        let ranges: Vec<(Ipv4Net, String)> =
+            if !take(&mut applied.containers_current) || has_drain_changed {
+                let attached = applied.attached.keys().map(|(name, _)| name);
+                scope.names.extend(
+                    view.containers
+                        .keys()
+                        .chain(applied.footprints.keys())
+                        .chain(attached)
+                        .cloned(),
+                );
+                scope.names.extend(self.resolvers.containers());
+                scope
+                    .registrations
+                    .extend(view.registrations.keys().cloned());
+                scope
+                    .stale_instances
+                    .extend(applied.instances.keys().cloned());
+                vec![(OVERLAY, record::CLAIM_PREFIX.to_owned())]
+            } else {
+                ips.extend(
+                    scope
+                        .names
+                        .iter()
+                        .filter_map(|name| applied.footprints.get(name))
+                        .flat_map(|footprint| &footprint.ips),
+                );
+                ips.into_iter()
+                    .map(|ip| (ip.into(), format!("{}{ip}/", record::CLAIM_PREFIX)))
+                    .collect()
+            };
+        for (cidr, prefix) in ranges {
+            scope.names.extend(
+                view.containers
+                    .addresses_in(cidr)
+                    .flat_map(|(_, names)| names)
+                    .cloned(),
+            );
+            scope
+                .reservations
+                .extend(view.reservation_claims(self.addr, cidr));
+            let published = applied
+                .claims
+                .range(prefix.clone()..)
+                .map(|(key, _)| key)
+                .take_while(|key| key.starts_with(&prefix));
+            scope.stale_claims.extend(
+                published
+                    .chain(view.records.keys_of(self.addr, &prefix))
+                    .cloned(),
+            );
+        }
+        for footprint in scope
+            .names
+            .iter()
+            .filter_map(|name| applied.footprints.remove(name))
+        {
+            scope.stale_instances.extend(footprint.instances);
+        }
+        scope
+            .stale_instances
+            .extend(scope.registrations.iter().cloned());
+        scope.stale_instances.retain(|id| {
+            applied.instances.contains_key(id) && !view.registrations.contains_key(id)
+        });
+        scope
+            .stale_claims
+            .retain(|key| !scope.reservations.contains_key(key));
+        scope.desired = desired_containers(view, self.addr, &scope.names);
+        for container in &scope.desired {
+            let mut footprint = ContainerFootprint::default();
+            for (key, claim) in &container.claims {
+                scope.stale_claims.remove(key);
+                footprint.ips.push(claim.addr.ip());
+            }
+            for id in container.instances.keys() {
+                scope.stale_instances.remove(id);
+                footprint.instances.push(id.clone());
+            }
+            applied.footprints.insert(container.name.clone(), footprint);
+        }
+        scope
+    }
+}
+
+/// The addresses and instances that a container had at its last reconciliation.
+#[derive(Debug, Default)]
+pub(super) struct ContainerFootprint {
+    ips: Vec<std::net::Ipv4Addr>,
+    instances: Vec<InstanceId>,
+}

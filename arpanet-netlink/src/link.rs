@@ -148,10 +148,40 @@ impl Netlink {
     /// Returns the link with this name, or `None`.
     ///
     /// # Errors
-    /// Same as [`links`](Self::links).
+    /// Errors of the kernel.
     pub async fn link(&self, name: &str) -> Result<Option<Link>> {
-        let links = self.links().await?;
-        Ok(links.into_iter().find(|link| link.name == name))
+        if check_link_name(name).is_err() {
+            return Ok(None);
+        }
+        let link = self
+            .get_link(LinkUnspec::new_with_name(name).build())
+            .await?;
+        // The kernel also finds links by their alternative names.
+        Ok(link.filter(|link| link.name == name))
+    }
+
+    /// Returns the link with this interface index, or `None`.
+    ///
+    /// # Errors
+    /// Errors of the kernel.
+    pub async fn link_by_index(&self, index: u32) -> Result<Option<Link>> {
+        match index {
+            0 => Ok(None),
+            _ => {
+                self.get_link(LinkUnspec::new_with_index(index).build())
+                    .await
+            }
+        }
+    }
+
+    async fn get_link(&self, request: LinkMessage) -> Result<Option<Link>> {
+        match self
+            .get(RouteNetlinkMessage::GetLink(request), "link")
+            .await
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            entries => Ok(entries?.into_iter().find_map(parse_link)),
+        }
     }
 
     /// Returns the link with this name.

@@ -1,5 +1,6 @@
 //! IPv4 routes.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv4Addr;
 
@@ -359,10 +360,7 @@ impl Netlink {
     /// # Errors
     /// Same as [`set_route`](Self::set_route). Routes before the failing one have been added.
     pub async fn set_routes(&self, routes: &[Route]) -> Result<()> {
-        if routes.is_empty() {
-            return Ok(());
-        }
-        let links = self.links().await?;
+        let links = self.links_of(routes).await?;
         for route in routes {
             let failed = |error| {
                 let message = format!("can't add the route \"{route}\"");
@@ -373,6 +371,19 @@ impl Netlink {
             result.map_err(failed)?;
         }
         Ok(())
+    }
+
+    /// Returns the existing links that these routes use.
+    async fn links_of(&self, routes: &[Route]) -> Result<Vec<Link>> {
+        let names: BTreeSet<&str> = routes
+            .iter()
+            .filter_map(|route| route.link.as_deref())
+            .collect();
+        let mut links = Vec::new();
+        for name in names {
+            links.extend(self.link(name).await?);
+        }
+        Ok(links)
     }
 
     /// Deletes a route. Succeeds if the route or its link does not exist.
@@ -388,10 +399,7 @@ impl Netlink {
     /// # Errors
     /// Same as [`delete_route`](Self::delete_route). Routes before the failing one have been deleted.
     pub async fn delete_routes(&self, routes: &[Route]) -> Result<()> {
-        if routes.is_empty() {
-            return Ok(());
-        }
-        let links = self.links().await?;
+        let links = self.links_of(routes).await?;
         for route in routes {
             let Ok(message) = route.to_message(&links) else {
                 continue;

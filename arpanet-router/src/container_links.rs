@@ -150,21 +150,18 @@ impl Router {
         let namespace = self.open_namespace(attachment)?;
         let container_net = namespace.netlink()?;
         let links = container_net.links().await?;
-        let router_links = self.router_net.links().await?;
-        let other = router_links
-            .iter()
-            .filter(|router_end| is_container_link(&router_end.name))
-            .find_map(|router_end| {
-                let owner = LinkAlias::of_link(router_end)?.container?;
-                let is_in_namespace = links
-                    .iter()
-                    .any(|container_end| is_veth_pair(router_end, container_end));
-                (owner != *container && is_in_namespace).then_some(owner)
-            });
-        if let Some(other) = other {
-            return Err(no_separate_namespace(format!(
-                "{container} shares its network namespace with {other}"
-            )));
+        for container_end in &links {
+            if let Some(index) = container_end.peer
+                && let Some(router_end) = self.router_net.link_by_index(index).await?
+                && is_veth_pair(&router_end, container_end)
+                && let Some(other) =
+                    LinkAlias::of_link(&router_end).and_then(|alias| alias.container)
+                && other != *container
+            {
+                return Err(no_separate_namespace(format!(
+                    "{container} shares its network namespace with {other}"
+                )));
+            }
         }
         self.configure_link(attachment, address, (&container_net, &links), state.mtu)
             .await?;
@@ -366,6 +363,23 @@ impl Router {
             state.links = links;
             self.sync_kernel(state).await?;
         }
+        Ok(())
+    }
+
+    /// Deletes the link of an address, and removes its attachment and endpoint from `state`.
+    pub(crate) async fn delete_container_link(
+        &self,
+        state: &mut RoutingState,
+        ip: Ipv4Addr,
+    ) -> Result<()> {
+        self.router_net.delete_link(&link_name(ip)).await?;
+        let AttachedLinks {
+            attached,
+            endpoints,
+        } = &mut state.links;
+        attached
+            .retain(|addr, _| !matches!(addr, AttachAddr::Application(addr) if addr.ip() == ip));
+        endpoints.retain(|_, addr| addr.ip() != ip);
         Ok(())
     }
 

@@ -20,7 +20,6 @@ impl Router {
     /// See [`Overlay::create_endpoint`](arpanet_core::Overlay::create_endpoint).
     pub async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
         let mut state = self.state.lock().await;
-        self.refresh_attached_links(&mut state).await?;
         let ip = endpoint.addr.ip();
         let name = link_name(ip);
         let mac = endpoint
@@ -29,6 +28,7 @@ impl Router {
         let existing = self.router_net.link(&name).await?;
         match existing.as_ref().and_then(LinkAlias::of_link) {
             Some(alias) if alias.endpoint.as_ref() == Some(&endpoint.id) => {
+                self.sync_kernel(&mut state).await?;
                 let mac = existing.and_then(|existing| existing.mac).unwrap_or(mac);
                 return Ok(EndpointLink::new(name, mac.bytes()));
             }
@@ -48,7 +48,12 @@ impl Router {
         // The endpoint can have a link with another address.
         self.delete_endpoint_link(&mut state, &endpoint.id).await?;
         // An interrupted call can have left a link without an alias.
-        self.router_net.delete_link(&name).await?;
+        self.delete_container_link(&mut state, ip).await?;
+        // Recorded first, so that `delete_endpoint` finds the link after a cancellation.
+        state
+            .links
+            .endpoints
+            .insert(endpoint.id.clone(), endpoint.addr);
         self.add_veth_pair(ip, mac, self.host_net.namespace(), state.mtu)
             .await?;
         self.router_net.set_link_up(&name, true).await?;
@@ -58,8 +63,7 @@ impl Router {
         self.router_net
             .set_alias(&name, &LinkAlias::for_endpoint(endpoint).encode())
             .await?;
-        let endpoints = &mut state.links.endpoints;
-        endpoints.insert(endpoint.id.clone(), endpoint.addr);
+
         self.sync_kernel(&mut state).await?;
         Ok(EndpointLink::new(name, mac.bytes()))
     }
@@ -70,8 +74,8 @@ impl Router {
     /// Netlink errors.
     pub async fn delete_endpoint(&self, endpoint: &EndpointId) -> Result<()> {
         let mut state = self.state.lock().await;
-        self.refresh_attached_links(&mut state).await?;
-        self.delete_endpoint_link(&mut state, endpoint).await
+        self.delete_endpoint_link(&mut state, endpoint).await?;
+        self.sync_kernel(&mut state).await
     }
 
     async fn delete_endpoint_link(
@@ -82,8 +86,16 @@ impl Router {
         let Some(addr) = state.links.endpoints.get(endpoint) else {
             return Ok(());
         };
-        self.router_net.delete_link(&link_name(addr.ip())).await?;
-        self.refresh_attached_links(state).await
+        let ip = addr.ip();
+        let link = self.router_net.link(&link_name(ip)).await?;
+        match link.as_ref().and_then(LinkAlias::of_link) {
+            // The endpoint's link has disappeared with its container, and another container has the address now.
+            Some(alias) if alias.endpoint.as_ref() != Some(endpoint) => {
+                state.links.endpoints.remove(endpoint);
+            }
+            _ => self.delete_container_link(state, ip).await?,
+        }
+        Ok(())
     }
 
     /// Returns the endpoints that have a link on this host.

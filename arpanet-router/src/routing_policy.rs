@@ -379,11 +379,9 @@ pub(crate) fn max_user_id(uid_map: &str) -> Option<u32> {
 }
 
 /// Returns the items that have to be removed from `current`, and those that have to be added.
-pub(crate) fn removed_and_added<T: Clone + PartialEq>(
-    current: &[T],
-    desired: &[T],
-) -> (Vec<T>, Vec<T>) {
+pub(crate) fn removed_and_added<T: Clone + Ord>(current: &[T], desired: &[T]) -> (Vec<T>, Vec<T>) {
     let without = |all: &[T], other: &[T]| {
+        let other: BTreeSet<&T> = other.iter().collect();
         all.iter()
             .filter(|item| !other.contains(item))
             .cloned()
@@ -394,7 +392,10 @@ pub(crate) fn removed_and_added<T: Clone + PartialEq>(
 
 /// Returns the networks of the given addresses. Flat addresses have none.
 pub(crate) fn networks_of<'a>(attached: impl IntoIterator<Item = &'a AppAddr>) -> BTreeSet<AppNet> {
-    attached.into_iter().filter_map(|addr| addr.net()).collect()
+    // `collect` would sort all addresses first, although there are few networks.
+    let mut networks = BTreeSet::new();
+    networks.extend(attached.into_iter().filter_map(|addr| addr.net()));
+    networks
 }
 
 #[cfg(test)]

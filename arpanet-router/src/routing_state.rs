@@ -79,9 +79,13 @@ impl RoutingState {
     }
 
     pub(crate) fn flat_routes(&self, uplink: &Uplink, node: NodeAddr) -> Vec<Route> {
+        let flat_addresses = self.all_flat_addresses();
+        if flat_addresses.is_empty() {
+            return Vec::new();
+        }
         let local: BTreeSet<Ipv4Addr> = self.local_app_addrs().map(|addr| addr.ip()).collect();
         let remote = self.address_owners();
-        self.all_flat_addresses()
+        flat_addresses
             .into_iter()
             .filter_map(|ip| {
                 if local.contains(&ip) {

@@ -18,6 +18,7 @@ mod seal;
 mod state_file;
 mod store;
 mod swim;
+mod timer_grid;
 mod udp;
 mod wire;
 

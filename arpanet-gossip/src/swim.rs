@@ -21,6 +21,7 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{GossipConfig, ms};
+use crate::timer_grid::TimerGrid;
 use crate::wire::MAX_PACKET_BYTES;
 
 /// Identifies a member to foca.
@@ -209,6 +210,7 @@ pub(crate) struct Swim {
     configured_size: usize,
     timers: BTreeMap<(Duration, u64), Timer<SwimId>>,
     next_timer: u64,
+    timer_grid: TimerGrid,
     /// Avoids a search through thousands of members while there is no suspicion.
     may_have_suspects: bool,
 }
@@ -222,13 +224,19 @@ impl fmt::Debug for Swim {
 }
 
 impl Swim {
-    pub(crate) fn new(id: SwimId, config: &GossipConfig, rng: StdRng) -> Self {
+    pub(crate) fn new(
+        id: SwimId,
+        config: &GossipConfig,
+        timer_grid: TimerGrid,
+        rng: StdRng,
+    ) -> Self {
         Self {
             foca: Foca::new(id, foca_config(config, 1), rng, PostcardCodec),
             config: config.clone(),
             configured_size: 1,
             timers: BTreeMap::new(),
             next_timer: 0,
+            timer_grid,
             may_have_suspects: true,
         }
     }
@@ -351,7 +359,12 @@ impl Swim {
         for (timer, after) in collector.timers {
             self.may_have_suspects |= matches!(timer, Timer::ChangeSuspectToDown { .. });
             self.next_timer += 1;
-            self.timers.insert((now + after, self.next_timer), timer);
+            let deadline = match timer {
+                Timer::PeriodicGossip(_) => self.timer_grid.next(now, after),
+                // Probes and suspicions must get their full time.
+                _ => now + after,
+            };
+            self.timers.insert((deadline, self.next_timer), timer);
         }
         // The number of transmissions depends on the size of the cluster.
         let cluster_size = (self.alive_count() + 1).next_power_of_two();

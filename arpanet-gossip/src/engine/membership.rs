@@ -145,6 +145,7 @@ impl GossipEngine {
         self.swim = Swim::new(
             SwimId::new(self.local_node.index(), incarnation),
             &self.config,
+            self.timer_grid,
             StdRng::from_seed(rand::RngExt::random(&mut self.rng)),
         );
     }

@@ -73,6 +73,7 @@ use crate::roster::{SignedEntry, SignedRoster};
 use crate::seal::Sealer;
 use crate::store::RecordStore;
 use crate::swim::{Swim, SwimId};
+use crate::timer_grid::TimerGrid;
 use crate::wire::{GossipMessage, MAX_PACKET_BYTES, Packet, encode};
 
 /// Interval of periodic checks.
@@ -241,6 +242,7 @@ pub struct GossipEngine {
     initial_sync_deadline: Option<Duration>,
     next_sync: Duration,
     last_write_at: Option<Duration>,
+    timer_grid: TimerGrid,
     next_announce: Duration,
     next_tick: Duration,
     next_tombstone_check: Duration,
@@ -289,9 +291,11 @@ impl GossipEngine {
             public_key: membership.public_key,
         };
         let start_count = state.start_count.saturating_add(1);
+        let timer_grid = TimerGrid { started_at: now };
         let swim = Swim::new(
             SwimId::new(local_node.index(), u64::from(start_count) << 20),
             &config,
+            timer_grid,
             StdRng::from_seed(rng.random()),
         );
         let roster = SignedRoster::new(
@@ -337,6 +341,7 @@ impl GossipEngine {
             initial_sync_deadline: Some(now + ms(config.initial_sync_timeout_ms)),
             next_sync: now + ms(config.sync_interval_ms),
             last_write_at: None,
+            timer_grid,
             next_announce: now,
             next_tick: now + TICK_INTERVAL,
             next_tombstone_check: now,
@@ -382,11 +387,13 @@ impl GossipEngine {
         self.retry_broadcasts(now);
         self.handle_sync_timeout(now);
         if now >= self.next_announce {
-            self.next_announce = now + ms(self.config.announce_interval_ms);
+            self.next_announce = self
+                .timer_grid
+                .next(now, ms(self.config.announce_interval_ms));
             self.announce(now);
         }
         if now >= self.next_tick {
-            self.next_tick = now + TICK_INTERVAL;
+            self.next_tick = self.timer_grid.next(now, TICK_INTERVAL);
             self.tick(now);
         }
         if now >= self.next_sync {

@@ -1,23 +1,26 @@
 //! Forwards queries to other resolvers.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::client::EngineResolver;
 use crate::encoding::{DnsTransport, ResponseLimit, question_section};
+
+/// How long a silent resolver is skipped, in multiples of the timeout. It must be tried again, because it may know private names.
+const FALLBACK_TIMEOUTS: u32 = 5;
 
 /// The resolvers that queries are forwarded to.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     resolvers: Vec<SocketAddr>,
     timeout: Duration,
-    /// The index of the resolver that answered last, which is tried first.
-    preferred: AtomicUsize,
+    /// The index of the resolver that answered after a timeout, and until when it is tried first.
+    fallback: Mutex<(usize, Instant)>,
 }
 
 impl Upstreams {
@@ -25,7 +28,7 @@ impl Upstreams {
         Self {
             resolvers,
             timeout,
-            preferred: AtomicUsize::new(0),
+            fallback: Mutex::new((0, Instant::now())),
         }
     }
 
@@ -36,7 +39,10 @@ impl Upstreams {
     /// Forwards an encoded query and returns the encoded response. Tries the resolvers in turn. `None` if none responds.
     pub(crate) async fn query(&self, query_bytes: &[u8], limit: ResponseLimit) -> Option<Vec<u8>> {
         let mut failure = None;
-        let first = self.preferred.load(Ordering::Relaxed);
+        let mut has_timed_out = false;
+        let fallback = || self.fallback.lock().unwrap_or_else(PoisonError::into_inner);
+        let (index, expiry) = *fallback();
+        let first = if Instant::now() < expiry { index } else { 0 };
         for attempt in 0..self.resolvers.len() {
             let index = (first + attempt) % self.resolvers.len();
             let resolver = self.resolvers[index];
@@ -55,11 +61,16 @@ impl Upstreams {
                     failure.get_or_insert(response);
                 }
                 Ok(Ok(response)) => {
-                    self.preferred.store(index, Ordering::Relaxed);
+                    if has_timed_out {
+                        *fallback() = (index, Instant::now() + self.timeout * FALLBACK_TIMEOUTS);
+                    }
                     return Some(response);
                 }
                 Ok(Err(error)) => tracing::debug!(%resolver, %error, "can't query a resolver"),
-                Err(_) => tracing::debug!(%resolver, "a resolver does not respond"),
+                Err(_) => {
+                    has_timed_out = true;
+                    tracing::debug!(%resolver, "a resolver does not respond");
+                }
             }
         }
         failure

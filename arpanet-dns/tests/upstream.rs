@@ -28,7 +28,7 @@ fn code(answer: &Message) -> ResponseCode {
 }
 
 #[tokio::test]
-async fn prefers_the_resolver_that_answered_last() {
+async fn skips_a_silent_resolver_for_a_limited_time() {
     let silent = Resolver::silent().await;
     let good = Resolver::knowing(OUTSIDE).await;
     let server = server_with_upstreams(&[&silent, &good], TIMEOUT).await;
@@ -39,6 +39,11 @@ async fn prefers_the_resolver_that_answered_last() {
         assert_eq!(server.ips(NAME).await, [OUTSIDE]);
     }
     assert_eq!((silent.asked(), good.asked()), (1, 6));
+    while silent.asked() == 1 {
+        assert!(started.elapsed() < 40 * TIMEOUT, "it is never tried again");
+        assert_eq!(server.ips(NAME).await, [OUTSIDE]);
+        tokio::time::sleep(TIMEOUT / 5).await;
+    }
 }
 
 #[tokio::test]
@@ -64,7 +69,8 @@ async fn skips_failing_resolvers_but_accepts_nxdomain() {
         let good = Resolver::knowing(OUTSIDE).await;
         let server = server_with_upstreams(&[&bad, &good], Duration::from_secs(10)).await;
         assert_eq!(server.ips(NAME).await, [OUTSIDE], "{failing}");
-        assert_eq!(bad.asked(), 1);
+        server.ips(NAME).await;
+        assert_eq!(bad.asked(), 2, "an error must not affect later queries");
     }
     let denying = Resolver::failing(ResponseCode::NXDomain).await;
     let good = Resolver::knowing(OUTSIDE).await;

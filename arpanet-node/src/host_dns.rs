@@ -104,6 +104,8 @@ impl HostDns {
         if config.servers.is_empty() || config.servers.iter().any(IpAddr::is_loopback) {
             // It may read its own upstreams from the file, which would cause a loop.
             Some("the host has a local DNS server")
+        } else if config.has_unsupported_server {
+            Some("resolv.conf has a server that the agent cannot use")
         } else if config.rotates {
             Some("resolv.conf has the option rotate")
         } else {

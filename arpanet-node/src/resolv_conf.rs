@@ -27,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ResolvConf {
     /// All servers except the agent.
     pub(crate) servers: Vec<IpAddr>,
+    /// Whether the agent cannot use one of the servers, such as `fe80::1%eth0`.
+    pub(crate) has_unsupported_server: bool,
     /// Whether resolvers alternate between the servers.
     pub(crate) rotates: bool,
     search: Vec<String>,
@@ -57,9 +59,10 @@ impl ResolvConf {
         let mut config = Self::default();
         for mut words in text.lines().map(str::split_whitespace) {
             match words.next() {
-                Some("nameserver") => config
-                    .servers
-                    .extend(words.next().and_then(|ip| ip.parse::<IpAddr>().ok())),
+                Some("nameserver") => match words.next().map(str::parse) {
+                    Some(Ok(ip)) => config.servers.push(ip),
+                    _ => config.has_unsupported_server = true,
+                },
                 Some("search" | "domain") => config.search.extend(words.map(str::to_owned)),
                 Some("options") => {
                     config.rotates |= words.clone().any(|option| option == "rotate");
@@ -173,6 +176,7 @@ mod tests {
         let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\noptions edns0 ndots:2 rotate\n";
         let expected = ResolvConf {
             rotates: true,
+            has_unsupported_server: false,
             servers: ["192.168.8.1", "::1"].map(|ip| ip.parse().unwrap()).into(),
             search: vec!["lan".to_owned(), "a.b".to_owned()],
             ndots: Some(2),

@@ -21,7 +21,7 @@ use arpanet_gossip::GossipDiscovery;
 use arpanet_netlink::Namespace;
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,9 @@ const MEMBERS_PER_ROUND: usize = 16;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node sends broadcasts after its start or a change of its addresses. Later, moved members find it at its known address.
+/// Broadcasts are limited because any neighbour can relay them, and so become the path between two nodes.
+const BROADCAST_PERIOD: Duration = Duration::from_secs(120);
 /// Time limit for an address that the operator provides.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -121,6 +124,7 @@ impl PeerSearch {
 
     async fn search_continuously(self, mut watch: Watch<NodeAddr, Member>) {
         let mut members = BTreeMap::new();
+        let mut location = HostLocation::new(lan_addresses().await.unwrap_or_default());
         let mut interval = MIN_INTERVAL;
         loop {
             while let Some(change) = watch.try_next() {
@@ -142,7 +146,7 @@ impl PeerSearch {
             let missing = missing
                 .into_iter()
                 .choose_multiple(&mut rand::rng(), MEMBERS_PER_ROUND);
-            if is_minority && let Err(error) = self.broadcast(&missing).await {
+            if is_minority && let Err(error) = self.broadcast(&missing, &mut location).await {
                 tracing::debug!(%error, "could not search the local networks");
             }
             join_all(missing.iter().map(|node| self.search_history(*node))).await;
@@ -166,7 +170,8 @@ impl PeerSearch {
     }
 
     /// Uses its own socket, so that no member can make gossip or the tunnel send broadcasts.
-    async fn broadcast(&self, nodes: &[NodeAddr]) -> Result<()> {
+    async fn broadcast(&self, nodes: &[NodeAddr], location: &mut HostLocation) -> Result<()> {
+        let addresses = location.broadcast_targets(lan_addresses().await?);
         let failed = |source| {
             Error::new(ErrorKind::Unavailable, "could not open a broadcast socket")
                 .with_source(source)
@@ -175,7 +180,7 @@ impl PeerSearch {
             .await
             .map_err(failed)?;
         socket.set_broadcast(true).map_err(failed)?;
-        let addresses = broadcast_addresses().await?;
+
         for datagram in nodes
             .iter()
             .filter_map(|node| self.gossip.solicitation(*node, Some(self.port)))
@@ -231,8 +236,34 @@ impl PeerSearch {
     }
 }
 
-/// Returns the broadcast addresses of all networks that can contain other hosts.
-async fn broadcast_addresses() -> Result<Vec<Ipv4Addr>> {
+/// The addresses of this host, and when they were first seen.
+struct HostLocation {
+    addresses: Vec<Ipv4Net>,
+    since: Instant,
+}
+
+impl HostLocation {
+    fn new(addresses: Vec<Ipv4Net>) -> Self {
+        Self {
+            addresses,
+            since: Instant::now(),
+        }
+    }
+
+    /// Records the current addresses, and returns their broadcast addresses during [`BROADCAST_PERIOD`].
+    fn broadcast_targets(&mut self, addresses: Vec<Ipv4Net>) -> Vec<Ipv4Addr> {
+        if addresses != self.addresses {
+            *self = Self::new(addresses);
+        }
+        if self.since.elapsed() > BROADCAST_PERIOD {
+            return Vec::new();
+        }
+        self.addresses.iter().map(Ipv4Net::broadcast).collect()
+    }
+}
+
+/// Returns the addresses of this host in networks that can contain other hosts.
+async fn lan_addresses() -> Result<Vec<Ipv4Net>> {
     let host = Namespace::current()?.netlink()?;
     let mut links = host.links().await?;
     let local = local_links(&links);
@@ -241,7 +272,7 @@ async fn broadcast_addresses() -> Result<Vec<Ipv4Addr>> {
     Ok(addresses
         .filter(|address| links.iter().any(|link| link.name == address.link))
         .filter_map(|address| match address.address {
-            IpNet::V4(net) if net.prefix_len() < 31 => Some(net.broadcast()),
+            IpNet::V4(net) if net.prefix_len() < 31 => Some(net),
             _ => None,
         })
         .collect())
@@ -276,5 +307,21 @@ impl Subsystem for PeerSearch {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broadcasts_only_after_a_start_or_a_move() {
+        let [old, new] = ["192.168.8.2/24", "192.168.8.3/24"].map(|net| net.parse().unwrap());
+        let broadcast = [Ipv4Addr::new(192, 168, 8, 255)];
+        let mut location = HostLocation::new(vec![old]);
+        assert_eq!(location.broadcast_targets(vec![old]), broadcast);
+        location.since -= 2 * BROADCAST_PERIOD;
+        assert!(location.broadcast_targets(vec![old]).is_empty());
+        assert_eq!(location.broadcast_targets(vec![new]), broadcast);
     }
 }

@@ -56,7 +56,15 @@ fn host_table(node: NodeAddr) -> Table {
     // docker-proxy replies to any UDP source. With a forged one, a container could use it as a relay into the overlay.
     let mut forged_sources = Vec::from(OVERLAY_LINKS.map(|link| vec![InputLink(link), Accept]));
     forged_sources.push(vec![Source(SYSTEM_ADDRESSES), Discard]);
+    // With br_netfilter, Docker would redirect packets on weave's bridge before they reach the router.
+    let bridged = vec![
+        InputLink(WEAVE_BRIDGE),
+        Source(SYSTEM_ADDRESSES),
+        Destination(SYSTEM_ADDRESSES),
+        NoTrack,
+    ];
     Table::new(TABLE_NAME)
+        .chain(Hook::FilterPrerouting, RAW, vec![bridged])
         .chain(Hook::FilterInput, RAW, forged_sources)
         .chain(Hook::FilterPrerouting, DSTNAT + 10, from_overlay)
         .chain(Hook::NatOutput, DSTNAT - 10, vec![from_host])

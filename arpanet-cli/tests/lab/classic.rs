@@ -83,6 +83,10 @@ fn check_stack(lab: &TestLab) {
     assert_prompt(|| lab.reboot("node1"));
     check_containers();
 
+    lab.docker_run_idle("node1", "published", "-p 8080:80");
+    lab.docker("node1", "exec published httpd -h /etc");
+    wait_for_success(|| lab.try_arpanet2("node2", "fetch http://10.255.0.1:8080/hostname"));
+
     lab.docker_run_idle("node2", "flat", "--label arpanet.ip=10.3.0.9/8");
     for ip in ["10.254.0.1", "10.254.0.2"] {
         let fetch = |name| {
@@ -158,6 +162,24 @@ fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
     assert!(tokens().is_sorted(), "{:?}", tokens());
     lab.heal();
     lab.wait_for_addresses("node1", "late", 1);
+}
+
+#[test]
+fn no_process_outlives_its_lock() {
+    let Some(lab) = TestLab::start_with_consul(1) else {
+        return;
+    };
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    for ending in ["exit", "kill -KILL $PPID; wait"] {
+        // The worker holds a file lock while it lives.
+        let script = format!("exec 9>/run/job >/dev/null 2>&1; flock 9; sleep 600 & {ending}");
+        lab.try_run_args(
+            "node1",
+            &[BINARY, "kv", "lock", "--", "job", "sh", "-c", &script],
+        );
+        lab.run("node1", "test -e /run/job");
+        lab.run("node1", "flock --wait 20 /run/job rm /run/job");
+    }
 }
 
 #[test]

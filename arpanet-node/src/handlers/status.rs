@@ -28,7 +28,9 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let mut advice = Vec::new();
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
-        advice.extend(consul_advice(servers));
+        advice.extend(match catalog.is_stale {
+true => Some("Consul needs a majority of its servers: start those that are stopped, or see RECOVERY.md".to_owned()),
+false => consul_advice(servers), });
         if let Ok(Ok(voters)) = timeout(BACKEND_TIMEOUT, consul.voters()).await
             && voters < servers
         {

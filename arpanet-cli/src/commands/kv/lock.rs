@@ -1,7 +1,7 @@
 //! Runs a command while holding a lock.
 
 use std::io::IsTerminal;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
@@ -33,6 +33,9 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
     let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupted = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
+    // A suspended process could not react to the loss of the lock.
+    let _ignored = signal(SignalKind::from_raw(Signal::SIGTSTP as i32)).map_err(failed)?;
+    let group = ProcessGroup::new()?;
     // In its own process group, the command could not read from the terminal.
     let stdin = if std::io::stdin().is_terminal() {
         Stdio::null()
@@ -40,7 +43,7 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
         Stdio::inherit()
     };
     let mut child = Command::new(program)
-        .process_group(0)
+        .process_group(group.id().as_raw())
         .stdin(stdin)
         .args(arguments)
         .env("ARPANET2_FENCING", fencing_token.to_string())
@@ -71,14 +74,14 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
             return Ok(ExitCode::from(u8::try_from(code).unwrap_or(255)));
         }
         error = loss => {
-            terminate(&mut child).await;
+            group.terminate(&mut child).await;
             return Err(error.context(format!("the lock {key} was lost, and the command was ended")));
         }
         _ = terminated.recv() => Signal::SIGTERM,
         _ = interrupted.recv() => Signal::SIGINT,
         _ = hung_up.recv() => Signal::SIGHUP,
     };
-    terminate(&mut child).await;
+    group.terminate(&mut child).await;
     Ok(ExitCode::from(128 + signal as u8))
 }
 
@@ -86,14 +89,41 @@ fn agent_stopped() -> Error {
     Error::new(ErrorKind::Unavailable, "the agent stopped")
 }
 
-/// Ends the command and the other processes of its group.
-async fn terminate(child: &mut Child) {
-    let Some(group) = child.id().map(|pid| Pid::from_raw(pid.cast_signed())) else {
-        return;
-    };
-    // The signals fail if all processes have ended.
-    let _ = killpg(group, Signal::SIGTERM);
-    let _ = tokio::time::timeout(TERMINATION_TIMEOUT, child.wait()).await;
-    let _ = killpg(group, Signal::SIGKILL);
-    let _ = child.wait().await;
+/// A process group that is killed when it is dropped, or when this process dies.
+struct ProcessGroup {
+    /// The leader. It kills the group when its standard input is closed.
+    watchdog: std::process::Child,
+}
+
+impl ProcessGroup {
+    fn new() -> Result<Self> {
+        let watchdog = std::process::Command::new("/bin/sh")
+            .args(["-c", "trap '' HUP INT TERM; read line; kill -KILL 0"])
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .spawn()
+            .map_err(|source| {
+                Error::new(ErrorKind::Internal, "could not run /bin/sh").with_source(source)
+            })?;
+        Ok(Self { watchdog })
+    }
+
+    fn id(&self) -> Pid {
+        Pid::from_raw(self.watchdog.id().cast_signed())
+    }
+
+    /// Gives the command time to end before the group is killed.
+    async fn terminate(self, child: &mut Child) {
+        let _ = killpg(self.id(), Signal::SIGTERM);
+        let _ = tokio::time::timeout(TERMINATION_TIMEOUT, child.wait()).await;
+        drop(self);
+        let _ = child.kill().await;
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let _ = killpg(self.id(), Signal::SIGKILL);
+        let _ = self.watchdog.wait();
+    }
 }

@@ -162,7 +162,10 @@ fn is_generated(path: &str) -> bool {
 /// Rejects a program that another user could replace, or that is in a temporary directory.
 fn require_installed(program: &Path) -> Result<()> {
     let is_protected = |path: &Path| {
-        fs::metadata(path).is_ok_and(|file| file.uid() == 0 && file.mode() & 0o002 == 0)
+        fs::metadata(path).is_ok_and(|file| {
+            let foreign_write = if file.gid() == 0 { 0o002 } else { 0o022 };
+            file.uid() == 0 && file.mode() & foreign_write == 0
+        })
     };
     let Some(exposed) = program.ancestors().find(|path| !is_protected(path)) else {
         return Ok(());

@@ -1,6 +1,7 @@
 //! `arpanet2 upgrade`: replaces this program, and restarts the agent with it.
 
 use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use arpanet_client::Shutdown;
@@ -27,7 +28,7 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
             "install the new package, which also restarts the agent: apt install ./FILE.deb",
         ));
     }
-    let _lock = lock_directory(&program)?;
+    let _lock = lock_upgrades(context)?;
     let [staged, previous] =
         ["new", "previous"].map(|extension| program.with_added_extension(extension));
     let version = stage(file, &staged).inspect_err(|_| drop(remove_file(&staged)))?;
@@ -54,12 +55,18 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits for other upgrades.
-fn lock_directory(program: &Path) -> Result<File> {
-    let path = program.parent().unwrap_or(program);
-    File::open(path)
-        .and_then(|directory| directory.lock().map(|()| directory))
-        .map_err(file_error("lock", path))
+/// Waits for other upgrades. Only root can open the file, so other users cannot block them.
+fn lock_upgrades(context: &CommandContext) -> Result<File> {
+    let directory = context.paths().run_dir().to_owned();
+    arpanet_node::files::create_dir(&directory, 0o700)?;
+    let path = directory.join("upgrade.lock");
+    File::options()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(&path)
+        .and_then(|file| file.lock().map(|()| file))
+        .map_err(file_error("lock", &path))
 }
 
 /// Copies the new program, and returns its name and version.

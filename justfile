@@ -57,6 +57,16 @@ bench *ARGS:
     ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
         target/release/arpanet-bench {{ARGS}}
 
+# Measures start times, memory and the cost of events. ARGS can name other builds to compare with. Needs root.
+bench-costs *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-costs
+    target/release/arpanet-costs {{ARGS}} target/release/arpanet2
+
+# Compares the kernel's WireGuard with the agent's. Needs root and WireGuard in the kernel, or `--kernel`.
+bench-tunnels *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-tunnels
+    target/release/arpanet-tunnels {{ARGS}} target/release/arpanet2
+
 # Updates the table and the chart from docs/benchmark.json, without measuring.
 bench-redraw:
     cargo run -p arpanet-bench -- --redraw

@@ -77,8 +77,11 @@ pub(crate) struct Index {
 
 impl Index {
     /// Replaces the networks of this host's containers.
-    pub(crate) fn set_client_networks(&mut self, clients: HashMap<Ipv4Addr, Vec<AppNet>>) {
-        self.client_networks = clients;
+    pub(crate) fn set_client_networks(&mut self, client: Ipv4Addr, networks: Option<Vec<AppNet>>) {
+        match networks {
+            Some(networks) => self.client_networks.insert(client, networks),
+            None => self.client_networks.remove(&client),
+        };
     }
 
     /// Applies a change of instances.

@@ -1,6 +1,5 @@
 //! The DNS server: keeps an index of discovery's data, and serves sockets.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -185,12 +184,12 @@ impl DnsServer {
         index.unwrap_or_else(PoisonError::into_inner).search_list = search_list;
     }
 
-    /// Sets the networks of this host's containers, by each address of a container. Replaces earlier ones. Other containers are
-    /// assumed to be only in the network that contains their address.
-    pub fn set_client_networks(&self, networks: HashMap<Ipv4Addr, Vec<AppNet>>) {
+    /// Sets or removes the networks of the local container with this address. Without them, a container is assumed to be only in
+    /// the network that contains its address.
+    pub fn set_client_networks(&self, client: Ipv4Addr, networks: Option<Vec<AppNet>>) {
         let index = self.handler.index().write();
         let mut index = index.unwrap_or_else(PoisonError::into_inner);
-        index.set_client_networks(networks);
+        index.set_client_networks(client, networks);
     }
 
     /// Resolves a name of the domain in all networks, such as `web`, `node1`, `v2.web` or `web.service.consul`. Returns no

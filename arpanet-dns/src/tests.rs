@@ -66,12 +66,12 @@ fn resolves_container_names_only_in_their_networks() {
 
     // A container in both networks, which uses its address in the other one.
     let both = ["10.1.0.0/16", "10.2.0.0/16"].map(|net| net.parse().unwrap());
-    let clients = [("10.1.0.99".parse().unwrap(), both.to_vec())].into();
+
     handler
         .index()
         .write()
         .unwrap()
-        .set_client_networks(clients);
+        .set_client_networks("10.1.0.99".parse().unwrap(), Some(both.to_vec()));
     let answer = query_from(&handler, "db.", RecordType::A, "10.1.0.99");
     assert_eq!(ips(&answer), db);
 }

@@ -1,7 +1,7 @@
 //! Provides the DNS server with the networks of each container. A container in several networks can resolve the names of all of
 //! them, from any of its addresses.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -11,8 +11,6 @@ use arpanet_core::{Cluster, ContainerName, Runtime};
 use arpanet_dns::DnsServer;
 
 use crate::sandbox_dns::{InspectedClient, SandboxDns};
-
-type Containers = BTreeMap<ContainerName, Container>;
 
 /// Updates the DNS server until the runtime ends the watch.
 pub(crate) async fn update_clients(
@@ -27,51 +25,85 @@ pub(crate) async fn update_clients(
             return;
         }
     };
-    let mut containers = Containers::new();
+    let mut table = ClientTable::default();
     while let Some(change) = watch.next().await {
-        match change {
-            Change::Snapshot(snapshot) => containers = snapshot,
-            Change::Upsert(name, container) => {
-                containers.insert(name, container);
-            }
-            Change::Removed(name) => {
-                containers.remove(&name);
-            }
-            _ => continue,
+        for ip in table.apply(change) {
+            let client = table.client(ip);
+            server.set_client_networks(ip, client.map(|client| client.networks.clone()));
+            sandboxes.set_inspected(ip, client.cloned());
         }
-        let clients = clients_by_address(&containers);
-        server.set_client_networks(
-            clients
-                .iter()
-                .map(|(ip, client)| (*ip, client.networks.clone()))
-                .collect(),
-        );
-        sandboxes.set_inspected(clients);
     }
 }
 
-/// Maps the addresses of running containers to their settings. Omits addresses that several containers claim,
-/// because only one of them has it.
-fn clients_by_address(containers: &Containers) -> HashMap<Ipv4Addr, InspectedClient> {
-    let mut clients = HashMap::new();
-    let mut disputed = BTreeSet::new();
-    let is_running = |container: &&Container| {
-        container.namespace.is_some() && !matches!(container.state, ContainerState::Exited { .. })
-    };
-    for container in containers.values().filter(is_running) {
+/// The running containers, by name and by address.
+#[derive(Debug, Default)]
+struct ClientTable {
+    addresses: HashMap<ContainerName, Vec<Ipv4Addr>>,
+    clients: HashMap<Ipv4Addr, Vec<(ContainerName, InspectedClient)>>,
+}
+
+impl ClientTable {
+    /// Returns `None` for an address that several containers claim, because only one of them has it.
+    fn client(&self, ip: Ipv4Addr) -> Option<&InspectedClient> {
+        match self.clients.get(&ip)?.as_slice() {
+            [(_, client)] => Some(client),
+            _ => None,
+        }
+    }
+
+    /// Applies a change, and returns the addresses that it affects.
+    fn apply(&mut self, change: Change<ContainerName, Container>) -> Vec<Ipv4Addr> {
+        match change {
+            Change::Snapshot(containers) => {
+                let previous = std::mem::take(self).clients.into_keys();
+                previous
+                    .chain(
+                        containers
+                            .values()
+                            .flat_map(|container| self.insert(container)),
+                    )
+                    .collect()
+            }
+            Change::Upsert(name, container) => {
+                [self.remove(&name), self.insert(&container)].concat()
+            }
+            Change::Removed(name) => self.remove(&name),
+            _ => Vec::new(),
+        }
+    }
+
+    fn insert(&mut self, container: &Container) -> Vec<Ipv4Addr> {
+        if container.namespace.is_none() || matches!(container.state, ContainerState::Exited { .. })
+        {
+            return Vec::new();
+        }
         let addresses = Cluster::container_addresses(container);
         let client = InspectedClient {
             networks: addresses.iter().filter_map(|addr| addr.net()).collect(),
             needs_engine_dns: container.needs_engine_dns,
         };
-        for ip in addresses.iter().map(|addr| addr.ip()) {
-            if clients.insert(ip, client.clone()).is_some() {
-                disputed.insert(ip);
+        let ips: Vec<Ipv4Addr> = addresses.iter().map(|addr| addr.ip()).collect();
+        for ip in &ips {
+            self.clients
+                .entry(*ip)
+                .or_default()
+                .push((container.name.clone(), client.clone()));
+        }
+        self.addresses.insert(container.name.clone(), ips.clone());
+        ips
+    }
+
+    fn remove(&mut self, name: &ContainerName) -> Vec<Ipv4Addr> {
+        let ips = self.addresses.remove(name).unwrap_or_default();
+        for ip in &ips {
+            let clients = self.clients.entry(*ip).or_default();
+            clients.retain(|(other, _)| other != name);
+            if clients.is_empty() {
+                self.clients.remove(ip);
             }
         }
+        ips
     }
-    clients.retain(|ip, _| !disputed.contains(ip));
-    clients
 }
 
 #[cfg(test)]
@@ -102,10 +134,18 @@ mod tests {
         let created = created.state(ContainerState::Created).namespace(None);
         let first = container("first", &["10.1.0.7/16"]);
         let second = container("second", &["10.1.0.7/16", "10.3.0.7/16"]);
-        let table = clients_by_address(&[both, (name, created), first, second].into());
-        let mut addresses: Vec<String> = table.keys().map(ToString::to_string).collect();
-        addresses.sort();
-        assert_eq!(addresses, ["10.1.0.5", "10.2.0.5", "10.3.0.7"]);
-        assert_eq!(table[&"10.1.0.5".parse().unwrap()].networks.len(), 2);
+        let mut table = ClientTable::default();
+        table.apply(Change::Snapshot(
+            [both, (name, created), first, second].into(),
+        ));
+        let network_counts = |table: &ClientTable| {
+            ["10.1.0.5", "10.1.0.6", "10.1.0.7", "10.3.0.7"]
+                .map(|ip| Some(table.client(ip.parse().unwrap())?.networks.len()))
+        };
+        assert_eq!(network_counts(&table), [Some(2), None, None, Some(2)]);
+
+        let changed = table.apply(Change::Removed("second".parse().unwrap()));
+        assert_eq!(changed.len(), 2);
+        assert_eq!(network_counts(&table), [Some(2), None, Some(1), None]);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs::Metadata;
 use std::net::IpAddr;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -86,6 +87,12 @@ pub fn find_in_path(name: &str) -> Option<PathBuf> {
 /// # Errors
 /// [`ErrorKind::Conflict`], with the name of the process.
 pub(crate) fn require_free_port(transport: TransportProtocol, port: u16) -> Result<()> {
+    // A test is faster than the kernel's list of TCP sockets, which takes milliseconds.
+    if transport == TransportProtocol::Tcp
+        && TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok()
+    {
+        return Ok(());
+    }
     match process_using_port(transport, port) {
         None => Ok(()),
         Some(process) => {

@@ -30,6 +30,7 @@ mod overlay;
 pub mod paths;
 mod peer_search;
 mod port_forward;
+mod program_pages;
 mod published_ports;
 mod resolv_conf;
 mod run;

@@ -66,6 +66,7 @@ pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHand
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service.clone());
             connections.push_front(AbortOnDropHandle::new(tokio::spawn(connection)));
+            connections.retain(|task| !task.is_finished());
             connections.truncate(MAX_CONNECTIONS);
         }
     })))

@@ -101,11 +101,15 @@ impl SandboxDns {
         }
     }
 
-    /// Replaces the settings of all running containers, by each address of a container.
-    pub(crate) fn set_inspected(&self, inspected: HashMap<Ipv4Addr, InspectedClient>) {
+    /// Sets or removes the settings of the running container with this address.
+    pub(crate) fn set_inspected(&self, ip: Ipv4Addr, client: Option<InspectedClient>) {
         let mut state = self.state.lock();
-        state.inspected = inspected;
-        for sandbox in state.sandboxes.values() {
+        match client {
+            Some(client) => state.inspected.insert(ip, client),
+            None => state.inspected.remove(&ip),
+        };
+        let has_address = |sandbox: &&Sandbox| sandbox.addresses.iter().any(|addr| addr.ip() == ip);
+        for sandbox in state.sandboxes.values().filter(has_address) {
             sandbox
                 .client
                 .send_replace(state.client(&sandbox.addresses));

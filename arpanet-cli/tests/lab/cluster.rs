@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
-use crate::test_lab::{BINARY, TestLab, wait_for, wait_for_eq, wait_for_within};
+use crate::test_lab::{BINARY, SEED, TestLab, wait_for, wait_for_eq, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -181,4 +181,32 @@ fn names_do_not_flap_while_a_host_cannot_send() {
     }
     lab.run("node3", "iptables -F OUTPUT");
     wait_for_eq([3, 3, 3], counts);
+}
+
+#[test]
+fn joins_with_another_address_directly_after_a_reset() {
+    let Some(lab) = TestLab::start(3) else {
+        return;
+    };
+    lab.create_cluster();
+    for node in ["0.7", "0.8"] {
+        lab.arpanet2("node2", "reset --yes");
+        lab.arpanet2("node2", &format!("server {node} Apples 0.1 {SEED}"));
+        lab.wait_for_ping("node3", &format!("10.255.{node}"));
+    }
+}
+
+#[test]
+fn boot_detects_the_cluster_of_a_host_that_lost_its_state() {
+    let Some(lab) = TestLab::start(2) else {
+        return;
+    };
+    lab.create_cluster();
+    let expect_conflict = || lab.expect_error("node1", "boot 0.1 Apples", 1, &["--replace"]);
+    lab.kill_agent("node1");
+    lab.arpanet2("node1", "reset --yes");
+    expect_conflict();
+    lab.power_off("node1");
+    lab.power_on("node1");
+    expect_conflict();
 }

@@ -62,8 +62,7 @@ impl Cluster {
         {
             let mut applied = node.applied.lock().await;
             let previous = node.view().registrations.remove(id);
-            // The instance may belong to a container.
-            applied.containers_current &= previous.is_some();
+            applied.containers_current &= !applied.is_container_instance(id);
             if let Err(error) = node.discovery.deregister(id).await {
                 node.view()
                     .registrations

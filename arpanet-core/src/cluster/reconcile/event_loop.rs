@@ -17,7 +17,7 @@ use crate::watch::{Change, Watch};
 use crate::{ContainerName, Error, NodeAddr, Result};
 
 /// Interval between attempts after a failure.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time that startup first waits for the list of containers.
 ///

@@ -87,6 +87,10 @@ impl ResolverUpdater {
             let Some(target) = self.target() else { return };
             let router = matches!(target, ResolverTarget::Router(..)).then(|| self.router.clone());
             let result = set_resolver(&*self.runtime, &self.name, router).await;
+            if result.is_err() {
+                // The reconciler starts the next attempt as soon as it sees the error.
+                tokio::time::sleep(super::event_loop::RETRY_INTERVAL).await;
+            }
             let mut entries = self.resolvers.entries();
             let Some(entry) = entries.get_mut(&self.name) else {
                 return;

@@ -127,6 +127,14 @@ impl NodeInner {
     }
 }
 
+impl AppliedState {
+    pub(crate) fn is_container_instance(&self, id: &InstanceId) -> bool {
+        self.footprints
+            .values()
+            .any(|footprint| footprint.instances.contains(id))
+    }
+}
+
 /// The addresses and instances that a container had at its last reconciliation.
 #[derive(Debug, Default)]
 pub(super) struct ContainerFootprint {

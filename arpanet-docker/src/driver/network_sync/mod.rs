@@ -17,6 +17,7 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_util::state_format;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -209,6 +210,10 @@ async fn run(context: Arc<SyncContext>, mut watch: Watch<(NodeAddr, RecordKey), 
             () = context.wake.notified() => interval = MIN_RETRY_INTERVAL,
             () = sleep(interval) => {}
         }
+        // Each node publishes each network, so changes arrive in bursts.
+        while let Some(Some(change)) = watch.next().now_or_never() {
+            apply_change(&mut records, change);
+        }
     }
 }
 
@@ -240,10 +245,13 @@ impl SyncContext {
         let is_complete = self.adopt_engine_networks(&existing).await?;
         self.publish_revisions().await?;
         let revisions = self.revisions.get();
+        let by_net: BTreeMap<_, _> = existing
+            .iter()
+            .map(|network| (network.net, network))
+            .collect();
         let mut results = Vec::new();
         for (net, revision) in &*revisions {
-            let on_engine = existing.iter().find(|existing| existing.net == *net);
-            match (&revision.spec, on_engine) {
+            match (&revision.spec, by_net.get(net)) {
                 (Some(spec), None) if existing.iter().any(|other| other.spec.name == spec.name) => {
                     let message = format!(
                         "cannot create the network {} for {net}: this engine has that name for another subnet",
@@ -265,7 +273,7 @@ impl SyncContext {
             revisions
                 .get(net)
                 .is_some_and(|revision| revision.replaces(&retained.name))
-                && existing.iter().any(|network| network.net == *net)
+                && by_net.contains_key(net)
         });
         self.publish_revisions().await?;
         results.into_iter().collect::<Result<()>>()?;
@@ -372,15 +380,15 @@ impl SyncContext {
         });
         adopted.await?;
         let driver_networks = self.driver().map(|driver| driver.networks());
-        let is_listed = |net: &AppNet| existing.iter().any(|network| network.net == *net);
+        let listed: BTreeSet<AppNet> = existing.iter().map(|network| network.net).collect();
         let missing = driver_networks
             .into_iter()
             .flatten()
-            .filter(|net| !is_listed(net));
+            .filter(|net| !listed.contains(net));
         let missing: BTreeSet<AppNet> = missing.collect();
         let mut state = self.engine_state();
         state.pending.retain(|net, since| {
-            let is_adopted = pending.contains(net) && is_listed(net);
+            let is_adopted = pending.contains(net) && listed.contains(net);
             !is_adopted && since.elapsed() < CREATION_TIMEOUT
         });
         state.missing.retain(|net, _| missing.contains(net));

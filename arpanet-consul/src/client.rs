@@ -249,11 +249,7 @@ impl ConsulClient {
 
     pub(crate) async fn delete_key(&self, key: &str) -> Result<()> {
         let path = key_path(key);
-        self.http
-            .request(Method::DELETE, &path)
-            .retry()
-            .send()
-            .await
+        self.http.request(Method::DELETE, &path).send().await
     }
 
     // === sessions ===

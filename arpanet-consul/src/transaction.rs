@@ -42,11 +42,7 @@ impl ConsulClient {
     /// Runs an operation on one key.
     pub(crate) async fn transact(&self, operation: Value) -> Result<TransactionOutcome> {
         let request = self.http.put("/v1/txn").json(json!([{ "KV": operation }]));
-        let mut request = request.accept(StatusCode::CONFLICT);
-        // A repeated conditional operation would conflict with its first attempt.
-        if operation["Verb"] == "set" {
-            request = request.retry();
-        }
+        let request = request.accept(StatusCode::CONFLICT);
         let response: TransactionResponse = request.fetch().await?.value;
         if let Some(committed) = response.results.into_iter().flatten().next() {
             return Ok(TransactionOutcome::Committed(committed.kv));

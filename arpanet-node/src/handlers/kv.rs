@@ -66,12 +66,18 @@ async fn read(
     Ok(([(REVISION_HEADER, revision)], entry.value).into_response())
 }
 
+/// Waits for the end of an election with a read. Writes are never retried, because a repeated one could overwrite a later one.
+async fn wait_for_leader(store: &dyn KeyValue, key: &Key) -> Result<()> {
+    store.get(key).await.map(drop)
+}
+
 async fn write(
     State(cluster): State<Cluster>,
     Query(query): Query<KeyQuery>,
     value: Bytes,
 ) -> ApiResult<u64> {
     let (store, key) = (store(&cluster)?, query.key.parse()?);
+    wait_for_leader(&**store, &key).await?;
     let revision = match query.expect {
         None => store.put(&key, value).await?,
         Some(expected) => {
@@ -83,8 +89,9 @@ async fn write(
 }
 
 async fn remove(State(cluster): State<Cluster>, Query(query): Query<KeyQuery>) -> ApiResult<()> {
-    store(&cluster)?.delete(&query.key.parse()?).await?;
-    Ok(Json(()))
+    let (store, key) = (store(&cluster)?, query.key.parse()?);
+    wait_for_leader(&**store, &key).await?;
+    Ok(Json(store.delete(&key).await?))
 }
 
 async fn watch(

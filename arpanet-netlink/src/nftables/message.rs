@@ -243,7 +243,7 @@ pub(super) fn replace_table(table: &Table, is_owned: bool) -> Vec<u8> {
     // `NFTA_TABLE_FLAGS`
     let body = in_table(table).number(2, if is_owned { NFT_TABLE_F_OWNER } else { 0 });
     transaction.command(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, &body);
-    for chain in &table.chains {
+    for (index, chain) in table.chains.iter().enumerate() {
         let (kind, hook_name, hook) = match chain.hook {
             Hook::FilterPrerouting => ("filter", "prerouting", libc::NF_INET_PRE_ROUTING),
             Hook::FilterInput => ("filter", "input", libc::NF_INET_LOCAL_IN),
@@ -252,7 +252,7 @@ pub(super) fn replace_table(table: &Table, is_owned: bool) -> Vec<u8> {
             Hook::NatOutput => ("nat", "output", libc::NF_INET_LOCAL_OUT),
             Hook::NatPostrouting => ("nat", "postrouting", libc::NF_INET_POST_ROUTING),
         };
-        let name = format!("{kind}-{hook_name}");
+        let name = format!("{kind}-{hook_name}-{index}");
         // `NFTA_HOOK_{HOOKNUM,PRIORITY}`, and `NFTA_CHAIN_{NAME,HOOK,TYPE}`
         let hook = attributes().number(1, hook).number(2, chain.priority);
         let body = in_table(table)

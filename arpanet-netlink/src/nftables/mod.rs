@@ -96,7 +96,7 @@ impl Table {
         }
     }
 
-    /// Adds the chain for a hook. Chains with a lower priority run first.
+    /// Adds a chain to a hook. Chains with a lower priority run first.
     #[must_use]
     pub fn chain(mut self, hook: Hook, priority: i32, rules: Vec<Vec<Statement>>) -> Self {
         self.chains.push(Chain {

@@ -61,7 +61,13 @@ fn send_ethtool_request(link: &str) -> io::Result<()> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     // SAFETY: the request is a whole `ifreq`, whose data points to a whole `ethtool_value` that this command reads and writes
     // (ethtool_set_value in net/ethtool/ioctl.c). Both outlive the call.
-    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) };
+    let result = unsafe {
+        libc::ioctl(
+            socket.as_raw_fd(),
+            libc::SIOCETHTOOL as libc::Ioctl,
+            &raw mut request,
+        )
+    };
     if result == 0 {
         return Ok(());
     }

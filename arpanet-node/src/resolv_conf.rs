@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn parses_only_valid_lines() {
-        let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver x\noptions edns0 ndots:2 rotate\n";
+        let text = "# nameserver 1.1.1.1\nsearch lan a.b\nnameserver 192.168.8.1\n nameserver ::1 \nnameserver fe80::1%eth0\noptions edns0 ndots:2 rotate\n";
         let expected = ResolvConf {
             rotates: true,
-            has_unsupported_server: false,
+            has_unsupported_server: true,
             servers: ["192.168.8.1", "::1"].map(|ip| ip.parse().unwrap()).into(),
             search: vec!["lan".to_owned(), "a.b".to_owned()],
             ndots: Some(2),

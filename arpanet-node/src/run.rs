@@ -198,7 +198,9 @@ async fn serve_until_shutdown(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let cluster = parts.cluster.clone();
-    if let Err(error) = std::fs::write(config.paths().started_marker(), "") {
+    if let Err(error) =
+        arpanet_util::file::replace_file(&config.paths().started_marker(), b"", 0o600)
+    {
         tracing::warn!(%error, "could not record the start of the node");
     }
     let docker_networks = parts.docker_networks.clone();

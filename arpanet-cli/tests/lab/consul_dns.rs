@@ -40,7 +40,7 @@ fn consul_resolves_services_and_its_own_names() {
             assert_eq!(lab.resolve(host, name), ["10.255.0.14"], "{host}: {name}");
         }
     }
-    assert!(lab.resolve("node3", "consul.service.consul").is_empty());
+    lab.wait_for_addresses("node3", "consul.service.consul", 2);
 
     lab.arpanet2("node2", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     for name in ["web", "web.service.consul"] {

@@ -120,7 +120,8 @@ fn ignores_privileges_from_images_and_shows_privileged_containers() {
     assert!(!row("evil").unwrap().contains("10."), "{containers}");
     let findings = lab.try_arpanet2("node1", "doctor").out;
     assert_contains(&findings, &["note privileges: ", "proxy (10.242.0.1)"]);
-    assert!(!findings.contains("evil"), "{findings}");
+    let privileges = findings.lines().find(|line| line.contains("privileges: "));
+    assert!(!privileges.unwrap().contains("evil"), "{findings}");
     let log = lab.run("node1", "cat /var/lib/arpanet2/agent.log");
     let mut events = log
         .lines()

@@ -2,11 +2,11 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::process::ProcessIdentity;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::files::{create_dir, file_error};
@@ -20,22 +20,11 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The number of a second file descriptor of the lock. When a process ends, the kernel closes its descriptors in ascending order.
-/// With a high number, the lock is released after all other resources of the agent. The usual limit is 1,024.
-const LAST_DESCRIPTOR: i32 = 1000;
-
 /// Dropping it releases the lock.
 #[derive(Debug)]
 pub struct AgentLock {
     #[expect(dead_code, reason = "holds the lock")]
     lock: Flock<File>,
-    #[expect(dead_code, reason = "delays the release until the process has ended")]
-    last_descriptor: Option<OwnedFd>,
-}
-
-/// Grows the table of file descriptors for [`acquire`]. That takes milliseconds as soon as the process has a second thread.
-pub fn prepare() {
-    let _ = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), LAST_DESCRIPTOR);
 }
 
 fn open(paths: &Paths) -> Result<File> {
@@ -50,7 +39,7 @@ fn open(paths: &Paths) -> Result<File> {
         .map_err(file_error("open", &paths.lock_file()))
 }
 
-/// Acquires the lock. Blocks while a killed agent is exiting.
+/// Acquires the lock. Blocks for at most 10 s while the previous agent is exiting, so that its ports and links are free afterwards.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if an agent is running, with its process id.
@@ -61,20 +50,20 @@ pub fn acquire(paths: &Paths) -> Result<AgentLock> {
             // A failed start has removed the file in between, so other processes would lock another one.
             Ok(lock) if !is_current_file(&lock, paths) => {}
             Ok(mut lock) => {
-                // Only for the error message below.
+                // The kernel can release the lock of an exiting process before its sockets.
+                let previous = read_pid(&mut lock);
+                while is_exiting(&previous)
+                    && !has_exited(&previous)
+                    && started_at.elapsed() < KILL_TIMEOUT
+                {
+                    std::thread::sleep(KILL_POLL_INTERVAL);
+                }
                 let _ = lock.set_len(0).and_then(|()| lock.rewind());
                 let _ = write!(lock, "{}", std::process::id());
-                // Fails if the limit for descriptors is low. Then, the lock may be released a moment too early.
-                let last_descriptor = rustix::io::fcntl_dupfd_cloexec(&*lock, LAST_DESCRIPTOR).ok();
-                return Ok(AgentLock {
-                    lock,
-                    last_descriptor,
-                });
+                return Ok(AgentLock { lock });
             }
             Err((mut file, nix::Error::EWOULDBLOCK)) => {
-                let mut pid = String::new();
-                let _ = file.read_to_string(&mut pid);
-                let pid = pid.trim();
+                let pid = &read_pid(&mut file);
                 // Checked twice: between receiving the signal and exiting, a killed process looks like a running one.
                 let was_exiting = is_exiting(pid);
                 std::thread::sleep(KILL_POLL_INTERVAL);
@@ -91,6 +80,19 @@ pub fn acquire(paths: &Paths) -> Result<AgentLock> {
             }
         }
     }
+}
+
+/// Returns the id of the last process that acquired the lock. It is empty if there was none.
+fn read_pid(file: &mut File) -> String {
+    let mut pid = String::new();
+    let _ = file.read_to_string(&mut pid);
+    pid.trim().to_owned()
+}
+
+/// Whether all threads of a process have exited, and have closed their files.
+fn has_exited(pid: &str) -> bool {
+    let process = pid.parse().ok().and_then(ProcessIdentity::from_pid);
+    process.is_none()
 }
 
 /// Whether a process has ended, was killed, or is exiting (see `stat` and `status` in proc(5)).
@@ -152,6 +154,21 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn waits_for_an_exiting_agent_that_has_released_the_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::new(directory.path().into(), directory.path().into());
+        for _ in 0..20 {
+            let mut agent = Command::new("sleep").arg("60").spawn().unwrap();
+            std::fs::write(paths.lock_file(), agent.id().to_string()).unwrap();
+            agent.kill().unwrap();
+            let _lock = acquire(&paths).unwrap();
+            let status = agent.try_wait().unwrap();
+            agent.wait().unwrap();
+            assert!(status.is_some());
+        }
+    }
 
     #[test]
     fn detects_killed_processes() {

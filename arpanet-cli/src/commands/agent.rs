@@ -24,7 +24,6 @@ use crate::output::print_message;
 const MAX_QUEUED_LINES: usize = 4_096;
 
 pub(crate) fn run(context: &CommandContext, foreground: bool) -> Result<ExitCode> {
-    arpanet_node::agent_lock::prepare();
     let _log_guard = start_logging(context, foreground);
     if foreground {
         let request = StartRequest::read(&mut std::io::stdin().lock())?;

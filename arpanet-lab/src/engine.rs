@@ -15,7 +15,9 @@ use crate::process::{self, StopMode};
 use crate::switch;
 
 /// Sets up the namespaces of the engine. While the script waits, it also reaps processes.
-const INIT_SCRIPT: &str = "ip link set lo up && mount -t tmpfs -o mode=755 tmpfs /run && echo ready && sleep infinity; exit 1";
+/// Podman writes to `/var/lib` whatever its data directory is, and simulated hosts of other tests would see these files.
+const INIT_SCRIPT: &str = "ip link set lo up && mount -t tmpfs -o mode=755 tmpfs /run && mount -t tmpfs -o mode=755 tmpfs /var/lib \
+    && echo ready && sleep infinity; exit 1";
 
 /// Which engine is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

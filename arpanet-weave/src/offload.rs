@@ -45,7 +45,7 @@ fn send_ethtool_request(link: &str) -> io::Result<()> {
     let mut name = [0; libc::IFNAMSIZ];
     // The last byte stays 0 and terminates the name.
     for (to, from) in name.iter_mut().take(libc::IFNAMSIZ - 1).zip(link.bytes()) {
-        *to = from.cast_signed();
+        *to = libc::c_char::from_ne_bytes([from]);
     }
     let mut value = EthtoolValue {
         command: SET_TRANSMIT_CHECKSUMS,

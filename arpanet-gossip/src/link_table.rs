@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 use crate::link::{LinkKey, LinkToken, MAC_LENGTH, NodeId, diffie_hellman};
 use crate::replay::ReplayWindow;
 
-/// Unanswered tokens of one peer. The oldest is dropped first.
+/// Unanswered tokens of one peer. The oldest one for an unknown address is dropped first.
 const MAX_PENDING_TOKENS: usize = 8;
 /// Peers that are not in the roster. The one with the longest silence is dropped first.
 const MAX_NON_MEMBERS: usize = 64;
@@ -126,6 +126,8 @@ struct PendingToken {
     token: LinkToken,
     key: LinkKey,
     sent_to: SocketAddr,
+    /// Whether the peer was already expected at `sent_to`. Anybody can cause tokens for other addresses by a replay.
+    is_known_address: bool,
     created_at: Duration,
     /// The link over which a `Welcome` with this token is sent; `None` for a `Hello`.
     reply_link: Option<OutboundLink>,
@@ -233,6 +235,7 @@ impl LinkTable {
             token: random_token,
             key,
             sent_to: at,
+            is_known_address: false,
             created_at: now,
             reply_link: None,
         });
@@ -273,6 +276,7 @@ impl LinkTable {
                 token: random_token,
                 key,
                 sent_to: from,
+                is_known_address: false,
                 created_at: now,
                 reply_link: Some(outbound),
             });
@@ -284,6 +288,14 @@ impl LinkTable {
         let content = content(pending.token);
         let header = pending.reply_link.as_mut()?.next_header(&content);
         Some((header, content))
+    }
+
+    /// Protects the unanswered tokens for an address of a peer from eviction by tokens for unknown addresses.
+    pub(crate) fn protect_tokens(&mut self, peer_id: &NodeId, at: SocketAddr) {
+        let peer = self.peers.get_mut(&peer_id.into());
+        for pending in peer.into_iter().flat_map(|peer| &mut peer.pending_tokens) {
+            pending.is_known_address |= pending.sent_to == at;
+        }
     }
 
     /// Checks the counter and the MAC of a decrypted datagram.
@@ -506,7 +518,9 @@ impl PeerLinks {
 
     fn add_token(&mut self, pending: PendingToken) {
         if self.pending_tokens.len() >= MAX_PENDING_TOKENS {
-            self.pending_tokens.remove(0);
+            let mut tokens = self.pending_tokens.iter();
+            let evicted = tokens.position(|token| !token.is_known_address);
+            self.pending_tokens.remove(evicted.unwrap_or(0));
         }
         self.pending_tokens.push(pending);
     }

@@ -106,6 +106,7 @@ impl GossipEngine {
             .links
             .create_hello_token(to, at, self.clock, random_token)
         {
+            self.protect_tokens_if_known(to, at);
             let public_key = *self.public_key.as_bytes();
             let hello = encode(&Packet::Hello { public_key, token });
             let datagram = self.seal(to, &LinkHeader::UNLINKED, &hello, previous_key);
@@ -129,9 +130,16 @@ impl GossipEngine {
         let Some((header, content)) = answer else {
             return false;
         };
+        self.protect_tokens_if_known(peer_id, at);
         let datagram = self.seal(peer_id, &header, &content, previous_key);
         self.transmit(at, datagram, TrafficKind::Other);
         true
+    }
+
+    fn protect_tokens_if_known(&mut self, peer_id: &NodeId, at: SocketAddr) {
+        if self.candidate_addresses(peer_id.node).contains(&at) {
+            self.links.protect_tokens(peer_id, at);
+        }
     }
 
     /// Encrypts a datagram. `previous_key` is set if the peer has no newer key. Returns `None` if that key is too old.

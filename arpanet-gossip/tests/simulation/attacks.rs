@@ -153,6 +153,28 @@ fn replayed_datagrams_change_nothing() {
     }
 }
 
+#[test]
+fn links_despite_a_flood_of_recorded_solicitations() {
+    let mut world = GossipWorld::with_joined(5, 2);
+    world.run_until(secs(2), "located", GossipWorld::all_located);
+    let recorded = [(1, 2), (2, 1)].map(|(from, to)| {
+        let datagram = world.call(from, |engine, _| engine.solicitation(addr(to), None));
+        (endpoint(to), datagram.unwrap())
+    });
+    world.kill(1);
+    world.run(secs(4));
+    world.restart(1);
+    let mut attacker = endpoint(ATTACKER);
+    for port in 1..=10_000 {
+        attacker.set_port(port);
+        for (to, datagram) in &recorded {
+            world.inject(attacker, *to, datagram.clone());
+        }
+        world.run(std::time::Duration::from_micros(20));
+    }
+    assert!(world.all_alive());
+}
+
 /// The attacker forwards datagrams immediately and drops the originals.
 #[test]
 fn forwarded_datagrams_change_no_endpoint() {

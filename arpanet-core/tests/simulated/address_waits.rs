@@ -48,3 +48,17 @@ async fn concurrent_calls_request_more_when_a_grant_is_used_up() {
         result.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn assigns_addresses_of_unused_networks_after_the_boot_node_is_removed() {
+    let (world, [_owner, server, client]) = three_nodes().await;
+    world.power_off("0.1");
+    world.settle().await;
+    server
+        .discovery()
+        .remove_member("0.1".parse().unwrap())
+        .await
+        .unwrap();
+    client.run(&web_in("w1", "10.77.0.0/16")).await.unwrap();
+    server.run(&web_in("w2", "10.240.9.0/24")).await.unwrap();
+}

@@ -53,6 +53,8 @@ struct AddressDemand {
     last_request: Option<Instant>,
     /// Members that had no free address.
     declined_by: BTreeSet<NodeAddr>,
+    /// Whether the last request only made a member reclaim addresses. That member can grant them later.
+    awaits_reclaim: bool,
 }
 
 /// State of the address assignment and of range transfers.
@@ -88,6 +90,7 @@ impl AllocatorState {
             last_needed: now,
             last_request: None,
             declined_by: BTreeSet::new(),
+            awaits_reclaim: false,
         });
         demand.last_needed = now;
         demand.created
@@ -252,6 +255,7 @@ impl NodeView {
             if let Some(grant) = records.grant_to(node, local.node)
                 && let Some(net) = ranges.accept_grant(local, node, grant)
                 && let Some(demand) = self.allocator.demands.get_mut(&net)
+                && !demand.awaits_reclaim
             {
                 demand.declined_by.insert(node);
                 demand.last_request = None;
@@ -273,6 +277,9 @@ impl NodeView {
             let request = requests.and_then(|requests| requests.open.get(&local.node));
             if let Some(request) = request.filter(|request| request.generation == local.generation)
             {
+                self.allocator
+                    .unchecked_blocks
+                    .insert(block_of(request.net));
                 let in_use = self.addresses_in_use(request.net);
                 let ranges = &mut self.ipam.ranges;
                 ranges.answer_request(local, receiver, request, &in_use);
@@ -396,20 +403,41 @@ impl NodeView {
             {
                 continue;
             }
-            if let Some(owner) = self.choose_granting_node(
-                local.node,
-                *net,
-                &self.addresses_in_use(*net),
-                &demand.declined_by,
-            ) {
-                let share = self.share_size(local.node, *net);
-                self.ipam.ranges.request(owner, *net, share);
-                demand.last_request = Some(Instant::now());
+            let in_use = self.addresses_in_use(*net);
+            let granting =
+                self.choose_granting_node(local.node, *net, &in_use, &demand.declined_by);
+            let Some(owner) = granting.or_else(|| self.reclaiming_node(local.node, *net, &in_use))
+            else {
+                continue;
+            };
+            if owner == local {
+                self.allocator.unchecked_blocks.insert(block_of(*net));
+                continue;
             }
+            let share = self.share_size(local.node, *net);
+            self.ipam.ranges.request(owner, *net, share);
+            demand.last_request = Some(Instant::now());
+            demand.awaits_reclaim = granting.is_none();
         }
         // Any change can help while a demand is open.
         self.allocator.needs_update |= !demands.is_empty();
         self.allocator.demands = demands;
+    }
+
+    /// Returns the member that reclaims addresses, if a network has free ones without an owner.
+    ///
+    /// That member needs a request, because no record names the unused networks of a removed boot node.
+    fn reclaiming_node(
+        &self,
+        local_node: NodeAddr,
+        net: AppNet,
+        in_use: &BTreeSet<Ipv4Addr>,
+    ) -> Option<RangeOwner> {
+        let unowned = self.unowned_addresses(local_node, block_of(net));
+        let first = self.roster.holders().next()?.node;
+        let is_asked = self.ipam.ranges.requests.open.contains_key(&first);
+        let has_unowned = !free_runs(&unowned, net, in_use).is_empty();
+        self.range_owner(first).filter(|_| has_unowned && !is_asked)
     }
 
     /// Returns the member with the most free addresses.

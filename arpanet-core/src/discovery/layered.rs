@@ -43,6 +43,7 @@ const MIN_LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// - The catalog starts in [`start_after_overlay`](Discovery::start_after_overlay). Instances that are registered
 ///   earlier are sent to it then.
 /// - While the catalog is unreachable, registrations and their removals succeed at once, and are applied when it returns.
+///   Until then, only this node has them.
 /// - Lookups and watches use the last known instances. While the catalog is unreachable, they continue and report
 ///   [`Stale`](Change::Stale).
 /// - An instance is suspended if either backend reports that its node is unreachable. The faster backend therefore
@@ -80,6 +81,23 @@ enum CatalogState {
 }
 
 impl StartedState {
+    /// Shows changes of the catalog to readers. Pending changes of this node take precedence.
+    fn publish(&self, merged: &MergedInstances, changed: BTreeSet<InstanceId>) {
+        for id in changed {
+            if !self.pending.contains_key(&id) {
+                let instance = merged.instance(&id);
+                self.show(id, instance);
+            }
+        }
+    }
+
+    fn show(&self, id: InstanceId, instance: Option<Instance>) {
+        match instance {
+            Some(instance) => self.hub.upsert(id, instance),
+            None => self.hub.remove(&id),
+        }
+    }
+
     /// Stops the task that starts or watches the catalog.
     fn stop_catalog_task(&mut self) {
         match std::mem::replace(&mut self.catalog_state, CatalogState::Stopped) {
@@ -101,17 +119,6 @@ struct CatalogWatches {
     instances: Watch<InstanceId, Instance>,
     members: Watch<NodeAddr, Member>,
     merged: MergedInstances,
-}
-
-impl CatalogWatches {
-    fn publish(&self, hub: &WatchHub<InstanceId, Instance>, changed: BTreeSet<InstanceId>) {
-        for id in changed {
-            match self.merged.instance(&id) {
-                Some(instance) => hub.upsert(id, instance),
-                None => hub.remove(&id),
-            }
-        }
-    }
 }
 
 impl LayeredDiscovery {
@@ -197,10 +204,10 @@ impl LayeredState {
     async fn finish_start(self: &Arc<Self>, watches: CatalogWatches) -> Result<()> {
         self.apply_pending().await?;
         if let Some(state) = self.started.lock().as_mut() {
-            watches.publish(&state.hub, watches.merged.ids());
+            state.publish(&watches.merged, watches.merged.ids());
             state.hub.set_stale(false);
             let tasks = futures_util::future::join(
-                forward_changes(state.hub.clone(), watches),
+                forward_changes(Arc::downgrade(self), watches),
                 retry_pending(Arc::downgrade(self), Arc::clone(&state.pending_added)),
             );
             state.catalog_state = CatalogState::Running(tokio::spawn(tasks).abort_handle());
@@ -223,16 +230,22 @@ impl LayeredState {
     async fn apply_pending(&self) -> Result<()> {
         let pending = self.with_started("register", |state| Ok(state.pending.clone()))?;
         for (id, instance) in pending {
-            match self.apply(&id, instance.as_ref()).await {
+            let is_rejected = match self.apply(&id, instance.as_ref()).await {
                 Err(error) if error.is_retryable() => return Err(error),
-                Err(error) => tracing::warn!(%error, %id, "the catalog rejected a change"),
-                Ok(_) => {}
-            }
+                Err(error) => {
+                    tracing::warn!(%error, %id, "the catalog rejected a change");
+                    true
+                }
+                Ok(_) => false,
+            };
             // A change that was replaced in the meantime remains pending.
             if let Some(state) = self.started.lock().as_mut()
                 && state.pending.get(&id) == Some(&instance)
             {
                 state.pending.remove(&id);
+                if is_rejected {
+                    state.show(id, None);
+                }
             }
         }
         Ok(())
@@ -266,6 +279,7 @@ impl LayeredState {
         }
         self.with_started(operation, |state| {
             state.pending.insert(id.clone(), instance.clone());
+            state.show(id.clone(), instance.clone());
             state.pending_added.notify_one();
             Ok(())
         })?;
@@ -333,25 +347,28 @@ async fn retry_pending(shared: Weak<LayeredState>, pending_added: Arc<Notify>) {
 }
 
 /// Forwards the changes of both backends until one of them closes.
-async fn forward_changes(hub: WatchHub<InstanceId, Instance>, mut watches: CatalogWatches) {
+async fn forward_changes(shared: Weak<LayeredState>, mut watches: CatalogWatches) {
+    let merged = &mut watches.merged;
     loop {
-        tokio::select! {
-            change = watches.instances.next() => {
-                let Some(change) = change else { break };
-                let (changed, stale) = watches.merged.apply_instance_change(change);
-                watches.publish(&hub, changed);
-                if let Some(stale) = stale {
-                    hub.set_stale(stale);
-                }
-            }
-            change = watches.members.next() => {
-                let Some(change) = change else { break };
-                let changed = watches.merged.apply_member_change(change);
-                watches.publish(&hub, changed);
-            }
+        let effect = tokio::select! {
+            change = watches.instances.next() => change.map(|change| merged.apply_instance_change(change)),
+            change = watches.members.next() => change.map(|change| (merged.apply_member_change(change), None)),
+        };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
+        let started = shared.started.lock();
+        let Some(state) = started.as_ref() else {
+            return;
+        };
+        let Some((changed, stale)) = effect else {
+            return state.hub.set_stale(true);
+        };
+        state.publish(merged, changed);
+        if let Some(stale) = stale {
+            state.hub.set_stale(stale);
         }
     }
-    hub.set_stale(true);
 }
 
 /// Retries until the catalog of a resumed node is started.

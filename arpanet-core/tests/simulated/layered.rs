@@ -104,7 +104,8 @@ async fn registers_pending_instances_when_the_catalog_starts() {
     cluster.nodes[1].deregister(&other.id).await.unwrap();
     let error = cluster.nodes[0].register(other).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
-    assert!(cluster.lookup(0).await.is_empty());
+    assert_eq!(cluster.lookup(0).await, std::slice::from_ref(&web));
+    assert!(cluster.lookup(1).await.is_empty());
     for node in &cluster.nodes {
         node.start_after_overlay(false).await.unwrap();
     }
@@ -148,14 +149,14 @@ async fn resumes_without_the_catalog_and_connects_to_it_later() {
     assert_eq!(watch.next().await, Some(Change::Stale));
     let web = cluster.instance(0);
     node.register(web.clone()).await.unwrap();
-
-    is_up.store(true, Ordering::Relaxed);
-    assert_eq!(watch.next().await, Some(Change::Fresh));
     assert_eq!(
         watch.next().await,
         Some(Change::Upsert(web.id.clone(), web.clone()))
     );
-    // If the catalog is unreachable, a registration returns at once and is applied later.
+
+    is_up.store(true, Ordering::Relaxed);
+    assert_eq!(watch.next().await, Some(Change::Fresh));
+    // If the catalog is unreachable, a registration returns at once. Only this node has it until the catalog returns.
     is_up.store(false, Ordering::Relaxed);
     engine.set_stale(true);
     assert_eq!(watch.next().await, Some(Change::Stale));
@@ -165,14 +166,22 @@ async fn resumes_without_the_catalog_and_connects_to_it_later() {
     );
     let result = node.register(blue.clone()).await.unwrap();
     assert!(started.elapsed().is_zero() && !result.unacknowledged.is_empty());
+    assert_eq!(
+        watch.next().await,
+        Some(Change::Upsert(blue.id.clone(), blue.clone()))
+    );
+    engine.upsert(
+        blue.id.clone(),
+        blue.clone().tagged([]).health(Health::Critical),
+    );
     tokio::time::timeout(Duration::from_secs(60), watch.next())
         .await
         .unwrap_err();
+    let mut catalog = engine.watch();
     is_up.store(true, Ordering::Relaxed);
-    assert_eq!(
-        watch.next().await,
-        Some(Change::Upsert(blue.id.clone(), blue))
-    );
+    while engine.get(&blue.id).as_ref() != Some(&blue) {
+        catalog.next().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

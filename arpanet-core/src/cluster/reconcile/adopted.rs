@@ -4,6 +4,9 @@
 //! and their services stay registered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
 
 use super::{AppliedState, desired_state};
 use crate::cluster::node_view::NodeView;
@@ -66,7 +69,6 @@ impl NodeInner {
         }
         if !applied.adopted_instances_registered {
             self.register_adopted_instances(applied, &attached).await?;
-            applied.adopted_instances_registered = true;
         }
         if !self.discovery.capabilities().records {
             return Ok(());
@@ -91,9 +93,20 @@ impl NodeInner {
             Some(Some(Change::Snapshot(instances))) => instances,
             _ => BTreeMap::new(),
         };
+        if watch.try_next() == Some(Some(Change::Stale)) {
+            // The catalog has not started yet. It then keeps the instances only for a short time.
+            let wake_reconciler = Arc::clone(&self.wake_reconciler);
+            applied.catalog_wait = JoinSet::new();
+            applied.catalog_wait.spawn(async move {
+                while !matches!(watch.next().await, None | Some(Change::Fresh)) {}
+                wake_reconciler.notify_one();
+            });
+            return Ok(());
+        }
         for instance in adopted_instances(instances, self.addr, attached) {
             self.register_instance(applied, instance).await?;
         }
+        applied.adopted_instances_registered = true;
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 
 use bytes::Bytes;
+use tokio::task::JoinSet;
 
 pub(super) use self::desired_state::{LOGICAL_TIME_LABEL, is_made_from};
 pub(super) use self::resolvers::ContainerResolvers;
@@ -49,6 +50,8 @@ pub(crate) struct AppliedState {
     pub(crate) containers_were_known: bool,
     /// Whether the instances of adopted containers have been registered again.
     pub(crate) adopted_instances_registered: bool,
+    /// Wakes the reconciler when the catalog has the instances of adopted containers.
+    catalog_wait: JoinSet<()>,
     /// Whether the overlay has returned the attachments of an earlier process.
     attachments_loaded: bool,
     pub(crate) attached: BTreeMap<(ContainerName, AttachAddr), Option<NetNamespace>>,

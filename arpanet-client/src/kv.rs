@@ -83,6 +83,8 @@ impl From<(&Key, &Entry)> for KvEntry {
 pub enum LockEvent {
     /// The client holds the lock, with this fencing token.
     Acquired(u64),
+    /// The client still holds the lock. This is sent every 2 s. After 10 s without an event, the client has to stop its work.
+    Renewed,
     /// The lock was lost, or could not be acquired.
     Lost(ErrorReport),
 }

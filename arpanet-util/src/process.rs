@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 /// The state of a process (proc_pid_stat(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
+    /// The id of the parent process.
+    pub parent: i32,
+    /// The id of the process group.
+    pub group: i32,
     /// Clock ticks between the boot and the start of the process.
     pub start_time: u64,
     /// Whether all threads have exited.
@@ -32,6 +36,8 @@ impl ProcessStat {
         let fields: Vec<&str> = rest.split_whitespace().collect();
         let threads: u32 = fields.get(17)?.parse().ok()?;
         Some(Self {
+            parent: fields.get(1)?.parse().ok()?,
+            group: fields.get(2)?.parse().ok()?,
             start_time: fields.get(19)?.parse().ok()?,
             // The main thread can end before the others, which keep the process alive.
             is_zombie: matches!(*fields.first()?, "Z" | "X") && threads <= 1,
@@ -117,6 +123,8 @@ mod tests {
             let stat =
                 format!("7 (a) b) {state} 1 7 7 0 -1 4 0 0 0 0 1 2 3 4 20 0 {threads} 0 4711 0 0");
             let expected = ProcessStat {
+                parent: 1,
+                group: 7,
                 start_time: 4711,
                 is_zombie,
             };

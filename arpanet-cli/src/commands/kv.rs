@@ -1,6 +1,7 @@
 //! `arpanet2 kv get|put|del|ls|watch|lock`
 
 mod lock;
+mod process_tree;
 
 use std::io::Read;
 use std::process::ExitCode;

@@ -13,7 +13,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use futures_util::stream;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::json_lines;
@@ -136,16 +136,20 @@ async fn hold_lock(
     opened_at: Instant,
     events: mpsc::Sender<LockEvent>,
 ) {
+    let renewed = Notify::new();
     let hold = async {
         let lock = store.campaign(&key, &session).await?;
         let _ = events.send(LockEvent::Acquired(lock.fencing_token)).await;
-        std::future::pending::<Result<()>>().await
+        loop {
+            renewed.notified().await;
+            let _ = events.try_send(LockEvent::Renewed);
+        }
     };
     let error = tokio::select! {
         biased;
         () = events.closed() => None,
-        error = renew_until_failure(&*store, &session, opened_at) => Some(error),
-        result = hold => result.err(),
+        error = renew_until_failure(&*store, &session, opened_at, &renewed) => Some(error),
+        result = hold => Result::<()>::err(result),
     };
     if let Some(error) = &error {
         let _ = events.send(LockEvent::Lost(error.into())).await;
@@ -160,11 +164,12 @@ async fn hold_lock(
     }
 }
 
-/// Renews a session. Fails at least [`STOP_TIME`] before the session can expire.
+/// Renews a session, and reports each renewal. Fails at least [`STOP_TIME`] before the session can expire.
 async fn renew_until_failure(
     store: &dyn KeyValue,
     session: &SessionId,
     mut renewed_at: Instant,
+    renewed: &Notify,
 ) -> Error {
     let mut sent_at = renewed_at;
     loop {
@@ -184,7 +189,10 @@ async fn renew_until_failure(
         )
         .await
         {
-            Ok(Ok(())) => renewed_at = sent_at,
+            Ok(Ok(())) => {
+                renewed_at = sent_at;
+                renewed.notify_waiters();
+            }
             Ok(Err(error)) if !error.is_retryable() => return error,
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! Runs a command while holding a lock.
 
 use std::io::IsTerminal;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
@@ -9,13 +9,17 @@ use arpanet_client::NodeClient;
 use arpanet_client::kv::LockEvent;
 use arpanet_core::kv::Key;
 use arpanet_core::{Error, ErrorKind, Result};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::process::{Child, Command};
+use nix::sys::signal::Signal;
+use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+
+use super::process_tree::ProcessTree;
 
 /// Time between SIGTERM and SIGKILL after the loss of the lock. The agent reports the loss before another client can get the lock.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a silent agent counts as the loss of the lock. See [`LockEvent::Renewed`].
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the exit code of the command.
 pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) -> Result<ExitCode> {
@@ -23,7 +27,7 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
     let fencing_token = match events.next().await? {
         Some(LockEvent::Acquired(fencing_token)) => fencing_token,
         Some(LockEvent::Lost(report)) => return Err(report.into()),
-        None => return Err(agent_stopped()),
+        Some(LockEvent::Renewed) | None => return Err(agent_stopped()),
     };
     let mut arguments = command.iter();
     let program = arguments.next().map(String::as_str).unwrap_or_default();
@@ -35,7 +39,7 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
     let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
     // A suspended process could not react to the loss of the lock.
     let _ignored = signal(SignalKind::from_raw(Signal::SIGTSTP as i32)).map_err(failed)?;
-    let group = ProcessGroup::new()?;
+    let mut processes = ProcessTree::new()?;
     // In its own process group, the command could not read from the terminal.
     let stdin = if std::io::stdin().is_terminal() {
         Stdio::null()
@@ -43,7 +47,7 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
         Stdio::inherit()
     };
     let mut child = Command::new(program)
-        .process_group(group.id().as_raw())
+        .process_group(processes.group())
         .stdin(stdin)
         .args(arguments)
         .env("ARPANET2_FENCING", fencing_token.to_string())
@@ -53,13 +57,17 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
             let message = format!("could not run the command {program:?}");
             Error::new(ErrorKind::InvalidInput, message).with_source(source)
         })?;
+    processes.set_command(child.id());
     let loss = async {
         loop {
-            match events.next().await {
-                Ok(Some(LockEvent::Lost(report))) => return Error::from(report),
-                Ok(Some(LockEvent::Acquired(_))) => {}
-                Ok(None) => return agent_stopped(),
-                Err(error) => return error,
+            match timeout(RENEWAL_TIMEOUT, events.next()).await {
+                Ok(Ok(Some(LockEvent::Lost(report)))) => return Error::from(report),
+                Ok(Ok(Some(_))) => {}
+                Ok(Ok(None)) => return agent_stopped(),
+                Ok(Err(error)) => return error,
+                Err(_) => {
+                    return Error::new(ErrorKind::Timeout, "the agent did not renew it in time");
+                }
             }
         }
     };
@@ -74,56 +82,17 @@ pub(super) async fn run(client: &NodeClient, key: &Key, command: Vec<String>) ->
             return Ok(ExitCode::from(u8::try_from(code).unwrap_or(255)));
         }
         error = loss => {
-            group.terminate(&mut child).await;
+            processes.terminate(TERMINATION_TIMEOUT).await;
             return Err(error.context(format!("the lock {key} was lost, and the command was ended")));
         }
         _ = terminated.recv() => Signal::SIGTERM,
         _ = interrupted.recv() => Signal::SIGINT,
         _ = hung_up.recv() => Signal::SIGHUP,
     };
-    group.terminate(&mut child).await;
+    processes.terminate(TERMINATION_TIMEOUT).await;
     Ok(ExitCode::from(128 + signal as u8))
 }
 
 fn agent_stopped() -> Error {
     Error::new(ErrorKind::Unavailable, "the agent stopped")
-}
-
-/// A process group that is killed when it is dropped, or when this process dies.
-struct ProcessGroup {
-    /// The leader. It kills the group when its standard input is closed.
-    watchdog: std::process::Child,
-}
-
-impl ProcessGroup {
-    fn new() -> Result<Self> {
-        let watchdog = std::process::Command::new("/bin/sh")
-            .args(["-c", "trap '' HUP INT TERM; read line; kill -KILL 0"])
-            .process_group(0)
-            .stdin(Stdio::piped())
-            .spawn()
-            .map_err(|source| {
-                Error::new(ErrorKind::Internal, "could not run /bin/sh").with_source(source)
-            })?;
-        Ok(Self { watchdog })
-    }
-
-    fn id(&self) -> Pid {
-        Pid::from_raw(self.watchdog.id().cast_signed())
-    }
-
-    /// Gives the command time to end before the group is killed.
-    async fn terminate(self, child: &mut Child) {
-        let _ = killpg(self.id(), Signal::SIGTERM);
-        let _ = tokio::time::timeout(TERMINATION_TIMEOUT, child.wait()).await;
-        drop(self);
-        let _ = child.kill().await;
-    }
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        let _ = killpg(self.id(), Signal::SIGKILL);
-        let _ = self.watchdog.wait();
-    }
 }

@@ -95,7 +95,13 @@ fn create_request(net: AppNet, spec: &NetworkSpec) -> NetworkCreateRequest {
     }
 }
 
+/// Whether the engine may have failed to restart a container because of the driver.
 fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
+    // The errors of a missing driver differ between versions of Docker, so only other causes are listed.
+    const OTHER_CAUSES: [&str; 3] = ["port is already allocated", "bind: ", " mount"];
+    let may_be_from_driver = |error: &String| {
+        !error.is_empty() && !OTHER_CAUSES.iter().any(|cause| error.contains(cause))
+    };
     let policy = container
         .host_config
         .as_ref()
@@ -107,7 +113,7 @@ fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
     matches!(
         policy,
         Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED)
-    ) && error.is_some_and(|error| !error.is_empty())
+    ) && error.is_some_and(may_be_from_driver)
 }
 
 /// Accesses the driver's networks on an engine.
@@ -268,6 +274,29 @@ pub async fn remove_networks(socket: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restarts_only_containers_that_the_driver_can_have_failed() {
+        let missing_driver = "failed to create endpoint web on network shop: dial unix /run/docker/plugins/arpanet.sock";
+        for (policy, error, expected) in [
+            ("always", missing_driver, true),
+            ("no", missing_driver, false),
+            ("always", "", false),
+            (
+                "unless-stopped",
+                "Bind for 0.0.0.0:9000 failed: port is already allocated",
+                false,
+            ),
+        ] {
+            let container = serde_json::json!({"HostConfig": {"RestartPolicy": {"Name": policy}}, "State": {"Error": error}});
+            let container = serde_json::from_value(container).unwrap();
+            assert_eq!(
+                has_failed_to_restart(&container),
+                expected,
+                "{policy}: {error}"
+            );
+        }
+    }
 
     #[test]
     fn recreates_a_network_with_the_same_settings() {

@@ -29,6 +29,8 @@ fetch_verified() {
     grep -qxF "$checksum" "$work/SHA256SUMS" || fail "the checksum of $1 is wrong, so nothing was installed" "download the release again"
 }
 
+is_running() { $program status >/dev/null 2>&1; }
+
 # A function, so that an incomplete download of this script does nothing.
 main() {
     release=${1:-https://github.com/arpanet2/arpanet2/releases/latest/download}
@@ -43,8 +45,12 @@ main() {
 
     if [ -e /etc/debian_version ] && [ ! -e $program ]; then
         fetch_verified "$name.deb"
-        dpkg --install "$work/$name.deb" >/dev/null
         program=/usr/bin/arpanet2
+        was_running=$(is_running && echo true || echo false)
+        dpkg --install "$work/$name.deb" >/dev/null
+        if $was_running && ! is_running; then
+            fail "the package is installed, but the node did not resume" "journalctl -u arpanet2 shows the cause"
+        fi
     else
         fetch_verified "$name.tar.gz"
         tar -xzf "$work/$name.tar.gz" -C "$work" arpanet2

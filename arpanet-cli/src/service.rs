@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
@@ -77,10 +77,25 @@ impl AgentService {
         Ok(Path::new(&path).exists() && !is_generated(&path))
     }
 
+    /// Returns the program of the service if it is another copy of arpanet2 than the running one.
+    pub(crate) fn other_program(self) -> Result<Option<PathBuf>> {
+        // The format is `{ path=PROGRAM ; argv[]=... }`. An operator can have replaced the program by a wrapper.
+        let command = unit_property("ExecStart")?;
+        let current = host::current_program()?;
+        Ok(command
+            .strip_prefix("{ path=")
+            .and_then(|command| command.split(" ; ").next())
+            .filter(|program| program.ends_with("/arpanet2"))
+            .and_then(|program| fs::canonicalize(program).ok())
+            .filter(|program| *program != current))
+    }
+
     /// Writes missing and outdated files, and enables the service without starting it. A second call does nothing.
+    ///
+    /// Keeps the files of another copy of arpanet2, so that running a downloaded program does not change the service.
     pub(crate) fn install(self) -> Result<()> {
         let mut files = Vec::new();
-        if !self.is_provided()? {
+        if !self.is_provided()? && self.other_program()?.is_none() {
             let program = host::current_program()?;
             require_installed(&program)?;
             files.push((

@@ -18,7 +18,7 @@ use arpanet_wireguard::WireGuardOverlay;
 
 use crate::cluster_detection::detection_time;
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
-use crate::consul::{ConsulBackend, ConsulInstallation};
+use crate::consul::{ConsulBackend, ConsulInstallation, consul_image};
 use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
@@ -26,7 +26,7 @@ use crate::network_driver::{NetworkDriverSubsystem, ensure_proxy};
 use crate::operator_state::OperatorState;
 use crate::overlay::OverlayParts;
 use crate::peer_search::PeerSearch;
-use crate::settings::{DiscoveryKind, DnsKind, RuntimeKind};
+use crate::settings::{DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind};
 use crate::start_protocol::NodeSpec;
 use crate::state_files::{MembershipFile, NodeState, load_or_create_identity};
 use crate::{host, systemd};
@@ -70,6 +70,10 @@ impl NodeParts {
             // A starting engine needs the driver, and responds only afterwards. So the node must not wait for its containers.
             ensure_proxy(&paths).await?;
             is_engine_starting = !engine_responds(config).await?;
+        }
+        if !is_engine_starting && runs_containers_at_start(config, settings)? {
+            // systemd starts no container before this service is ready; see docker-scope.conf.
+            systemd::notify_ready();
         }
         let overlay = OverlayParts::build(config, settings, is_engine_starting)?;
         let gossip = GossipDiscovery::new(
@@ -207,6 +211,15 @@ impl NodeParts {
             docker_networks,
         })
     }
+}
+
+/// Whether weave or Consul run as containers.
+fn runs_containers_at_start(config: &HostConfig, settings: &NodeSettings) -> Result<bool> {
+    let needs_weave_image = settings.overlay == OverlayKind::Weave
+        && host::find_weaver(config.weaver.as_deref())?.is_none();
+    let needs_consul_image =
+        settings.discovery == DiscoveryKind::Consul && consul_image(config).is_some();
+    Ok(needs_weave_image || needs_consul_image)
 }
 
 async fn engine_responds(config: &HostConfig) -> Result<bool> {

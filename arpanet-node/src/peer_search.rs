@@ -30,6 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bridge_filter::local_links;
+use crate::files::remove_file;
 use crate::paths::Paths;
 use crate::settings::NodeSettings;
 use crate::state_files::open_persisted;
@@ -76,9 +77,15 @@ impl PeerSearch {
         gossip: Arc<GossipDiscovery>,
         transport: Arc<dyn DatagramTransport>,
     ) -> Result<Self> {
-        let histories = open_persisted(paths.peers_file()).map_err(|error| {
-            error.with_hint("delete it: the node needs it only to find hosts that have moved")
-        })?;
+        let histories = match open_persisted(paths.peers_file()) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                // The node needs the file only to find hosts that have moved.
+                tracing::warn!(%error, "discarding the former addresses of other nodes");
+                remove_file(&paths.peers_file())?;
+                open_persisted(paths.peers_file())?
+            }
+            opened => opened?,
+        };
         Ok(Self {
             gossip,
             transport,

@@ -22,6 +22,14 @@ use crate::service::AgentService;
 pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     require_root("upgrade arpanet2")?;
     let program = host::current_program()?;
+    if let Ok(service) = AgentService::find(context)
+        && let Some(installed) = service.other_program()?
+    {
+        let (installed, file) = (installed.display(), file.display());
+        let message = format!("the service runs {installed}, not this program");
+        return Err(Error::new(ErrorKind::Conflict, message)
+            .with_hint(format!("run {installed} upgrade {file}")));
+    }
     if run_program("dpkg-query", &["--search", &program.to_string_lossy()]).is_ok() {
         let message = format!("{} belongs to a package", program.display());
         return Err(Error::new(ErrorKind::Conflict, message).with_hint(

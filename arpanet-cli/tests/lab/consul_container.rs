@@ -15,16 +15,20 @@ pub(crate) const IMAGE: &str = "arpanet2-test-consul";
 const CONTAINER: &str = "arpanet2-consul";
 
 pub(crate) fn import_image(lab: &TestLab, host: &str, program: &Path) {
+    lab.shell(host, &import_script(program));
+}
+
+/// Returns a script that creates [`IMAGE`].
+pub(crate) fn import_script(program: &Path) -> String {
     let program = program.display();
-    let script = format!(
+    format!(
         "set -e; tree=$(mktemp -d); mkdir $tree/bin $tree/tmp
         cp /bin/busybox {program} $tree/bin/; ln -s busybox $tree/bin/sh; ln -s busybox $tree/bin/sleep
         for library in $(ldd {program} | grep -o '/[^ ]*'); do
             mkdir -p $tree$(dirname $library); cp $library $tree$library
         done
         tar -C $tree -c . | {DOCKER} import - {IMAGE}; rm -r $tree"
-    );
-    lab.shell(host, &script);
+    )
 }
 
 fn configure_image(lab: &TestLab, host: &str, image: &str) {

@@ -31,7 +31,7 @@ const NOBODY: u32 = 65534;
 /// Names the program of a real weave router.
 const WEAVER_VARIABLE: &str = "ARPANET_WEAVER";
 /// Starts the simulated weave router.
-const SIMULATED_WEAVER: &str = concat!(
+pub(crate) const SIMULATED_WEAVER: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../arpanet-weave/tests/fake/weaver.sh"
 );
@@ -106,6 +106,18 @@ pub(crate) fn weave_program() -> Option<PathBuf> {
     Some(program)
 }
 
+/// Returns a script that creates the image `weaver:test` from an image with BusyBox. It runs a program of the host.
+pub(crate) fn weave_image_script(base: &str, program: &Path) -> String {
+    // The entrypoint changes to the directory that arpanet2 mounts, like the one of weave's image.
+    let entrypoint = format!(
+        "[\"/bin/busybox\",\"nsenter\",\"-t\",\"1\",\"-m\",\"--\",\"/bin/sh\",\"-c\",\"cd /var/lib/arpanet2/weave && exec {} \\\"$@\\\"\",\"weaver\"]",
+        program.display()
+    );
+    format!(
+        "{DOCKER} export $({DOCKER} create {base} true) | {DOCKER} import --change 'ENTRYPOINT {entrypoint}' - weaver:test && {DOCKER} rm $({DOCKER} ps -aq)"
+    )
+}
+
 /// Creates a directory of the machine that containers on all hosts can write to. Their root is an ordinary user.
 pub(crate) fn shared_directory() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
@@ -174,15 +186,8 @@ impl TestLab {
             let host = format!("node{number}");
             let program =
                 weave_program().unwrap_or_else(|| lab.weave_directory(&host).join("weaver"));
-            // The entrypoint changes to the directory that arpanet2 mounts, like the one of weave's image.
-            let entrypoint = format!(
-                "[\"/bin/busybox\",\"nsenter\",\"-t\",\"1\",\"-m\",\"--\",\"/bin/sh\",\"-c\",\"cd /var/lib/arpanet2/weave && exec {} \\\"$@\\\"\",\"weaver\"]",
-                program.display()
-            );
-            let script = format!(
-                "{DOCKER} export $({DOCKER} create arpanet2-lab true) | {DOCKER} import --change 'ENTRYPOINT {entrypoint}' - weaver:test && sed -i /weaver/d /etc/arpanet2/config.toml && {DOCKER} rm $({DOCKER} ps -aq)"
-            );
-            lab.shell(&host, &script);
+            lab.shell(&host, &weave_image_script("arpanet2-lab", &program));
+            lab.run(&host, "sed -i /weaver/d /etc/arpanet2/config.toml");
             lab.add_settings(&host, "weave_image = \"weaver:test\"");
         }
         Some(lab)

@@ -196,6 +196,11 @@ impl Machine {
         fs::set_permissions(self.etc_file(name), fs::Permissions::from_mode(mode)).unwrap();
     }
 
+    /// Copies a file to `/release` of all machines.
+    pub(super) fn share(&self, file: &Path, name: &str) {
+        fs::copy(file, self.lan.directory.path().join("release").join(name)).unwrap();
+    }
+
     /// Packs the program under test. All machines have the files in `/release`.
     pub(super) fn build_release(&self) {
         let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");

@@ -26,6 +26,8 @@ fn containers_stay_connected_from_installation_to_purge() {
         "systemctl restart docker",
         "systemctl restart arpanet2",
         "systemctl kill --signal=KILL --kill-whom=main arpanet2",
+        "systemctl kill --signal=HUP --kill-whom=main arpanet2",
+        "echo { > /var/lib/arpanet2/peers.json; systemctl restart arpanet2",
         INSTALL,
     ] {
         first.run(disruption);
@@ -92,6 +94,16 @@ fn the_installer_verifies_and_upgrades_the_tarball() {
     machine.run(INSTALL);
     assert_ne!(agent(), before);
 
+    // A downloaded program does not replace the installed one in the service.
+    let upgrade = "cp /release/arpanet2 /root; /root/arpanet2 upgrade /root/arpanet2";
+    check_error(
+        &machine.try_run(upgrade),
+        upgrade,
+        1,
+        &["run /usr/local/bin/arpanet2 upgrade"],
+    );
+    machine.run("arpanet2 stop; /root/arpanet2 start; systemctl cat arpanet2 | grep ExecStart=/usr/local/bin/");
+
     // The package takes over the node.
     machine.run(
         "rm /usr/local/bin/arpanet2*; dpkg --install /release/*.deb; systemctl is-enabled arpanet2",
@@ -99,5 +111,22 @@ fn the_installer_verifies_and_upgrades_the_tarball() {
     assert_eq!(
         machine.run("readlink /proc/$(cat /run/arpanet2/agent.lock)/exe"),
         "/usr/bin/arpanet2"
+    );
+
+    // An invalid configuration prevents the purge, but the node stays installable.
+    machine.run(
+        "touch /etc/debian_version; mkdir -p /etc/arpanet2; echo 'unknown = 1' > /etc/arpanet2/config.toml
+        if dpkg --purge arpanet2 || systemctl is-active arpanet2; then exit 1; fi; rm /etc/arpanet2/config.toml",
+    );
+    machine.run(&format!(
+        "{INSTALL}; systemctl is-enabled arpanet2; arpanet2 status"
+    ));
+
+    machine.run("echo { > /var/lib/arpanet2/identity.json");
+    let upgrade = machine.try_run(INSTALL);
+    assert_eq!(upgrade.code, Some(1), "{upgrade:?}");
+    assert_contains(
+        &upgrade.err,
+        &["error: the package is installed, but the node did not resume"],
     );
 }

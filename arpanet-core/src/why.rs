@@ -488,7 +488,9 @@ fn check_isolation(
         (None, None) => {
             let mut finding =
                 "hosts, system subnets and /8 addresses can reach each other".to_owned();
-            if matches!(target, AddressOwner::System(_, SystemSubnet::Docker)) {
+            if matches!(target, AddressOwner::System(_, SystemSubnet::Docker))
+                && !matches!(source, AddressOwner::Container(_))
+            {
                 finding.push_str("; only the host's root user can reach Docker APIs");
             }
             TraceStep::passes(TraceStage::Rule, finding)

@@ -57,6 +57,7 @@ fn check_stack(lab: &TestLab) {
         lab.wait_for_addresses("node2", "consul.service.consul", 1),
         ["10.253.0.1"]
     );
+    lab.wait_for_addresses("node1", "docker", 2);
     wait_for_text("established encrypted", || lab.arpanet2("node2", "status"));
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     for name in ["web1", "web2"] {
@@ -77,6 +78,10 @@ fn check_stack(lab: &TestLab) {
     };
     check_containers();
     lab.stop_docker("node1");
+    // With images, Consul has stopped, too.
+    lab.wait_for_addresses("node1", "docker", 1);
+    let status = lab.arpanet2("node1", "status");
+    assert!(!status.contains("majority"), "{status}");
     assert_prompt(|| lab.start_docker("node1"));
     check_containers();
     lab.power_off("node1");
@@ -97,6 +102,8 @@ fn check_stack(lab: &TestLab) {
         };
         wait_for_success(|| fetch("flat"));
         assert!(!fetch("client").is_success());
+        let why = lab.arpanet2("node2", &format!("why flat {ip}:2375"));
+        assert!(!why.contains("root"), "{why}");
     }
     lab.docker_run_idle("node2", "invalid", "--label arpanet.net=10.0.0.0/8");
     for command in ["ps", "doctor"] {
@@ -113,14 +120,24 @@ fn check_stack(lab: &TestLab) {
     }
 }
 
-test_each_stack!(the_api_of_a_dead_engine_leaves_dns, 1, docker);
-fn the_api_of_a_dead_engine_leaves_dns(lab: TestLab) {
+test_each_stack!(a_dead_engine_leaves_dns_but_its_containers_stay, 2, docker);
+fn a_dead_engine_leaves_dns_but_its_containers_stay(lab: TestLab) {
     lab.create_cluster();
+    lab.docker_run_web("node2", "w1", "web");
+    lab.wait_for_addresses("node1", "web", 1);
+    lab.wait_for_addresses("node1", "docker", 2);
+    lab.kill_docker("node2");
     lab.wait_for_addresses("node1", "docker", 1);
-    lab.kill_docker("node1");
-    lab.wait_for_addresses("node1", "docker", 0);
-    lab.start_docker("node1");
-    lab.wait_for_addresses("node1", "docker", 1);
+
+    // Discovery removes instances that a new agent does not register within seconds.
+    lab.restart_agent("node2");
+    lab.wait_for_addresses("node1", "web", 1);
+    let restarted = Instant::now();
+    while restarted.elapsed() < Duration::from_secs(4) {
+        assert_eq!(lab.resolve("node1", "web").len(), 1, "{}", lab.log("node2"));
+    }
+    lab.start_docker("node2");
+    lab.wait_for_addresses("node1", "docker", 2);
 }
 
 #[test]
@@ -151,6 +168,9 @@ fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
     }
     lab.cut("node2");
     assert_prompt(|| lab.run_hello("node2", "late", "late"));
+    lab.arpanet2("node2", "rm early");
+    assert_eq!(lab.resolve("node2", "late").len(), 1);
+    assert!(lab.resolve("node2", "early").is_empty());
     let first = tokens()[0];
     let later_tokens = || {
         std::thread::park_timeout(Duration::from_millis(100));
@@ -162,6 +182,7 @@ fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
     assert!(tokens().is_sorted(), "{:?}", tokens());
     lab.heal();
     lab.wait_for_addresses("node1", "late", 1);
+    lab.wait_for_addresses("node1", "early", 0);
 }
 
 #[test]
@@ -170,13 +191,22 @@ fn no_process_outlives_its_lock() {
         return;
     };
     lab.arpanet2("node1", "boot 0.1 Apples");
-    for ending in ["exit", "kill -KILL $PPID; wait"] {
+    for ending in [
+        "sleep 600 & exit",
+        "sleep 600 & kill -KILL $PPID; wait",
+        // timeout creates a process group.
+        "timeout 600 sh -c \"kill $PPID; exec sleep 600\"; exit",
+        "exec timeout 600 sh -c \"kill -KILL $PPID; exec sleep 600\"",
+        "kill -STOP $(cat /run/arpanet2/agent.lock); sleep 600",
+    ] {
         // The worker holds a file lock while it lives.
-        let script = format!("exec 9>/run/job >/dev/null 2>&1; flock 9; sleep 600 & {ending}");
+        let script = format!("exec 9>/run/job >/dev/null 2>&1; flock 9; {ending}");
+        let started = Instant::now();
         lab.try_run_args(
             "node1",
             &[BINARY, "kv", "lock", "--", "job", "sh", "-c", &script],
         );
+        assert!(started.elapsed() < TIMEOUT, "{ending}");
         lab.run("node1", "test -e /run/job");
         lab.run("node1", "flock --wait 20 /run/job rm /run/job");
     }

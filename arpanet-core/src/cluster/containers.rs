@@ -12,7 +12,8 @@ use crate::{AppNet, ContainerName, Error, ErrorKind, Result};
 impl Cluster {
     /// Runs a container on this node.
     ///
-    /// The container is attached to its networks before its command starts, and registered when this returns. If a container
+    /// The container is attached to its networks and registered when this returns. Its command starts only after the attachment if the
+    /// runtime has [`attach_before_start`](crate::runtime::RuntimeCapabilities::attach_before_start), which Docker has not. If a container
     /// with the same name and spec is running, nothing changes; if it has exited, it is replaced.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arpanet_client::{NodeSummary, StackInfo, Status};
+use arpanet_consul::agent::AgentState;
 use arpanet_core::{Error, ErrorKind};
 use arpanet_wireguard::TunnelKind;
 use axum::Json;
@@ -17,6 +18,11 @@ use crate::node_builder::NodeParts;
 /// The status must be available while weave or Consul hang.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
 
+const STOPPED_CONSUL_ADVICE: &str =
+    "Consul does not run on this host; see arpanet2 doctor and the log";
+const NO_LEADER_ADVICE: &str =
+    "Consul needs a majority of its servers: start those that are stopped, or see RECOVERY.md";
+
 pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let cluster = &state.cluster;
     let membership = cluster
@@ -28,13 +34,18 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     let mut advice = Vec::new();
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
-        advice.extend(match catalog.is_stale {
-true => Some("Consul needs a majority of its servers: start those that are stopped, or see RECOVERY.md".to_owned()),
-false => consul_advice(servers), });
+        let is_running = matches!(*consul.state().borrow(), AgentState::Running { .. });
+        advice.extend(match (is_running, catalog.is_stale) {
+            (false, _) => Some(STOPPED_CONSUL_ADVICE.to_owned()),
+            (true, true) => Some(NO_LEADER_ADVICE.to_owned()),
+            (true, false) => consul_advice(servers),
+        });
         if let Ok(Ok(voters)) = timeout(BACKEND_TIMEOUT, consul.voters()).await
             && voters < servers
         {
-            advice.push(format!("only {voters} of {servers} servers vote in Consul; a new server gets its vote within half a minute"));
+            advice.push(format!(
+                "only {voters} of {servers} servers vote in Consul; a server gets its vote within half a minute after its Consul has started"
+            ));
         }
     }
     advice.extend(state.dns.advice());

@@ -110,6 +110,11 @@ async fn resolve_receiver(
     from: Ipv4Addr,
     text: &str,
 ) -> Result<(Vec<TraceStep>, Option<Ipv4Addr>)> {
+    // All ports of an address have the same path.
+    let text = match text.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => text,
+    };
     let instances = cluster.instances().await?;
     let is_service = instances
         .iter()

@@ -59,8 +59,8 @@ async fn check_image(context: &CommandContext) -> Finding {
     if !engine.socket.exists() {
         return Finding::fail(
             "weave",
-            "the program weaver is not in PATH, and there is no Docker engine to run its image",
-            "install weaver and set its path in config.toml: weaver = \"/PATH\"; or install Docker",
+            "the program weaver is not in PATH, and no Docker engine is running for its image",
+            "start or install Docker; or install weaver and set its path in config.toml: weaver = \"/PATH\"",
         );
     }
     super::check_image(context, "weave", "its router", image).await

@@ -41,7 +41,7 @@ pub(crate) enum Command {
     Client(JoinArgs),
     /// Resume the node of this host, for example after a reboot
     Start(commands::start::ResumeArgs),
-    /// Leave the cluster and keep the address of the node
+    /// Disconnect the node until its next start; it keeps its address
     Stop,
     /// Leave the cluster and undo all changes to this host
     Reset {

@@ -180,6 +180,9 @@ pub struct ListedNetwork {
     pub net: AppNet,
     /// `docker` for a network that all Docker engines have. Other networks exist only as names for labels and commands.
     pub driver: Option<String>,
+    /// Whether the Docker network was removed or pruned. It then exists only on engines that have containers in it.
+    #[serde(default)]
+    pub removed: bool,
 }
 
 /// A network to create.

@@ -205,7 +205,7 @@ pub fn trace_name(
         let step = TraceStep::stops(
             TraceStage::Name,
             format!("no instance is registered as {name}"),
-            "arpanet2 services lists all services; a container has a name only while it runs in a network of the driver",
+            "arpanet2 services lists all services; a container has a name only while it runs in a network of the driver, on a node that arpanet2 nodes lists",
         );
         return (vec![step], None);
     }

@@ -77,6 +77,12 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
     let catalog = cluster.catalog().await?;
     let members = Family::<Labels, Gauge>::default();
     let round_trips = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
+    // After `arpanet2 stop`, a node is only in the roster.
+    for holder in cluster.discovery().roster().await?.holders() {
+        members
+            .get_or_create(&vec![("node", holder.node.to_string())])
+            .set(0);
+    }
     for node in cluster.nodes().await? {
         let label = vec![("node", node.address.to_string())];
         members

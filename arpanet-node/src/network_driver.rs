@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arpanet_client::ListedNetwork;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
@@ -139,10 +140,19 @@ impl NetworkDriverSubsystem {
     }
 
     /// Returns the Docker networks of the cluster, with their names.
-    pub(crate) fn networks(&self) -> Vec<(AppNet, String)> {
+    pub(crate) fn networks(&self) -> Vec<ListedNetwork> {
         let running = self.running.lock();
         let sync = running.as_ref().and_then(|running| running.sync.get());
-        sync.map(NetworkSync::networks).unwrap_or_default()
+        let Some(sync) = sync else {
+            return Vec::new();
+        };
+        let to_listed = |(net, name)| ListedNetwork {
+            name,
+            net,
+            driver: Some("docker".to_owned()),
+            removed: sync.is_removed(net),
+        };
+        sync.networks().into_iter().map(to_listed).collect()
     }
 }
 

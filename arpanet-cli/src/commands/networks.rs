@@ -36,7 +36,10 @@ pub(crate) async fn run(context: &CommandContext, args: NetworksArgs) -> Result<
             let networks = client.networks().await?;
             context.print(&networks, |networks| {
                 let row = |network: &ListedNetwork| {
-                    let driver = or_dash(network.driver.as_ref());
+                    let mut driver = or_dash(network.driver.as_ref());
+                    if network.removed {
+                        driver.push_str(" (removed; exists only where containers use it)");
+                    }
                     vec![network.name.clone(), network.net.to_string(), driver]
                 };
                 table(&["NAME", "NETWORK", "DRIVER"], networks.iter().map(row))

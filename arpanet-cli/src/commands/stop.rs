@@ -7,6 +7,7 @@ use arpanet_core::Result;
 use arpanet_core::runtime::ContainerState;
 use arpanet_docker::driver::stored_sandboxes;
 use arpanet_node::files::remove_dir;
+use arpanet_node::state_files::NodeState;
 use arpanet_node::{agent_lock, consul_container};
 use console::Term;
 
@@ -47,9 +48,13 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
     setup::contexts::remove(&paths)?;
     setup::remove_config(context)?;
     if paths.node_file().exists() {
-        print_message(
-            "the node was not running, so its cluster still lists it; run arpanet2 forget on another node",
-        );
+        let state = NodeState::read(&paths).unwrap_or_default();
+        let node = state.map_or("A.B".to_owned(), |state| {
+            state.membership.local_node.node.to_string()
+        });
+        print_message(format!(
+            "the node was not running, so its cluster still reserves its address; on another node, run: arpanet2 forget {node}"
+        ));
         // A later `boot` relies on the kernel having counted a datagram of that cluster.
         tokio::time::sleep(arpanet_node::CLUSTER_DETECTION_TIME).await;
     }

@@ -35,4 +35,6 @@ fn serves_the_metrics_of_the_dashboard_and_logs_json() {
             .any(|event| event["event"] == "member" && event["node"] == "0.2"),
         "{events:?}"
     );
+    lab.arpanet2("node2", "stop");
+    wait_for_text("arpanet2_member_up{node=\"0.2\"} 0", || fetch("/metrics"));
 }

@@ -108,7 +108,7 @@ fn engines_retain_a_removed_network_for_their_containers() {
     lab.docker_run_idle("node2", "db", "--network shop");
     lab.docker("node1", "network rm shop");
     wait_for_networks(["", "shop", ""]);
-    wait_for_text("shop", || lab.arpanet2("node1", "networks"));
+    wait_for_text("(removed;", || lab.arpanet2("node1", "networks"));
 
     lab.docker(
         "node1",

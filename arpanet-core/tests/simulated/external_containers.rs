@@ -42,6 +42,24 @@ async fn attaches_and_registers_external_containers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn warns_about_a_missing_namespace_only_if_the_container_stays() {
+    let (world, nodes) = World::with_clusters(1).await;
+    let mut events = nodes[0].events();
+    for container in ["exited", "broken"] {
+        let container = world.start_external("0.1", &web(container)).unwrap();
+        world.remove_namespace("0.1", container.namespace.as_ref().unwrap());
+    }
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    world.remove_external("0.1", &name("exited"));
+    world.settle().await;
+    let warnings = warnings(&mut events);
+    assert!(
+        warnings.len() == 1 && warnings[0].starts_with("container broken"),
+        "{warnings:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn keeps_the_address_after_any_restart() {
     let (world, mut nodes) = World::with_clusters(2).await;
     world.start_external("0.2", &web("w1")).unwrap();

@@ -15,14 +15,10 @@ pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<Listed
         name: network.name.to_string(),
         net: network.net,
         driver: None,
+        removed: false,
     });
     let docker = state.docker_networks.iter();
     let docker = docker.flat_map(|driver| driver.networks());
-    let docker = docker.map(|(net, name)| ListedNetwork {
-        name,
-        net,
-        driver: Some("docker".to_owned()),
-    });
     let mut networks: Vec<ListedNetwork> = named.chain(docker).collect();
     networks.sort_by(|a, b| (&a.name, a.net).cmp(&(&b.name, b.net)));
     Ok(Json(networks))

@@ -14,7 +14,7 @@ use crate::cluster::{ClusterEvent, NodeInner};
 use crate::discovery::{Member, Record, RecordKey};
 use crate::runtime::{Container, Runtime};
 use crate::watch::{Change, Watch};
-use crate::{ContainerName, Error, NodeAddr, Result};
+use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// Interval between attempts after a failure.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -164,7 +164,7 @@ impl NodeInner {
         // Stops the health checks when the task ends or startup is cancelled.
         let check_runner = self.spawn_check_runner();
         let mut reported = BTreeSet::new();
-        let needs_retry = self.reconcile_and_report(&mut reported).await;
+        let needs_retry = self.reconcile_and_report(&mut reported, false).await;
         self.containers_synced.send_replace(sources.are_connected());
         let node = Arc::downgrade(self);
         let task = async move {
@@ -177,7 +177,7 @@ impl NodeInner {
     /// Assigns addresses, reconciles, and emits a warning for each new problem.
     ///
     /// `reported` has the problems that were reported before. Returns whether to retry soon, even if nothing changes.
-    async fn reconcile_and_report(&self, reported: &mut BTreeSet<String>) -> bool {
+    async fn reconcile_and_report(&self, reported: &mut BTreeSet<String>, is_retry: bool) -> bool {
         let (assignment_errors, waiting) = self.assign_requested_addresses().await;
         let mut report = self.reconcile().await;
         self.view().record_container_addresses();
@@ -186,7 +186,14 @@ impl NodeInner {
             None => format!("container {name}: {error}"),
             Some(hint) => format!("container {name}: {error} ({hint})"),
         };
-        let containers = assignment_errors.iter().chain(&report.container_errors);
+        // The namespace of a container disappears before the runtime reports its exit. So only a retry reveals a real problem.
+        let is_confirmed = |entry: &(&ContainerName, &Error)| {
+            entry.1.kind() != ErrorKind::NotFound
+                || is_retry
+                || reported.contains(&describe(*entry))
+        };
+        let container_errors = report.container_errors.iter().filter(is_confirmed);
+        let containers = assignment_errors.iter().chain(container_errors);
         let mut problems: BTreeSet<String> = containers
             .chain(&report.release_errors)
             .map(describe)
@@ -230,16 +237,14 @@ async fn run_reconciler(
     mut needs_retry: bool,
 ) {
     loop {
-        let change = if needs_retry {
-            // After a timeout, the failed operations are retried.
-            timeout(RETRY_INTERVAL, sources.changed())
-                .await
-                .unwrap_or(Ok(()))
-        } else {
-            sources.changed().await
+        // After a timeout, the failed operations are retried.
+        let change = match needs_retry {
+            true => timeout(RETRY_INTERVAL, sources.changed()).await.ok(),
+            false => Some(sources.changed().await),
         };
+        let is_retry = change.is_none();
         let Some(node) = node.upgrade() else { return };
-        if let Err(error) = change {
+        if let Some(Err(error)) = change {
             let message = format!("could not watch the containers of this host: {error}");
             node.emit(ClusterEvent::Warning { message });
             let runtime = node.runtime.as_ref().map(Arc::clone);
@@ -253,7 +258,7 @@ async fn run_reconciler(
         if !sources.apply_pending(&node) {
             return;
         }
-        needs_retry = node.reconcile_and_report(&mut reported).await;
+        needs_retry = node.reconcile_and_report(&mut reported, is_retry).await;
         node.containers_synced.send_if_modified(|synced| {
             !std::mem::replace(synced, *synced || sources.are_connected())
         });

@@ -152,6 +152,15 @@ impl NetworkSync {
         networks.into_iter().collect()
     }
 
+    /// Whether a user has removed a network. Engines with containers in it can still have it.
+    #[must_use]
+    pub fn is_removed(&self, net: AppNet) -> bool {
+        let revisions = self.context.revisions.get();
+        revisions
+            .get(&net)
+            .is_some_and(|revision| revision.spec.is_none())
+    }
+
     /// Reports that a user has removed a network from this engine. Other engines remove it when they have no containers in it.
     /// A second call has no effect.
     ///
@@ -171,6 +180,7 @@ impl NetworkSync {
             if let Some(revision) = revisions.get_mut(&net)
                 && revision.spec.is_some()
             {
+                tracing::info!(%net, "a client of this engine has removed the network; other engines follow when they do not use it");
                 revision.number += 1;
                 revision.spec = None;
             }
@@ -308,7 +318,7 @@ impl SyncContext {
             state.retained.remove(&net);
             state.removing = Some(net);
         }
-        tracing::info!(%net, name, "removing the network from this engine");
+        tracing::info!(%net, name, "removing the network, because it was removed or pruned on another host");
         let result = self.engine.remove(&network.id).await;
         self.engine_state().removing = None;
         result

@@ -273,8 +273,14 @@ impl DriverInner {
 
 async fn run_driver(shared: Arc<SharedDriver>, transport: Arc<dyn DatagramTransport>) {
     let mut receiving = transport.recv();
+    let mut timer = std::pin::pin!(tokio::time::sleep_until(shared.started_at));
     loop {
         let (deadline, continues) = shared.run_due_timers();
+        // Each reset costs system calls.
+        let deadline = deadline.map(|deadline| shared.started_at + deadline);
+        if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
+            timer.as_mut().reset(deadline);
+        }
         send_all(&shared, &*transport).await;
         if !continues {
             return;
@@ -283,7 +289,7 @@ async fn run_driver(shared: Arc<SharedDriver>, transport: Arc<dyn DatagramTransp
             biased;
             received = &mut receiving => received,
             () = shared.wake.notified() => continue,
-            () = wait_until(shared.started_at, deadline) => continue,
+            () = &mut timer, if deadline.is_some() => continue,
         };
         if let Err(error) = receive_batch(&shared, &*transport, &mut receiving, received).await {
             return shared.close_transport(&error);
@@ -325,12 +331,5 @@ async fn send_all(shared: &SharedDriver, transport: &dyn DatagramTransport) {
             // Gossip handles this like a lost datagram.
             tracing::trace!(%error, to = %transmit.to, "failed to send a datagram");
         }
-    }
-}
-
-async fn wait_until(started_at: Instant, deadline: Option<Duration>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(started_at + deadline).await,
-        None => std::future::pending().await,
     }
 }

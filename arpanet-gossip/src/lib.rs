@@ -18,7 +18,6 @@ mod seal;
 mod state_file;
 mod store;
 mod swim;
-mod timer_grid;
 mod udp;
 mod wire;
 

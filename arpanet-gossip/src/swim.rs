@@ -21,7 +21,6 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{GossipConfig, ms};
-use crate::timer_grid::TimerGrid;
 use crate::wire::MAX_PACKET_BYTES;
 
 /// Identifies a member to foca.
@@ -210,7 +209,6 @@ pub(crate) struct Swim {
     configured_size: usize,
     timers: BTreeMap<(Duration, u64), Timer<SwimId>>,
     next_timer: u64,
-    timer_grid: TimerGrid,
     /// Avoids a search through thousands of members while there is no suspicion.
     may_have_suspects: bool,
 }
@@ -224,19 +222,13 @@ impl fmt::Debug for Swim {
 }
 
 impl Swim {
-    pub(crate) fn new(
-        id: SwimId,
-        config: &GossipConfig,
-        timer_grid: TimerGrid,
-        rng: StdRng,
-    ) -> Self {
+    pub(crate) fn new(id: SwimId, config: &GossipConfig, rng: StdRng) -> Self {
         Self {
             foca: Foca::new(id, foca_config(config, 1), rng, PostcardCodec),
             config: config.clone(),
             configured_size: 1,
             timers: BTreeMap::new(),
             next_timer: 0,
-            timer_grid,
             may_have_suspects: true,
         }
     }
@@ -275,8 +267,13 @@ impl Swim {
             .fold(id_hash(self.local_id(), true), u64::wrapping_add)
     }
 
+    /// Returns the time of the next timer that has work to do. Other timers run late, at the next call of `handle_timers`.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
-        self.timers.first_key_value().map(|((at, _), _)| *at)
+        let has_updates = self.foca.updates_backlog() > 0;
+        self.timers
+            .iter()
+            .find(|(_, timer)| has_updates || !matches!(timer, Timer::PeriodicGossip(_)))
+            .map(|((at, _), _)| *at)
     }
 
     pub(crate) fn handle_timers(&mut self, now: Duration) -> Vec<SwimAction> {
@@ -309,7 +306,25 @@ impl Swim {
 
     /// Handles the header of a packet. Accepted updates go to [`apply_updates`](Self::apply_updates).
     pub(crate) fn handle_packet(&mut self, header: &[u8], now: Duration) -> Vec<SwimAction> {
-        self.run(now, |foca, runtime| foca.handle_data(header, runtime))
+        let mut actions = self.run(now, |foca, runtime| foca.handle_data(header, runtime));
+        // This saves a wake-up. The timer does nothing after a valid ack, and otherwise only starts indirect probes early.
+        if let Some(timer) = self.take_acknowledged_timeout(header) {
+            actions.extend(self.run(now, |foca, runtime| foca.handle_timer(timer, runtime)));
+        }
+        actions
+    }
+
+    /// Removes the timeout of the direct probe if this header is an ack of the probed member.
+    fn take_acknowledged_timeout(&mut self, header: &[u8]) -> Option<Timer<SwimId>> {
+        let header: Header<SwimId> = postcard::from_bytes(header).ok()?;
+        let foca::Message::Ack(_) = header.message else {
+            return None;
+        };
+        let (key, _) = self.timers.iter().find(|(_, timer)| {
+            matches!(timer, Timer::SendIndirectProbe { probed_id, .. } if *probed_id == header.src)
+        })?;
+        let key = *key;
+        self.timers.remove(&key)
     }
 
     /// Announces this node to a node that is not known to be alive.
@@ -359,12 +374,7 @@ impl Swim {
         for (timer, after) in collector.timers {
             self.may_have_suspects |= matches!(timer, Timer::ChangeSuspectToDown { .. });
             self.next_timer += 1;
-            let deadline = match timer {
-                Timer::PeriodicGossip(_) => self.timer_grid.next(now, after),
-                // Probes and suspicions must get their full time.
-                _ => now + after,
-            };
-            self.timers.insert((deadline, self.next_timer), timer);
+            self.timers.insert((now + after, self.next_timer), timer);
         }
         // The number of transmissions depends on the size of the cluster.
         let cluster_size = (self.alive_count() + 1).next_power_of_two();

@@ -51,7 +51,7 @@ async fn warns_about_a_missing_namespace_only_if_the_container_stays() {
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     world.remove_external("0.1", &name("exited"));
-    world.settle().await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
     let warnings = warnings(&mut events);
     assert!(
         warnings.len() == 1 && warnings[0].starts_with("container broken"),

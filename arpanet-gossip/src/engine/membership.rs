@@ -145,7 +145,6 @@ impl GossipEngine {
         self.swim = Swim::new(
             SwimId::new(self.local_node.index(), incarnation),
             &self.config,
-            self.timer_grid,
             StdRng::from_seed(rand::RngExt::random(&mut self.rng)),
         );
     }
@@ -325,6 +324,7 @@ impl GossipEngine {
             })
             .filter(|node| *node != self.local_node && self.roster().holder(*node).is_some())
             .collect();
+        self.has_dead_members = !dead_nodes.is_empty();
         let due = dead_nodes
             .into_iter()
             .sample(&mut self.rng, ANNOUNCE_FANOUT);

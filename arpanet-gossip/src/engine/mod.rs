@@ -73,11 +73,12 @@ use crate::roster::{SignedEntry, SignedRoster};
 use crate::seal::Sealer;
 use crate::store::RecordStore;
 use crate::swim::{Swim, SwimId};
-use crate::timer_grid::TimerGrid;
 use crate::wire::{GossipMessage, MAX_PACKET_BYTES, Packet, encode};
 
 /// Interval of periodic checks.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time by which the periodic checks can be late while all members are alive. They then share the wake-up of the next probe.
+const IDLE_TICK_SLACK: Duration = Duration::from_millis(150);
 
 /// The state that a node stores between starts. It contains no secrets.
 ///
@@ -242,8 +243,9 @@ pub struct GossipEngine {
     initial_sync_deadline: Option<Duration>,
     next_sync: Duration,
     last_write_at: Option<Duration>,
-    timer_grid: TimerGrid,
     next_announce: Duration,
+    /// Whether the last announcement found a member that is down.
+    has_dead_members: bool,
     next_tick: Duration,
     next_tombstone_check: Duration,
     rate_limits: BTreeMap<SocketAddr, Duration>,
@@ -291,11 +293,9 @@ impl GossipEngine {
             public_key: membership.public_key,
         };
         let start_count = state.start_count.saturating_add(1);
-        let timer_grid = TimerGrid { started_at: now };
         let swim = Swim::new(
             SwimId::new(local_node.index(), u64::from(start_count) << 20),
             &config,
-            timer_grid,
             StdRng::from_seed(rng.random()),
         );
         let roster = SignedRoster::new(
@@ -341,8 +341,8 @@ impl GossipEngine {
             initial_sync_deadline: Some(now + ms(config.initial_sync_timeout_ms)),
             next_sync: now + ms(config.sync_interval_ms),
             last_write_at: None,
-            timer_grid,
             next_announce: now,
+            has_dead_members: true,
             next_tick: now + TICK_INTERVAL,
             next_tombstone_check: now,
             rate_limits: BTreeMap::new(),
@@ -387,13 +387,11 @@ impl GossipEngine {
         self.retry_broadcasts(now);
         self.handle_sync_timeout(now);
         if now >= self.next_announce {
-            self.next_announce = self
-                .timer_grid
-                .next(now, ms(self.config.announce_interval_ms));
+            self.next_announce = now + ms(self.config.announce_interval_ms);
             self.announce(now);
         }
         if now >= self.next_tick {
-            self.next_tick = self.timer_grid.next(now, TICK_INTERVAL);
+            self.next_tick = now + TICK_INTERVAL;
             self.tick(now);
         }
         if now >= self.next_sync {
@@ -414,12 +412,20 @@ impl GossipEngine {
         if self.has_left {
             return None;
         }
+        let is_idle = !self.has_dead_members
+            && !self.swim.may_have_suspects()
+            && self.direct_probes.is_empty();
+        let tick_slack = if is_idle {
+            IDLE_TICK_SLACK
+        } else {
+            Duration::ZERO
+        };
         [
             self.swim.next_deadline(),
             self.next_broadcast_deadline(),
             self.sync_session.as_ref().map(SyncSession::deadline),
-            Some(self.next_announce),
-            Some(self.next_tick),
+            (!is_idle).then_some(self.next_announce),
+            Some(self.next_tick + tick_slack),
             Some(self.next_sync),
             self.republish_deadline,
             self.initial_sync_deadline,

@@ -179,3 +179,14 @@ fn traffic_returns_to_idle_after_faults() {
         assert!(bytes < 3_500, "{bytes} bytes a second");
     }
 }
+
+#[test]
+fn an_idle_node_wakes_only_for_its_probes() {
+    let mut world = GossipWorld::with_joined(1, 3);
+    world.run(secs(10));
+    let before = world.hosts[&1].wake_count;
+    world.run(secs(15));
+    // 100 probes, and at most one anti-entropy round.
+    let wake_count = world.hosts[&1].wake_count - before;
+    assert!((100..=105).contains(&wake_count), "{wake_count}");
+}

@@ -103,6 +103,8 @@ pub struct GossipHost {
     preset_members: u16,
     pub sent_bytes: u64,
     pub sent_datagrams: u64,
+    /// How often a deadline of the engine was reached.
+    pub wake_count: u64,
 }
 
 pub struct GossipWorld {
@@ -636,6 +638,10 @@ impl GossipWorld {
                     let host = self.hosts.get_mut(&node).unwrap();
                     if host.start_count == start_count && host.engine.is_some() {
                         host.next_wake = None;
+                        let deadline = host.engine.as_ref().and_then(GossipEngine::next_deadline);
+                        let now = host.clock_offset + self.now;
+                        host.wake_count +=
+                            u64::from(deadline.is_some_and(|deadline| deadline <= now));
                         self.call(node, |engine, now| engine.handle_timer(now));
                     }
                 }

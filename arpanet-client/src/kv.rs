@@ -83,7 +83,7 @@ impl From<(&Key, &Entry)> for KvEntry {
 pub enum LockEvent {
     /// The client holds the lock, with this fencing token.
     Acquired(u64),
-    /// The client still holds the lock. This is sent every 2 s. After 10 s without an event, the client has to stop its work.
+    /// The client still holds the lock. Sent after each renewal, normally every 2 s. After 10 s without an event, the client has to stop its work.
     Renewed,
     /// The lock was lost, or could not be acquired.
     Lost(ErrorReport),

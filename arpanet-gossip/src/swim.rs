@@ -307,7 +307,7 @@ impl Swim {
     /// Handles the header of a packet. Accepted updates go to [`apply_updates`](Self::apply_updates).
     pub(crate) fn handle_packet(&mut self, header: &[u8], now: Duration) -> Vec<SwimAction> {
         let mut actions = self.run(now, |foca, runtime| foca.handle_data(header, runtime));
-        // This saves a wake-up. The timer does nothing after a valid ack, and otherwise only starts indirect probes early.
+        // Running the timeout now saves a wake-up. It does nothing after a valid ack, and otherwise only starts indirect probes early.
         if let Some(timer) = self.take_acknowledged_timeout(header) {
             actions.extend(self.run(now, |foca, runtime| foca.handle_timer(timer, runtime)));
         }

@@ -196,7 +196,8 @@ fn no_process_outlives_its_lock() {
         "sleep 600 & kill -KILL $PPID; wait",
         // timeout creates a process group.
         "timeout 600 sh -c \"kill $PPID; exec sleep 600\"; exit",
-        "exec timeout 600 sh -c \"kill -KILL $PPID; exec sleep 600\"",
+        // The watchdog receives the id of the command shortly after its start.
+        "exec timeout 600 sh -c \"sleep 1; kill -KILL $PPID; exec sleep 600\"",
         "kill -STOP $(cat /run/arpanet2/agent.lock); sleep 600",
     ] {
         // The worker holds a file lock while it lives.

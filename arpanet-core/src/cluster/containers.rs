@@ -13,7 +13,7 @@ impl Cluster {
     /// Runs a container on this node.
     ///
     /// The container is attached to its networks and registered when this returns. Its command starts only after the attachment if the
-    /// runtime has [`attach_before_start`](crate::runtime::RuntimeCapabilities::attach_before_start), which Docker has not. If a container
+    /// runtime has [`attach_before_start`](crate::runtime::RuntimeCapabilities::attach_before_start), which Docker lacks. If a container
     /// with the same name and spec is running, nothing changes; if it has exited, it is replaced.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::Either;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
@@ -66,6 +67,8 @@ struct LayeredState {
 struct StartedState {
     membership: Membership,
     hub: WatchHub<InstanceId, Instance>,
+    /// The last known state of both backends.
+    merged: MergedInstances,
     /// Changes that the catalog has not confirmed yet. `None` is a removal.
     pending: BTreeMap<InstanceId, Option<Instance>>,
     pending_added: Arc<Notify>,
@@ -82,10 +85,10 @@ enum CatalogState {
 
 impl StartedState {
     /// Shows changes of the catalog to readers. Pending changes of this node take precedence.
-    fn publish(&self, merged: &MergedInstances, changed: BTreeSet<InstanceId>) {
+    fn publish(&self, changed: BTreeSet<InstanceId>) {
         for id in changed {
             if !self.pending.contains_key(&id) {
-                let instance = merged.instance(&id);
+                let instance = self.merged.instance(&id);
                 self.show(id, instance);
             }
         }
@@ -201,10 +204,15 @@ impl LayeredState {
     }
 
     /// Applies the pending changes, and marks the catalog as running.
-    async fn finish_start(self: &Arc<Self>, watches: CatalogWatches) -> Result<()> {
+    async fn finish_start(self: &Arc<Self>, mut watches: CatalogWatches) -> Result<()> {
+        // The snapshot of the watch is older than these changes.
+        let applied = self.with_started("register", |state| {
+            Ok(state.pending.keys().cloned().collect())
+        })?;
         self.apply_pending().await?;
         if let Some(state) = self.started.lock().as_mut() {
-            state.publish(&watches.merged, watches.merged.ids());
+            state.merged = std::mem::take(&mut watches.merged);
+            state.publish(&state.merged.ids() - &applied);
             state.hub.set_stale(false);
             let tasks = futures_util::future::join(
                 forward_changes(Arc::downgrade(self), watches),
@@ -244,7 +252,7 @@ impl LayeredState {
             {
                 state.pending.remove(&id);
                 if is_rejected {
-                    state.show(id, None);
+                    state.publish([id].into());
                 }
             }
         }
@@ -348,23 +356,24 @@ async fn retry_pending(shared: Weak<LayeredState>, pending_added: Arc<Notify>) {
 
 /// Forwards the changes of both backends until one of them closes.
 async fn forward_changes(shared: Weak<LayeredState>, mut watches: CatalogWatches) {
-    let merged = &mut watches.merged;
     loop {
-        let effect = tokio::select! {
-            change = watches.instances.next() => change.map(|change| merged.apply_instance_change(change)),
-            change = watches.members.next() => change.map(|change| (merged.apply_member_change(change), None)),
+        let change = tokio::select! {
+            change = watches.instances.next() => change.map(Either::Left),
+            change = watches.members.next() => change.map(Either::Right),
         };
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        let started = shared.started.lock();
-        let Some(state) = started.as_ref() else {
+        let mut started = shared.started.lock();
+        let Some(state) = started.as_mut() else {
             return;
         };
-        let Some((changed, stale)) = effect else {
-            return state.hub.set_stale(true);
+        let (changed, stale) = match change {
+            Some(Either::Left(change)) => state.merged.apply_instance_change(change),
+            Some(Either::Right(change)) => (state.merged.apply_member_change(change), None),
+            None => return state.hub.set_stale(true),
         };
-        state.publish(merged, changed);
+        state.publish(changed);
         if let Some(stale) = stale {
             state.hub.set_stale(stale);
         }
@@ -419,6 +428,7 @@ impl Discovery for LayeredDiscovery {
             *state = Some(StartedState {
                 membership: membership.clone(),
                 hub,
+                merged: MergedInstances::default(),
                 pending: BTreeMap::new(),
                 pending_added: Arc::default(),
                 catalog_state: CatalogState::Stopped,

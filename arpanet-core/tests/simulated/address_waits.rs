@@ -59,6 +59,11 @@ async fn assigns_addresses_of_unused_networks_after_the_boot_node_is_removed() {
         .remove_member("0.1".parse().unwrap())
         .await
         .unwrap();
-    client.run(&web_in("w1", "10.77.0.0/16")).await.unwrap();
-    server.run(&web_in("w2", "10.240.9.0/24")).await.unwrap();
+    let (first, second) = (web_in("w1", "10.240.9.0/24"), web_in("w2", "10.77.0.0/16"));
+    let (first, second) = tokio::join!(server.run(&first), async {
+        sleep(Duration::from_millis(100)).await;
+        client.run(&second).await
+    });
+    first.unwrap();
+    second.unwrap();
 }

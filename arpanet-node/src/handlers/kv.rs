@@ -139,6 +139,11 @@ async fn hold_lock(
     let renewed = Notify::new();
     let hold = async {
         let lock = store.campaign(&key, &session).await?;
+        // The client's timeout starts with the event, so the session must be fresh.
+        let renewal = timeout(RENEWAL_INTERVAL, store.renew_session(&session)).await;
+        if !matches!(renewal, Ok(Ok(()))) {
+            renewed.notified().await;
+        }
         let _ = events.send(LockEvent::Acquired(lock.fencing_token)).await;
         loop {
             renewed.notified().await;

@@ -68,7 +68,7 @@ pub(crate) struct AllocatorState {
     /// When this node last searched for addresses without an owner.
     last_search: Option<Instant>,
     /// Addresses without an owner by /16, and when they were first found.
-    unowned: Option<(Instant, BTreeMap<AppNet, AddressSet>)>,
+    unowned: BTreeMap<AppNet, (Instant, AddressSet)>,
     /// Whether the next reconciliation must update the ranges.
     pub(crate) needs_update: bool,
     /// Whether members have changed, so that all networks have to be checked again.
@@ -336,10 +336,10 @@ impl NodeView {
             node == local.node || (self.is_alive(node) && has_published)
         });
         if !is_complete {
-            self.allocator.unowned = None;
+            self.allocator.unowned.clear();
             return;
         }
-        let mut unowned: BTreeMap<AppNet, AddressSet> = self
+        let unowned: BTreeMap<AppNet, AddressSet> = self
             .allocator
             .unchecked_blocks
             .iter()
@@ -348,24 +348,17 @@ impl NodeView {
             .collect();
         self.allocator.unchecked_blocks = unowned.keys().copied().collect();
         self.allocator.needs_update |= !unowned.is_empty();
-        let previous = self.allocator.unowned.take();
-        let since = previous.map_or_else(Instant::now, |(since, previous)| {
-            let none = AddressSet::default();
-            for (block, unowned) in &mut unowned {
-                *unowned = unowned.intersection(previous.get(block).unwrap_or(&none));
-            }
-            since
-        });
-        unowned.retain(|_, unowned| !unowned.is_empty());
-        if unowned.is_empty() {
-            return;
-        }
-        if since.elapsed() >= RECLAIM_DELAY {
-            for (block, unowned) in unowned {
+        let mut previous = take(&mut self.allocator.unowned);
+        for (block, unowned) in unowned {
+            let (since, unowned) = match previous.remove(&block) {
+                Some((since, previous)) => (since, unowned.intersection(&previous)),
+                None => (Instant::now(), unowned),
+            };
+            if since.elapsed() >= RECLAIM_DELAY {
                 self.ipam.ranges.reclaim(local, block, &unowned);
+            } else if !unowned.is_empty() {
+                self.allocator.unowned.insert(block, (since, unowned));
             }
-        } else {
-            self.allocator.unowned = Some((since, unowned));
         }
     }
 

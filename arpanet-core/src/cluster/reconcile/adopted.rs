@@ -94,7 +94,7 @@ impl NodeInner {
             _ => BTreeMap::new(),
         };
         if watch.try_next() == Some(Some(Change::Stale)) {
-            // The catalog has not started yet. It then keeps the instances only for a short time.
+            // The catalog has not started yet. After its start, it removes old instances within seconds.
             let wake_reconciler = Arc::clone(&self.wake_reconciler);
             applied.catalog_wait = JoinSet::new();
             applied.catalog_wait.spawn(async move {

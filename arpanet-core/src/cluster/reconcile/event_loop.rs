@@ -1,13 +1,13 @@
 //! The reconciler task: it watches the layers below, and reconciles when one of them changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::ClusterKeys;
 use crate::cluster::{ClusterEvent, NodeInner};
@@ -24,6 +24,32 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A starting engine may depend on a subsystem of this node, so startup must continue without the list. A running engine
 /// answers within milliseconds.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The problems of the last reconciliation.
+#[derive(Default)]
+struct KnownProblems {
+    warnings: BTreeSet<String>,
+    /// Containers whose namespace is missing, and when that was first noticed.
+    missing_since: BTreeMap<ContainerName, Instant>,
+}
+
+impl KnownProblems {
+    fn track_missing(&mut self, errors: &BTreeMap<ContainerName, Error>) {
+        let previous = std::mem::take(&mut self.missing_since);
+        for (name, error) in errors {
+            if error.kind() == ErrorKind::NotFound {
+                let since = previous.get(name).copied().unwrap_or_else(Instant::now);
+                self.missing_since.insert(name.clone(), since);
+            }
+        }
+    }
+
+    /// Whether the namespace of a container has just disappeared. The runtime reports an exit only afterwards.
+    fn may_be_exiting(&self, name: &ContainerName) -> bool {
+        let since = self.missing_since.get(name);
+        since.is_some_and(|since| since.elapsed() < RETRY_INTERVAL)
+    }
+}
 
 /// The watches that cause a reconciliation.
 struct WatchedSources {
@@ -163,8 +189,8 @@ impl NodeInner {
         self.view().adopt_reservations(self.addr);
         // Stops the health checks when the task ends or startup is cancelled.
         let check_runner = self.spawn_check_runner();
-        let mut reported = BTreeSet::new();
-        let needs_retry = self.reconcile_and_report(&mut reported, false).await;
+        let mut reported = KnownProblems::default();
+        let needs_retry = self.reconcile_and_report(&mut reported).await;
         self.containers_synced.send_replace(sources.are_connected());
         let node = Arc::downgrade(self);
         let task = async move {
@@ -177,7 +203,7 @@ impl NodeInner {
     /// Assigns addresses, reconciles, and emits a warning for each new problem.
     ///
     /// `reported` has the problems that were reported before. Returns whether to retry soon, even if nothing changes.
-    async fn reconcile_and_report(&self, reported: &mut BTreeSet<String>, is_retry: bool) -> bool {
+    async fn reconcile_and_report(&self, reported: &mut KnownProblems) -> bool {
         let (assignment_errors, waiting) = self.assign_requested_addresses().await;
         let mut report = self.reconcile().await;
         self.view().record_container_addresses();
@@ -186,13 +212,9 @@ impl NodeInner {
             None => format!("container {name}: {error}"),
             Some(hint) => format!("container {name}: {error} ({hint})"),
         };
-        // The namespace of a container disappears before the runtime reports its exit. So only a retry reveals a real problem.
-        let is_confirmed = |entry: &(&ContainerName, &Error)| {
-            entry.1.kind() != ErrorKind::NotFound
-                || is_retry
-                || reported.contains(&describe(*entry))
-        };
-        let container_errors = report.container_errors.iter().filter(is_confirmed);
+        reported.track_missing(&report.container_errors);
+        let container_errors = report.container_errors.iter();
+        let container_errors = container_errors.filter(|(name, _)| !reported.may_be_exiting(name));
         let containers = assignment_errors.iter().chain(container_errors);
         let mut problems: BTreeSet<String> = containers
             .chain(&report.release_errors)
@@ -215,12 +237,12 @@ impl NodeInner {
             let message = "the container engine is not available; existing containers keep their addresses and services";
             problems.insert(message.to_owned());
         }
-        for message in problems.difference(reported) {
+        for message in problems.difference(&reported.warnings) {
             self.emit(ClusterEvent::Warning {
                 message: message.clone(),
             });
         }
-        *reported = problems;
+        reported.warnings = problems;
         self.reconcile_count.send_modify(|count| *count += 1);
         !report.is_ok()
             || waiting
@@ -233,18 +255,20 @@ impl NodeInner {
 async fn run_reconciler(
     node: Weak<NodeInner>,
     mut sources: WatchedSources,
-    mut reported: BTreeSet<String>,
+    mut reported: KnownProblems,
     mut needs_retry: bool,
 ) {
     loop {
-        // After a timeout, the failed operations are retried.
-        let change = match needs_retry {
-            true => timeout(RETRY_INTERVAL, sources.changed()).await.ok(),
-            false => Some(sources.changed().await),
+        let change = if needs_retry {
+            // After a timeout, the failed operations are retried.
+            timeout(RETRY_INTERVAL, sources.changed())
+                .await
+                .unwrap_or(Ok(()))
+        } else {
+            sources.changed().await
         };
-        let is_retry = change.is_none();
         let Some(node) = node.upgrade() else { return };
-        if let Some(Err(error)) = change {
+        if let Err(error) = change {
             let message = format!("could not watch the containers of this host: {error}");
             node.emit(ClusterEvent::Warning { message });
             let runtime = node.runtime.as_ref().map(Arc::clone);
@@ -258,7 +282,7 @@ async fn run_reconciler(
         if !sources.apply_pending(&node) {
             return;
         }
-        needs_retry = node.reconcile_and_report(&mut reported, is_retry).await;
+        needs_retry = node.reconcile_and_report(&mut reported).await;
         node.containers_synced.send_if_modified(|synced| {
             !std::mem::replace(synced, *synced || sources.are_connected())
         });

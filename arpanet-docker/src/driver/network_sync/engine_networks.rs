@@ -98,7 +98,13 @@ fn create_request(net: AppNet, spec: &NetworkSpec) -> NetworkCreateRequest {
 /// Whether the engine may have failed to restart a container because of the driver.
 fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
     // The errors of a missing driver differ between versions of Docker, so only other causes are listed.
-    const OTHER_CAUSES: [&str; 3] = ["port is already allocated", "bind: ", " mount"];
+    const OTHER_CAUSES: [&str; 5] = [
+        "port is already allocated",
+        "bind: address",
+        "error mounting",
+        "mount source path",
+        "invalid mount config",
+    ];
     let may_be_from_driver = |error: &String| {
         !error.is_empty() && !OTHER_CAUSES.iter().any(|cause| error.contains(cause))
     };
@@ -277,7 +283,7 @@ mod tests {
 
     #[test]
     fn restarts_only_containers_that_the_driver_can_have_failed() {
-        let missing_driver = "failed to create endpoint web on network shop: dial unix /run/docker/plugins/arpanet.sock";
+        let missing_driver = "failed to create endpoint web on network mountain: dial unix /run/docker/plugins/arpanet.sock";
         for (policy, error, expected) in [
             ("always", missing_driver, true),
             ("no", missing_driver, false),

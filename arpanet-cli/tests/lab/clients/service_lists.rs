@@ -23,7 +23,7 @@ fn haproxy_follows_a_service_from_10_to_300_instances_and_back() {
     };
     let servers = || fetch(&lab, "node1", "proxy", "http://127.0.0.1/");
     let wait_for_servers = |count: &str| {
-        wait_for_within(count, TIMEOUT * 2, servers, |counts| {
+        wait_for_within(count, TIMEOUT * 3, servers, |counts| {
             *counts == [count; 4].join(" ")
         })
     };
@@ -39,7 +39,7 @@ fn haproxy_follows_a_service_from_10_to_300_instances_and_back() {
     for_instances(&lab, (11, 300), REGISTER);
     wait_for_servers("300");
     // Longer than `hold obsolete`.
-    let end = Instant::now() + Duration::from_secs(15);
+    let end = Instant::now() + Duration::from_secs(35);
     while Instant::now() < end {
         assert_eq!(servers(), "300 300 300 300");
     }

@@ -77,9 +77,9 @@ impl AgentService {
         Ok(Path::new(&path).exists() && !is_generated(&path))
     }
 
-    /// Returns the program of the service if it is another copy of arpanet2 than the running one.
+    /// Returns the path of the arpanet2 that the service runs, unless that is the current program.
     pub(crate) fn other_program(self) -> Result<Option<PathBuf>> {
-        // The format is `{ path=PROGRAM ; argv[]=... }`. An operator can have replaced the program by a wrapper.
+        // The format is `{ path=PROGRAM ; argv[]=... }`. Other programs, such as wrappers, are ignored.
         let command = unit_property("ExecStart")?;
         let current = host::current_program()?;
         Ok(command

@@ -290,7 +290,7 @@ impl LinkTable {
         Some((header, content))
     }
 
-    /// Protects the unanswered tokens for an address of a peer from eviction by tokens for unknown addresses.
+    /// Marks the unanswered tokens that were sent to this address, so that they are evicted last.
     pub(crate) fn protect_tokens(&mut self, peer_id: &NodeId, at: SocketAddr) {
         let peer = self.peers.get_mut(&peer_id.into());
         for pending in peer.into_iter().flat_map(|peer| &mut peer.pending_tokens) {

@@ -15,7 +15,7 @@ use crate::process::{self, StopMode};
 use crate::switch;
 
 /// Sets up the namespaces of the engine. While the script waits, it also reaps processes.
-/// Podman writes to `/var/lib` whatever its data directory is, and simulated hosts of other tests would see these files.
+/// `/var/lib` is private, because Podman always writes there and the hosts of other tests would see those files.
 const INIT_SCRIPT: &str = "ip link set lo up && mount -t tmpfs -o mode=755 tmpfs /run && mount -t tmpfs -o mode=755 tmpfs /var/lib \
     && echo ready && sleep infinity; exit 1";
 

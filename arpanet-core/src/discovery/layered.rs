@@ -205,7 +205,7 @@ impl LayeredState {
 
     /// Applies the pending changes, and marks the catalog as running.
     async fn finish_start(self: &Arc<Self>, mut watches: CatalogWatches) -> Result<()> {
-        // The snapshot of the watch is older than these changes.
+        // The snapshot of the watch predates the pending changes, and must not overwrite them.
         let applied = self.with_started("register", |state| {
             Ok(state.pending.keys().cloned().collect())
         })?;

@@ -77,7 +77,7 @@ use crate::wire::{GossipMessage, MAX_PACKET_BYTES, Packet, encode};
 
 /// Interval of periodic checks.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time by which the periodic checks can be late while all members are alive. They then share the wake-up of the next probe.
+/// Permitted delay of the periodic checks while all members are alive, so that they share the wake-up of the next probe.
 const IDLE_TICK_SLACK: Duration = Duration::from_millis(150);
 
 /// The state that a node stores between starts. It contains no secrets.
@@ -244,7 +244,7 @@ pub struct GossipEngine {
     next_sync: Duration,
     last_write_at: Option<Duration>,
     next_announce: Duration,
-    /// Whether the last announcement found a member that is down.
+    /// Whether a member was down at the last announcement. Stored, because the search visits all members.
     has_dead_members: bool,
     next_tick: Duration,
     next_tombstone_check: Duration,

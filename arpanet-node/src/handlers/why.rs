@@ -110,7 +110,7 @@ async fn resolve_receiver(
     from: Ipv4Addr,
     text: &str,
 ) -> Result<(Vec<TraceStep>, Option<Ipv4Addr>)> {
-    // All ports of an address have the same path.
+    // A port is ignored, because it does not affect the path.
     let text = match text.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => host,
         _ => text,

@@ -18,7 +18,7 @@ use super::process_tree::ProcessTree;
 
 /// Time between SIGTERM and SIGKILL after the loss of the lock. The agent reports the loss before another client can get the lock.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which a silent agent counts as the loss of the lock. See [`LockEvent::Renewed`].
+/// The lock counts as lost after this time without an event from the agent. See [`LockEvent::Renewed`].
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the exit code of the command.

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getpgrp};
 use tokio::time::{Instant, sleep};
 
-/// Reads the id of the command. When standard input is closed, kills the command's own group, if it has one, and the shared group.
+/// Reads the command's process id, and waits until standard input is closed. Then kills the command's group and the watchdog's group.
 const WATCHDOG_SCRIPT: &str = "trap '' HUP INT TERM; read command; read end; kill -s KILL -- -$command 2>/dev/null; kill -s KILL 0";
 
 /// The kernel reports only the exit of direct children.
@@ -58,20 +58,20 @@ impl ProcessTree {
     pub(super) async fn terminate(mut self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         self.signal(Signal::SIGTERM);
-        while self.find_processes() > 0 && Instant::now() < deadline {
+        while self.discover_descendants() > 0 && Instant::now() < deadline {
             sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
     fn signal(&mut self, signal: Signal) {
-        self.find_processes();
+        self.discover_descendants();
         for group in &self.groups {
             let _ = killpg(Pid::from_raw(*group), signal);
         }
     }
 
     /// Adds the groups of all descendants, and counts the running processes except the watchdog.
-    fn find_processes(&mut self) -> usize {
+    fn discover_descendants(&mut self) -> usize {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let mut others: Vec<(i32, ProcessStat)> = entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())

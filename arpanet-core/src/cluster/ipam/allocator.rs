@@ -53,7 +53,7 @@ struct AddressDemand {
     last_request: Option<Instant>,
     /// Members that had no free address.
     declined_by: BTreeSet<NodeAddr>,
-    /// Whether the last request only made a member reclaim addresses. That member can grant them later.
+    /// Whether the last request was sent to start a reclaim. An empty grant then does not count as a refusal.
     awaits_reclaim: bool,
 }
 
@@ -417,7 +417,7 @@ impl NodeView {
         self.allocator.demands = demands;
     }
 
-    /// Returns the member that reclaims addresses, if a network has free ones without an owner.
+    /// Returns the member that reclaims addresses, if the network has free addresses without an owner.
     ///
     /// That member needs a request, because no record names the unused networks of a removed boot node.
     fn reclaiming_node(
@@ -428,9 +428,10 @@ impl NodeView {
     ) -> Option<RangeOwner> {
         let unowned = self.unowned_addresses(local_node, block_of(net));
         let first = self.roster.holders().next()?.node;
-        let is_asked = self.ipam.ranges.requests.open.contains_key(&first);
+        let has_open_request = self.ipam.ranges.requests.open.contains_key(&first);
         let has_unowned = !free_runs(&unowned, net, in_use).is_empty();
-        self.range_owner(first).filter(|_| has_unowned && !is_asked)
+        self.range_owner(first)
+            .filter(|_| has_unowned && !has_open_request)
     }
 
     /// Returns the member with the most free addresses.

@@ -2,6 +2,7 @@
 
 mod docker;
 mod firewall;
+mod host_network;
 mod weave;
 
 use std::fs::File;
@@ -9,9 +10,9 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use arpanet_core::addr::UNDERLAY_PORT;
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::{Error, Result};
 use arpanet_docker::DockerHostContainers;
-use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
+use arpanet_netlink::{TransportProtocol, process_using_port};
 use arpanet_node::host;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, TunnelMode};
 use arpanet_wireguard::default_tunnel_port;
@@ -22,9 +23,6 @@ use serde::Serialize;
 use crate::context::CommandContext;
 use crate::output::print_message;
 use crate::service::AgentService;
-
-/// Links of arpanet2, which do not conflict with its addresses.
-const ARPANET_LINKS: &[&str] = &["arpanet0"];
 
 /// Enough for a write of the state of a node.
 const REQUIRED_DISK_BYTES: usize = 64 << 10;
@@ -74,8 +72,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     let is_running = context.client()?.is_running().await;
     let mut findings = vec![check_root()];
     findings.extend(check_tunnel(context, is_running).await?);
-    findings.extend(check_addresses(context).await?);
-    findings.extend(check_host_network(context).await?);
+    findings.extend(host_network::findings(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);
     for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
         let hint = "stop that process, or choose another port with --port";
@@ -334,52 +331,6 @@ async fn check_tunnel(context: &CommandContext, is_running: bool) -> Result<Vec<
         ),
     };
     Ok(vec![implementation, check_tun()])
-}
-
-async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
-    let netlink = Namespace::current()?.netlink()?;
-    let conflicts = netlink
-        .preflight(
-            &context.config.networks,
-            &host::host_resolvers(),
-            ARPANET_LINKS,
-        )
-        .await?;
-    if conflicts.is_empty() {
-        return Ok(vec![Finding::pass(
-            "addresses",
-            "no address, route or resolver of this host conflicts with arpanet2",
-        )]);
-    }
-    let findings = conflicts
-        .into_iter()
-        .map(|conflict| Finding::from_error("addresses", &Error::from(conflict)));
-    Ok(findings.collect())
-}
-
-/// Checks whether the links, addresses, routes and rules of the node still exist. Returns `None` if there is no node.
-async fn check_host_network(context: &CommandContext) -> Result<Option<Finding>> {
-    let mut changes = match UndoLog::read(context.paths().undo_log()) {
-        // `check_root` reports it.
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
-        changes => changes?,
-    };
-    if changes.is_empty() {
-        return Ok(None);
-    }
-    let host = Namespace::current()?.netlink()?.snapshot().await?;
-    changes.retain(|change| host.lacks(change));
-    Ok(Some(match changes.is_empty() {
-        true => Finding::pass(
-            "network",
-            "all links, addresses, routes and rules of the node exist",
-        ),
-        false => Finding::fail(
-            "network",
-            format!("this host lacks {}", changes.iter().join(", ")),
-            "a running agent restores them within a second, and arpanet2 start does too; find the program that removes them",
-        ),
-    }))
 }
 
 /// Checks whether the state of the node can be written.

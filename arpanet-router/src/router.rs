@@ -449,6 +449,10 @@ async fn setup_interfaces(
     undo_log.apply(pin).await?;
     let namespace = Namespace::open(&config.pin)?;
     namespace.set_sysctls(routing_policy::ROUTER_SYSCTLS)?;
+    match namespace.set_sysctls(routing_policy::DISABLE_IPV6_SYSCTLS) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        result => result?,
+    }
     let router_net = namespace.netlink()?;
     router_net.set_link_up("lo", true).await?;
     for address in routing_policy::router_addresses(node) {

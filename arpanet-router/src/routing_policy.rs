@@ -223,12 +223,9 @@ pub(crate) fn prohibited_net(rule: &Rule) -> Option<Ipv4Net> {
     rule.to.filter(|_| rule.priority == PRIORITY_NETWORK_IN_USE)
 }
 
-/// Kernel settings of the router. The order matters: enabling forwarding resets other settings, and IPv6 must be disabled
-/// before links exist.
+/// Kernel settings of the router. The order matters: enabling forwarding resets other settings.
 pub(crate) const ROUTER_SYSCTLS: &[(&str, &str)] = &[
     ("net.ipv4.ip_forward", "1"),
-    ("net.ipv6.conf.all.disable_ipv6", "1"),
-    ("net.ipv6.conf.default.disable_ipv6", "1"),
     ("net.ipv4.conf.all.send_redirects", "0"),
     ("net.ipv4.conf.default.send_redirects", "0"),
     ("net.ipv4.conf.all.accept_redirects", "0"),
@@ -238,6 +235,12 @@ pub(crate) const ROUTER_SYSCTLS: &[(&str, &str)] = &[
     // The kernel answers five rejected packets of one source at once, and then one per second (ip_error). The general ICMP
     // rate limit uses the same counter and would exhaust it, so no ICMP type is subject to it.
     ("net.ipv4.icmp_ratemask", "0"),
+];
+
+/// Kernel settings that disable IPv6 in the router, before links exist. A kernel without IPv6 lacks them.
+pub(crate) const DISABLE_IPV6_SYSCTLS: &[(&str, &str)] = &[
+    ("net.ipv6.conf.all.disable_ipv6", "1"),
+    ("net.ipv6.conf.default.disable_ipv6", "1"),
 ];
 
 /// Returns the router's own addresses, on its link `lo`.

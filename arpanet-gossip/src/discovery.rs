@@ -1,5 +1,6 @@
 //! Implements [`Discovery`] with a gossip engine.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -105,6 +106,16 @@ impl GossipDiscovery {
             .driver
             .call(|engine, _| engine.solicitation(node, reply_port))
             .ok()?
+    }
+
+    /// Replaces the set of members that only other nodes can reach; see [`GossipEngine::set_unroutable_members`].
+    ///
+    /// # Errors
+    /// [`Unavailable`](ErrorKind::Unavailable) while gossip is not running.
+    pub fn set_unroutable_members(&self, members: BTreeSet<NodeAddr>) -> Result<()> {
+        self.running()?
+            .driver
+            .call(|engine, now| engine.set_unroutable_members(now, members))
     }
 
     fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningGossip>>> {

@@ -314,6 +314,24 @@ impl Swim {
         actions
     }
 
+    /// Ends a direct probe without changing the state of its target. Ignores other outgoing packets.
+    pub(crate) fn skip_probe(&mut self, packet: &[u8], now: Duration) -> Vec<SwimAction> {
+        let Ok(ping) = postcard::from_bytes::<Header<SwimId>>(packet) else {
+            return Vec::new();
+        };
+        let foca::Message::Ping(number) = ping.message else {
+            return Vec::new();
+        };
+        let ack = Header {
+            src: ping.dst,
+            // The lowest refutation count refutes no suspicion.
+            src_incarnation: 0,
+            dst: ping.src,
+            message: foca::Message::Ack(number),
+        };
+        self.handle_packet(&crate::wire::encode(&ack), now)
+    }
+
     /// Removes the timeout of the direct probe if this header is an ack of the probed member.
     fn take_acknowledged_timeout(&mut self, header: &[u8]) -> Option<Timer<SwimId>> {
         let header: Header<SwimId> = postcard::from_bytes(header).ok()?;

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
+use arpanet_util::dual_stack;
 use async_trait::async_trait;
 use bytes::Bytes;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::SockRef;
 use tokio::net::UdpSocket;
 
 /// Large enough for a burst of responses while this process waits for a processor.
@@ -18,19 +19,19 @@ pub struct UdpTransport {
 }
 
 impl UdpTransport {
-    /// Binds a socket. Port 0 selects a free port. Must be called within a Tokio runtime.
+    /// Binds a socket. Port 0 selects a free port. `[::]` accepts IPv4 and IPv6, or only IPv4 if the kernel lacks IPv6.
+    /// Must be called within a Tokio runtime.
     ///
     /// # Errors
     /// [`Unavailable`](ErrorKind::Unavailable) if the address can't be bound.
     pub fn bind(at: SocketAddr) -> Result<Self> {
         let bound = || -> std::io::Result<UdpSocket> {
-            let socket = Socket::new(Domain::for_address(at), Type::DGRAM, Some(Protocol::UDP))?;
+            let socket = dual_stack::bind_udp(at)?;
             socket.set_nonblocking(true)?;
             // The system may limit the size, which is not an error.
-            let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-            let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
-            socket.bind(&at.into())?;
-            UdpSocket::from_std(socket.into())
+            let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+            let _ = SockRef::from(&socket).set_send_buffer_size(SOCKET_BUFFER_BYTES);
+            UdpSocket::from_std(socket)
         };
         let socket = bound().map_err(|source| {
             Error::new(ErrorKind::Unavailable, format!("{at}/udp can't be bound"))
@@ -48,7 +49,7 @@ impl UdpTransport {
     /// [`PermissionDenied`](ErrorKind::PermissionDenied) without `CAP_NET_ADMIN`.
     #[cfg(target_os = "linux")]
     pub fn with_fwmark(self, mark: u32) -> Result<Self> {
-        let marked = socket2::SockRef::from(&self.socket).set_mark(mark);
+        let marked = SockRef::from(&self.socket).set_mark(mark);
         marked.map_err(|source| {
             Error::new(
                 ErrorKind::PermissionDenied,
@@ -95,7 +96,10 @@ impl DatagramTransport for UdpTransport {
         let mut buffer = [0; 2048];
         loop {
             match self.socket.recv_from(&mut buffer).await {
-                Ok((length, from)) => return Ok((Bytes::copy_from_slice(&buffer[..length]), from)),
+                Ok((length, from)) => {
+                    let datagram = Bytes::copy_from_slice(&buffer[..length]);
+                    return Ok((datagram, dual_stack::canonical(from)));
+                }
                 // This is an ICMP error for an earlier datagram.
                 Err(error) => tracing::trace!(%error, "received an error for an earlier datagram"),
             }

@@ -9,6 +9,7 @@ use arpanet_core::admission::{
 };
 use arpanet_core::roster::{ClusterId, Roster, RosterEntry};
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::dual_stack;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
@@ -117,7 +118,11 @@ impl JoinAdmission {
             return Ok(());
         }
         let address = SocketAddr::new(self.config.listen.ip(), self.udp_port());
-        let Ok(socket) = UdpSocket::bind(address).await else {
+        let socket = dual_stack::bind_udp(address).and_then(|socket| {
+            socket.set_nonblocking(true)?;
+            UdpSocket::from_std(socket)
+        });
+        let Ok(socket) = socket else {
             // The port is in use, which is reported when the tunnel starts.
             return Ok(());
         };
@@ -129,7 +134,7 @@ impl JoinAdmission {
                     Ok((MIN_DATAGRAM_BYTES, sender))
                         if !datagram.starts_with(&SOLICITATION_PREFIX) =>
                     {
-                        return sender;
+                        return dual_stack::canonical(sender);
                     }
                     Ok(_) => {}
                     // An ICMP error, for example. No datagrams are expected after it.
@@ -145,7 +150,7 @@ impl JoinAdmission {
 
     fn bind(&self) -> Result<(TcpListener, SocketAddr)> {
         let open = || {
-            let listener = std::net::TcpListener::bind(self.config.listen)?;
+            let listener = dual_stack::bind_tcp(self.config.listen)?;
             listener.set_nonblocking(true)?;
             let listener = TcpListener::from_std(listener)?;
             let address = listener.local_addr()?;
@@ -207,7 +212,8 @@ impl Admission for JoinAdmission {
         };
         let (mut membership, password_hash) = client::join(&self.config, &request).await?;
         // The seed may not know its own endpoint, but this one was just used.
-        membership.roster.set_endpoint(seed.node, seed.endpoint);
+        let seed_endpoint = dual_stack::canonical(seed.endpoint);
+        membership.roster.set_endpoint(seed.node, seed_endpoint);
         // After a password change, the members must distinguish the new hash from older ones.
         if node.role.admits() && membership.key.password_key_id != 0 {
             membership.password_verifier = Some(password_hash.to_verifier()?);

@@ -1,13 +1,15 @@
 //! Client side of a join.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::Result;
 use arpanet_core::admission::{Membership, NodeInfo, Password, Seed};
 use arpanet_core::roster::ClusterId;
+use arpanet_util::dual_stack;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::{self, JoinError};
@@ -81,7 +83,7 @@ async fn send_request(
 ) -> Result<CompletedExchange> {
     let seed = request.seed;
     let deadline = Instant::now() + config.timeout;
-    let connect = TcpStream::connect(seed.endpoint);
+    let connect = connect(seed.endpoint);
     let mut stream = timeout_at(deadline, timeout(config.connect_timeout, connect))
         .await
         .and_then(|result| result)
@@ -93,6 +95,15 @@ async fn send_request(
         .await
         .map_err(|_| error::no_response(seed, config.timeout))?
         .map_err(|error| error::to_error(seed, error))
+}
+
+/// Connects from a stable address, because the seed puts the source address into the roster.
+async fn connect(endpoint: SocketAddr) -> std::io::Result<TcpStream> {
+    let socket = dual_stack::open_socket(endpoint, socket2::Type::STREAM)?;
+    socket.set_nonblocking(true)?;
+    TcpSocket::from_std_stream(socket.into())
+        .connect(endpoint)
+        .await
 }
 
 async fn run_protocol(

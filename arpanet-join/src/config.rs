@@ -21,7 +21,8 @@ use crate::KdfParams;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JoinConfig {
-    /// TCP address for admitting other nodes. Default: `0.0.0.0:51820`.
+    /// TCP address for admitting other nodes. `[::]` accepts IPv4 and IPv6, or only IPv4 if the kernel lacks IPv6.
+    /// Default: `0.0.0.0:51820`.
     pub listen: SocketAddr,
     /// UDP port of this node's tunnel. The seed publishes it together with the IP address that it sees. Default: the
     /// port of `listen`.

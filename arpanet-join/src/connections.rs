@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use arpanet_util::dual_stack::rate_limit_key;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-
-use crate::rate_limit::rate_limit_key;
 
 /// Maximum number of open connections.
 pub(crate) const MAX_CONNECTIONS: usize = 128;

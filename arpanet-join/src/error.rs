@@ -74,10 +74,14 @@ pub(crate) fn connect_failed(seed: Seed, source: io::Error) -> Error {
     let endpoint = tcp_endpoint(seed.endpoint);
     let is_refused = source.kind() == io::ErrorKind::ConnectionRefused;
     let (message, hint) = if is_refused {
+        let family = match seed.endpoint {
+            SocketAddr::V4(_) => "",
+            SocketAddr::V6(_) => " (with Weave or a release without IPv6, use its IPv4 address)",
+        };
         (
             format!("nothing listens at {endpoint}"),
             format!(
-                "check that arpanet2 is running on the seed {}; {}",
+                "check that arpanet2 is running on the seed {}{family}; {}",
                 seed.node,
                 connectivity_hint(seed.endpoint)
             ),

@@ -5,9 +5,10 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use arpanet_util::dual_stack::rate_limit_key;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -175,17 +176,6 @@ impl Drop for WaitingProof<'_> {
     fn drop(&mut self) {
         self.queue.limiter.lock().waiting.remove(&self.id);
         self.queue.changed.notify_waiters();
-    }
-}
-
-/// Returns the unit that limits apply to: an IPv4 address, or an IPv6 /64, which usually belongs to one host.
-pub(crate) fn rate_limit_key(source: IpAddr) -> IpAddr {
-    match source.to_canonical() {
-        IpAddr::V6(ip) => {
-            let [a, b, c, d, ..] = ip.segments();
-            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
-        }
-        v4 @ IpAddr::V4(_) => v4,
     }
 }
 

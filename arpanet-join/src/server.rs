@@ -8,6 +8,7 @@ use std::time::Duration;
 use arpanet_core::admission::{AdmissionPolicy, Membership};
 use arpanet_core::roster::RosterEntry;
 use arpanet_core::{Error, ErrorKind, NodeAddr};
+use arpanet_util::dual_stack::canonical;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -49,14 +50,16 @@ impl ServerState {
         self.membership.local_node.node
     }
 
-    fn suggested_servers(&self) -> Vec<(NodeAddr, SocketAddr)> {
-        self.membership
-            .roster
-            .holders()
+    /// Prefers servers with an endpoint in the address family of the joining node.
+    fn suggested_servers(&self, source: IpAddr) -> Vec<(NodeAddr, SocketAddr)> {
+        let holders = self.membership.roster.holders();
+        let mut servers: Vec<_> = holders
             .filter(|entry| entry.role.admits())
             .filter_map(|entry| Some((entry.node, entry.endpoint?)))
-            .take(MAX_SUGGESTED_SERVERS)
-            .collect()
+            .collect();
+        servers.sort_by_key(|(_, endpoint)| endpoint.is_ipv4() != source.is_ipv4());
+        servers.truncate(MAX_SUGGESTED_SERVERS);
+        servers
     }
 }
 
@@ -94,6 +97,7 @@ impl JoinServer {
         loop {
             match listener.accept().await {
                 Ok((stream, peer)) => {
+                    let peer = canonical(peer);
                     let Some((connection, closed)) =
                         Connections::open(&self.connections, peer.ip())
                     else {
@@ -190,7 +194,7 @@ impl JoinServer {
             return Ok(None);
         }
         let Some(password_hash) = &state.password_hash else {
-            let servers = state.suggested_servers();
+            let servers = state.suggested_servers(source);
             send(stream, &HelloResponse::NotAdmitting { node, servers }).await?;
             return Ok(None);
         };
@@ -255,10 +259,10 @@ impl JoinServer {
                 Err(error) => SealedResponse::rejected(&error),
             };
         }
-        let endpoint = SocketAddr::new(peer.ip().to_canonical(), request.udp_port);
+        let endpoint = SocketAddr::new(peer.ip(), request.udp_port);
         // The policy sets the logical time.
         let entry = RosterEntry::new(info.node, info.name, info.role, identity, 0)
-            .with_endpoint(Some(info.advertise.unwrap_or(endpoint)));
+            .with_endpoint(Some(canonical(info.advertise.unwrap_or(endpoint))));
         match state.policy.admit(entry, request.replace).await {
             Ok(roster) => SealedResponse::Admitted(Box::new(AdmissionGrant {
                 key: state.membership.key.clone(),

@@ -4,6 +4,7 @@
 mod address;
 mod connection;
 mod error;
+mod ipv6;
 mod link;
 mod monitor;
 mod namespace;
@@ -21,6 +22,7 @@ mod wireguard;
 
 pub use address::Address;
 pub use connection::Netlink;
+pub use ipv6::Ipv6Blackhole;
 pub use link::{Link, MacAddr, VethEnd};
 pub use monitor::ChangeMonitor;
 pub use namespace::Namespace;

@@ -12,7 +12,8 @@ const DEFAULT_MTU: u16 = 1500;
 
 /// Returns the MTU of the link to other nodes, in bytes.
 ///
-/// That is the link with the advertised address, or the one with the default route, or the smallest MTU of all active links.
+/// That is the link with the advertised address, or the one with the default route for IPv4 or else IPv6, or the smallest
+/// MTU of all active links.
 ///
 /// # Errors
 /// Netlink errors.
@@ -31,7 +32,12 @@ pub async fn underlay_mtu(host: &Netlink, advertised: Option<SocketAddr>) -> Res
             .min_by_key(|route| route.metric)
             .and_then(|route| route.link.clone())
     };
-    let link = by_address.or_else(by_default);
+    let mut link = by_address.or_else(by_default);
+    if link.is_none() {
+        let index = host.ipv6_default_link().await?;
+        let default = snapshot.links.iter().find(|link| Some(link.index) == index);
+        link = default.map(|link| link.name.clone());
+    }
     let candidates = snapshot.links.iter().filter(|other| match &link {
         Some(link) => other.name == *link,
         None => other.up && other.name != "lo" && other.name != HOST_LINK,

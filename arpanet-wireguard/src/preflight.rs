@@ -2,11 +2,12 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{Namespace, TransportProtocol, process_using_port};
 use arpanet_router::UNDERLAY_MARK;
+use arpanet_util::dual_stack;
 use nix::sys::socket::{setsockopt, sockopt};
 
 /// Checks whether this process can create TUN devices.
@@ -29,10 +30,10 @@ pub(crate) fn check_tun_device() -> Result<()> {
     })
 }
 
-/// Opens the UDP socket on the underlay. Its packets have the mark [`UNDERLAY_MARK`].
+/// Opens the UDP socket on the underlay, for IPv4 and IPv6. Its packets have the mark [`UNDERLAY_MARK`].
 pub(crate) fn bind_underlay_port(namespace: &Namespace, port: u16) -> Result<UdpSocket> {
     let bound = namespace.run(|| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?;
+        let socket = dual_stack::bind_udp(dual_stack::any_address(port))?;
         setsockopt(&socket, sockopt::Mark, &UNDERLAY_MARK)?;
         Ok::<_, io::Error>(socket)
     })?;

@@ -1,5 +1,6 @@
 //! The [`PacketTransport`] implementation.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arpanet_core::admission::Membership;
@@ -127,6 +128,10 @@ impl PacketTransport for WireGuardTransport {
             mtu: context.mtu,
             owner: format!("arpanet2 {node} of {cluster}"),
             kernel_port: self.config.kernel_port(),
+            ipv6_source: match context.membership.local_node.advertise {
+                Some(SocketAddr::V6(endpoint)) => Some(*endpoint.ip()),
+                _ => None,
+            },
         });
         let tunnel = tunnel.await?;
         router.enable_uplink().await?;

@@ -1,7 +1,7 @@
 //! Creates the tunnel of a launch. Implement [`TunnelFactory`] to use another kind of tunnel.
 
 use std::fmt;
-use std::net::UdpSocket;
+use std::net::{Ipv6Addr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
@@ -76,6 +76,8 @@ pub struct TunnelSpec {
     pub owner: String,
     /// UDP port for a tunnel that can't share the socket.
     pub kernel_port: u16,
+    /// The IPv6 address that the node advertises, which is the preferred source of datagrams.
+    pub ipv6_source: Option<Ipv6Addr>,
 }
 
 impl TunnelSpec {
@@ -83,7 +85,9 @@ impl TunnelSpec {
     /// clock went back.
     fn into_userspace_config(self) -> Result<UserspaceTunnelConfig> {
         let key = PrivateKey::generate()?;
-        Ok(UserspaceTunnelConfig::new(key, self.socket, self.router)
+        let mut config = UserspaceTunnelConfig::new(key, self.socket, self.router);
+        config.ipv6_source = self.ipv6_source;
+        Ok(config
             .device(self.device)
             .mtu(self.mtu)
             .default_threads(self.host))
@@ -165,7 +169,7 @@ async fn launch_in_kernel(spec: TunnelSpec) -> Result<LaunchedTunnel> {
         .mtu(spec.mtu);
     let tunnel = KernelTunnel::launch(config).await?;
     let key = tunnel.public_key();
-    let transport = DedicatedUdpPort::new(spec.socket)?;
+    let transport = DedicatedUdpPort::new(spec.socket)?.ipv6_source(spec.ipv6_source);
     Ok(LaunchedTunnel::new(Arc::new(tunnel), key)
         .port(port)
         .datagram_transport(Arc::new(transport)))

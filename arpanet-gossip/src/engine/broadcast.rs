@@ -66,7 +66,11 @@ impl GossipEngine {
         now: Duration,
     ) {
         self.clock = now;
-        let recipients: BTreeSet<NodeAddr> = self.alive_others().collect();
+        let recipients: BTreeSet<NodeAddr> = match payload {
+            BroadcastPayload::Message(_) => self.routable_others().collect(),
+            // The operator has to know which members may lack the key.
+            BroadcastPayload::Key => self.alive_others().collect(),
+        };
         let timeout_ms = match &payload {
             BroadcastPayload::Message(GossipMessage::Push { .. }) => self.config.publish_timeout_ms,
             BroadcastPayload::Message(_) => self.config.admission_timeout_ms,

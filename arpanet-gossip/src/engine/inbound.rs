@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use arpanet_core::admission::SOLICITATION_PREFIX;
 use arpanet_core::roster::NodePublicKey;
+use arpanet_util::dual_stack::rate_limit_key;
 
 use super::links::split_header;
 use super::traffic::TrafficKind;
@@ -24,6 +25,8 @@ const OTHER_CLUSTER_EVENT_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between removal notices to one address.
 const REMOVAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RATE_LIMITS: usize = 256;
+/// The share of one IPv4 address or IPv6 /64. It is more than one entry, because all members can be in one /64.
+const MAX_RATE_LIMITS_PER_SOURCE: usize = 64;
 
 /// The relation of a sender to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +44,9 @@ impl GossipEngine {
     /// Handles a received datagram.
     pub fn handle_datagram(&mut self, now: Duration, from: SocketAddr, datagram: &[u8]) {
         self.clock = now;
-        if self.has_left {
+        // A host sends from its link-local address until it has another one. That address is useless on other links.
+        let is_link_local = matches!(from, SocketAddr::V6(at) if at.ip().is_unicast_link_local());
+        if self.has_left || is_link_local {
             return;
         }
         if let Some(content) = datagram.strip_prefix(&SOLICITATION_PREFIX) {
@@ -373,6 +378,30 @@ pub(super) fn check_rate_limit(
     if limits.contains_key(&at) || limits.len() >= MAX_RATE_LIMITS {
         return false;
     }
+    let source = rate_limit_key(at.ip());
+    let of_source = limits
+        .keys()
+        .filter(|other| rate_limit_key(other.ip()) == source);
+    if of_source.count() >= MAX_RATE_LIMITS_PER_SOURCE {
+        return false;
+    }
     limits.insert(at, now + interval);
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_ipv6_network_cannot_use_up_the_rate_limits() {
+        let mut limits = BTreeMap::new();
+        let mut is_allowed = |network: u16, host: u16| {
+            let at = ([0x2001, 0xdb8, 0, network, 0, 0, 0, host], 51820).into();
+            check_rate_limit(&mut limits, at, Duration::from_secs(1), Duration::ZERO)
+        };
+        let allowed = (0..1000).filter(|host| is_allowed(1, *host)).count();
+        assert_eq!(allowed, MAX_RATE_LIMITS_PER_SOURCE);
+        assert!(is_allowed(2, 1));
+    }
 }

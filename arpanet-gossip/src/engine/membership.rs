@@ -169,6 +169,10 @@ impl GossipEngine {
                             is_unreachable: false,
                         });
                     }
+                    if self.unroutable.contains(&node) {
+                        let actions = self.swim.skip_probe(&data, now);
+                        self.run_swim_actions(actions, now);
+                    }
                     let kind = TrafficKind::of_swim(packet_kind, piggybacked_bytes);
                     self.send_packet(node, &Packet::Swim(data), kind);
                 }

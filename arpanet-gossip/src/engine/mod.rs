@@ -6,7 +6,7 @@
 //! | module | topic |
 //! |---|---|
 //! | `inbound`, `links` | datagrams, replay protection and links |
-//! | `membership`, `incarnations`, `endpoints`, `solicitation` | states and addresses of members |
+//! | `membership`, `incarnations`, `endpoints`, `solicitation`, `unroutable` | states and addresses of members |
 //! | `records`, `broadcast`, `anti_entropy` | replication |
 //! | `admission`, `keys` | the roster and the cluster key |
 
@@ -36,6 +36,7 @@ mod solicitation;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod test_support;
 mod traffic;
+mod unroutable;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -222,6 +223,8 @@ pub struct GossipEngine {
     unconfirmed_updates: BTreeMap<NodeAddr, UnconfirmedUpdate>,
     direct_probes: BTreeMap<NodeAddr, DirectProbe>,
     suspects: BTreeSet<NodeAddr>,
+    /// Members that only other nodes can reach.
+    unroutable: BTreeSet<NodeAddr>,
     observed_endpoint: Option<SocketAddr>,
     /// Whether this node has raised its incarnation above one from before its start.
     has_raised_incarnation: bool,
@@ -327,6 +330,7 @@ impl GossipEngine {
             unconfirmed_updates: BTreeMap::new(),
             direct_probes: BTreeMap::new(),
             suspects: BTreeSet::new(),
+            unroutable: BTreeSet::new(),
             observed_endpoint: None,
             has_raised_incarnation: false,
             local_records: BTreeMap::new(),
@@ -395,7 +399,7 @@ impl GossipEngine {
             self.tick(now);
         }
         if now >= self.next_sync {
-            self.next_sync = now + ms(self.config.sync_interval_ms);
+            self.next_sync = now + self.sync_interval();
             self.sync_with_random_member(now);
         }
         if self.republish_deadline.is_some_and(|until| now >= until) {

@@ -340,3 +340,30 @@ fn delivers_records_published_before_a_clock_jump() {
         world.wait_for_record(secs(3), 1, "web", "1");
     }
 }
+
+#[test]
+fn two_groups_with_one_common_member_stay_alive_and_share_records() {
+    for seed in 0..3 {
+        let mut world = GossipWorld::with_joined(seed, 13);
+        world.wait_until_all_alive(secs(10));
+        let (ipv4, ipv6) = (2..=7, 8..=13);
+        for (own, other) in [(&ipv4, &ipv6), (&ipv6, &ipv4)] {
+            for node in own.clone() {
+                other.clone().for_each(|peer| world.cut_one_way(node, peer));
+                let unroutable = other.clone().map(|peer| entry(peer).node).collect();
+                world.call(node, |engine, now| {
+                    engine.set_unroutable_members(now, unroutable);
+                });
+            }
+        }
+        for _ in 0..100 {
+            world.run(ms(200));
+            assert!(world.all_alive(), "seed {seed}");
+        }
+        let operation = world.publish(2, "web", "1");
+        assert_eq!(world.wait_for_acks(2, operation), []);
+        world.wait_for_record(secs(15), 2, "web", "1");
+        world.kill(13);
+        world.wait_until_down(secs(10), &[1, 2, 7, 8], 13);
+    }
+}

@@ -1,14 +1,20 @@
 //! A UDP port without a tunnel. Gossip uses it while WireGuard runs in the kernel, on a port of its own.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::io::{IoSlice, IoSliceMut};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::{AsFd, AsRawFd};
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
+use nix::cmsg_space;
+use nix::sys::socket::{MsgFlags, recvmsg};
+use tokio::io::Interest;
 
 use super::DEMUX_MAGIC;
 use super::demux::{require_magic, send_error};
 use super::socket::enlarge_buffers;
+use super::source_addresses::SourceAddresses;
 
 /// Maximum length of a received datagram. It exceeds the limit of [`DatagramTransport`].
 const MAX_DATAGRAM_BYTES: usize = 2048;
@@ -17,6 +23,7 @@ const MAX_DATAGRAM_BYTES: usize = 2048;
 #[derive(Debug)]
 pub struct DedicatedUdpPort {
     socket: tokio::net::UdpSocket,
+    sources: SourceAddresses,
 }
 
 impl DedicatedUdpPort {
@@ -29,6 +36,7 @@ impl DedicatedUdpPort {
     /// Panics outside of a Tokio runtime.
     pub fn new(socket: UdpSocket) -> Result<Self> {
         enlarge_buffers(&socket);
+        SourceAddresses::enable(&socket);
         let socket = socket
             .set_nonblocking(true)
             .and_then(|()| tokio::net::UdpSocket::from_std(socket));
@@ -39,7 +47,24 @@ impl DedicatedUdpPort {
             )
             .with_source(error)
         })?;
-        Ok(Self { socket })
+        Ok(Self {
+            socket,
+            sources: SourceAddresses::default(),
+        })
+    }
+
+    /// Sets the source address of IPv6 datagrams to peers that have sent none yet.
+    pub(crate) fn ipv6_source(mut self, source: Option<Ipv6Addr>) -> Self {
+        self.sources = SourceAddresses::new(source);
+        self
+    }
+
+    /// Receives a datagram without waiting. Returns its length and its sender.
+    fn try_receive(&self, buffer: &mut [u8]) -> std::io::Result<(usize, Option<SocketAddr>)> {
+        let (mut parts, mut controls) = ([IoSliceMut::new(buffer)], cmsg_space!(libc::in6_pktinfo));
+        let socket = self.socket.as_raw_fd();
+        let message = recvmsg(socket, &mut parts, Some(&mut controls), MsgFlags::empty())?;
+        Ok((message.bytes, self.sources.record(&message)))
     }
 }
 
@@ -47,16 +72,23 @@ impl DedicatedUdpPort {
 impl DatagramTransport for DedicatedUdpPort {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         require_magic(datagram)?;
-        let sent = self.socket.send_to(datagram, to).await;
-        sent.map(drop).map_err(|error| send_error(to, error))
+        let send = || {
+            let (socket, parts) = (self.socket.as_fd(), [IoSlice::new(datagram)]);
+            Ok(self
+                .sources
+                .send(socket, &parts, None, to, MsgFlags::empty())?)
+        };
+        let sent = self.socket.async_io(Interest::WRITABLE, send).await;
+        sent.map_err(|error| send_error(to, error))
     }
 
     /// Ignores datagrams of other protocols, such as WireGuard messages from peers that do not know the tunnel's port yet.
     async fn recv(&self) -> Result<(Bytes, SocketAddr)> {
         let mut buffer = [0; MAX_DATAGRAM_BYTES];
         loop {
-            match self.socket.recv_from(&mut buffer).await {
-                Ok((length, from)) if buffer[..length].first() == Some(&DEMUX_MAGIC) => {
+            let receive = || self.try_receive(&mut buffer);
+            match self.socket.async_io(Interest::READABLE, receive).await {
+                Ok((length, Some(from))) if buffer[..length].first() == Some(&DEMUX_MAGIC) => {
                     return Ok((Bytes::copy_from_slice(&buffer[..length]), from));
                 }
                 Ok(_) => {}
@@ -69,6 +101,10 @@ impl DatagramTransport for DedicatedUdpPort {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use arpanet_util::dual_stack;
+
     use super::*;
 
     #[tokio::test]
@@ -89,5 +125,58 @@ mod tests {
         let (datagram, from) = two.recv().await.unwrap();
         assert_eq!(&datagram[..], [DEMUX_MAGIC, 7]);
         assert_eq!(from, one.socket.local_addr().unwrap());
+    }
+
+    #[tokio::test]
+    async fn replies_from_the_address_that_received_the_datagram() {
+        let namespace = arpanet_netlink::Namespace::create();
+        let Some(host) = arpanet_testkit::prerequisites::available_or_skip("root", namespace)
+        else {
+            return;
+        };
+        let netlink = host.netlink().unwrap();
+        netlink.set_link_up("lo", true).await.unwrap();
+        let [client_ip, first, second] =
+            [1, 2, 3].map(|last| Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last));
+        for ip in [client_ip, first, second] {
+            netlink.add_ipv6_address("lo", ip.into()).await.unwrap();
+        }
+        let open = |port, source| {
+            let socket = host.run(|| dual_stack::bind_udp(dual_stack::any_address(port)));
+            DedicatedUdpPort::new(socket.unwrap().unwrap())
+                .unwrap()
+                .ipv6_source(source)
+        };
+        let (client, server) = (open(1, Some(client_ip)), open(2, None));
+        let transfer = async |from: &DedicatedUdpPort, to: &DedicatedUdpPort, at: SocketAddr| {
+            // A new address works only after a moment.
+            loop {
+                let _ = from.send(&[DEMUX_MAGIC], at).await;
+                if let Ok(received) = tokio::time::timeout(Duration::from_secs(1), to.recv()).await
+                {
+                    return received.unwrap().1;
+                }
+            }
+        };
+        let exchange = async {
+            for at in [
+                (first, 2).into(),
+                (second, 2).into(),
+                ([127, 0, 0, 1], 2).into(),
+            ] {
+                let sender = transfer(&client, &server, at).await;
+                assert_eq!(sender.is_ipv4(), at.is_ipv4());
+                assert_eq!(transfer(&server, &client, sender).await, at);
+            }
+            netlink
+                .delete_ipv6_address("lo", second.into())
+                .await
+                .unwrap();
+            let sender = transfer(&server, &client, (client_ip, 1).into()).await;
+            assert_ne!(sender.ip(), second);
+        };
+        tokio::time::timeout(Duration::from_secs(30), exchange)
+            .await
+            .unwrap();
     }
 }

@@ -17,7 +17,7 @@ impl LoopbackTunnel {
     fn new() -> Self {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         udp.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let socket = TunnelSocket::new(udp.try_clone().unwrap());
+        let socket = TunnelSocket::new(udp.try_clone().unwrap(), Arc::default());
         let engine =
             TunnelEngine::new(&PrivateKey::generate().unwrap(), vec![socket], 1420).unwrap();
         Self { engine, udp }

@@ -22,6 +22,7 @@ mod peer;
 mod protocol;
 mod recording;
 mod socket;
+mod source_addresses;
 mod userspace;
 mod writer;
 

@@ -1,20 +1,23 @@
 //! The tunnel's UDP socket, with segmentation offload (GSO) for sending and GRO for receiving.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use arpanet_netlink::Namespace;
+use arpanet_util::dual_stack::open_socket;
 use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg,
-    sendmsg, setsockopt, sockopt,
+    ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, setsockopt, sockopt,
 };
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
-use socket2::{Domain, SockRef, Type};
+use socket2::{SockRef, Type};
+
+use super::source_addresses::SourceAddresses;
 
 /// Size of the socket's buffers. They hold the packets of a fast sender while this process is not scheduled.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -30,6 +33,8 @@ const MESSAGES_PER_CALL: usize = 8;
 #[derive(Debug)]
 pub(super) struct TunnelSocket {
     udp: UdpSocket,
+    /// Shared by all sockets on the port.
+    sources: Arc<SourceAddresses>,
 }
 
 /// Disables GSO temporarily after the underlay has rejected a batch. The cause can be a network card without checksum
@@ -72,36 +77,33 @@ pub(super) fn bind_shared_sockets(
     }
     while sockets.len() < count {
         let first_socket = SockRef::from(&sockets[0]);
-        let (domain, addr, mark) = (
-            first_socket.domain()?,
-            first_socket.local_addr()?,
-            first_socket.mark()?,
-        );
-        let socket = namespace.run(|| socket2::Socket::new(domain, Type::DGRAM, None));
+        let (addr, mark) = (sockets[0].local_addr()?, first_socket.mark()?);
+        let socket = namespace.run(|| open_socket(addr, Type::DGRAM));
         let socket = socket.map_err(io::Error::other)??;
-        if domain == Domain::IPV6 {
+        if addr.is_ipv6() {
             socket.set_only_v6(first_socket.only_v6()?)?;
         }
         socket.set_mark(mark)?;
         socket.set_reuse_port(true)?;
-        socket.bind(&addr)?;
+        socket.bind(&addr.into())?;
         sockets.push(socket.into());
     }
     Ok(sockets)
 }
 
 impl TunnelSocket {
-    pub(super) fn new(udp: UdpSocket) -> Self {
+    pub(super) fn new(udp: UdpSocket, sources: Arc<SourceAddresses>) -> Self {
+        SourceAddresses::enable(&udp);
         enlarge_buffers(&udp);
         // Without GRO, each datagram is received separately.
         let _ = setsockopt(&udp, sockopt::UdpGroSegment, &true);
         // Like the kernel's WireGuard, lets routers fragment packets. With the DF flag, they would vanish where ICMP is filtered.
         let _ = set_ip_mtu_discover(&udp, Ipv4PathMtuDiscovery::OMIT);
-        Self { udp }
+        Self { udp, sources }
     }
 
     pub(super) fn send(&self, datagram: &[u8], to: SocketAddr, flags: MsgFlags) -> io::Result<()> {
-        self.send_message(&[IoSlice::new(datagram)], None, &to.into(), flags)
+        self.send_message(&[IoSlice::new(datagram)], None, to, flags)
             .map_err(Into::into)
     }
 
@@ -112,22 +114,16 @@ impl TunnelSocket {
         to: SocketAddr,
         gso_fallback: &GsoFallback,
     ) -> u64 {
-        let to = SockaddrStorage::from(to);
         let (mut failed, mut remaining) = (0, datagrams);
         while !remaining.is_empty() {
             let (batch, next) = remaining.split_at(gso_batch_len(remaining));
-            failed += self.send_batch(batch, &to, gso_fallback);
+            failed += self.send_batch(batch, to, gso_fallback);
             remaining = next;
         }
         failed
     }
 
-    fn send_batch(
-        &self,
-        batch: &[IoSlice<'_>],
-        to: &SockaddrStorage,
-        gso_fallback: &GsoFallback,
-    ) -> u64 {
+    fn send_batch(&self, batch: &[IoSlice<'_>], to: SocketAddr, gso_fallback: &GsoFallback) -> u64 {
         if batch.len() > 1 && !gso_fallback.is_active() {
             let segment_size = u16::try_from(batch[0].len()).ok();
             match self.send_message(batch, segment_size.as_ref(), to, MsgFlags::empty()) {
@@ -147,23 +143,15 @@ impl TunnelSocket {
             .sum()
     }
 
-    /// Sends one datagram that consists of `parts`. With `segment_size`, each part is a datagram of that size; the last one
-    /// may be shorter.
     fn send_message(
         &self,
         parts: &[IoSlice<'_>],
         segment_size: Option<&u16>,
-        to: &SockaddrStorage,
+        to: SocketAddr,
         flags: MsgFlags,
     ) -> nix::Result<()> {
-        let control = segment_size.map(ControlMessage::UdpGsoSegments);
-        let fd = self.udp.as_raw_fd();
-        loop {
-            match sendmsg(fd, parts, control.as_slice(), flags, Some(to)) {
-                Err(Errno::EINTR) => {}
-                result => return result.map(drop),
-            }
-        }
+        self.sources
+            .send(self.udp.as_fd(), parts, segment_size, to, flags)
     }
 }
 
@@ -215,8 +203,10 @@ impl ReceiveBuffers {
     pub(super) fn receive(&mut self, socket: &TunnelSocket) -> io::Result<()> {
         self.messages.clear();
         // Each call needs new headers, because the kernel overwrites their lengths and nix does not restore them.
-        let mut headers =
-            MultiHeaders::<SockaddrStorage>::preallocate(MESSAGES_PER_CALL, Some(cmsg_space!(i32)));
+        let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(
+            MESSAGES_PER_CALL,
+            Some(cmsg_space!(i32, libc::in6_pktinfo)),
+        );
         let mut slices: [_; MESSAGES_PER_CALL] = {
             let mut chunks = self.buffers.chunks_exact_mut(MAX_DATAGRAM);
             std::array::from_fn(|_| [IoSliceMut::new(chunks.next().unwrap_or_default())])
@@ -235,7 +225,7 @@ impl ReceiveBuffers {
                     _ => None,
                 })
             });
-            let from = message.address.as_ref().and_then(to_socket_addr);
+            let from = socket.sources.record(&message);
             // Messages without an address keep their place, because each place corresponds to a buffer.
             self.messages.push(ReceivedMessage {
                 length: if from.is_some() { message.bytes } else { 0 },
@@ -261,17 +251,6 @@ impl ReceiveBuffers {
                 )
             })
     }
-}
-
-fn to_socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address
-        .as_sockaddr_in()
-        .map(|v4| SocketAddrV4::from(*v4).into());
-    v4.or_else(|| {
-        address
-            .as_sockaddr_in6()
-            .map(|v6| SocketAddrV6::from(*v6).into())
-    })
 }
 
 #[cfg(test)]

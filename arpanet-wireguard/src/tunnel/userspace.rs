@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::UdpSocket;
+use std::net::{Ipv6Addr, UdpSocket};
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -17,6 +17,7 @@ use super::engine::{TunnelEngine, stopped_error};
 use super::interruption::InterruptionMonitor;
 use super::outbound::MAX_PACKET;
 use super::socket::{TunnelSocket, bind_shared_sockets};
+use super::source_addresses::SourceAddresses;
 use super::{
     DemuxChannel, PeerConfig, PrivateKey, PublicKey, Tunnel, TunnelPeerStatus, device, inbound,
     outbound,
@@ -53,6 +54,8 @@ pub struct UserspaceTunnelConfig {
     pub mtu: u16,
     /// The socket's namespace, and the number of threads per direction. Default: one thread.
     pub threads: Option<(Namespace, usize)>,
+    /// Source address of IPv6 datagrams to peers that have sent none yet. Default: the kernel selects one.
+    pub ipv6_source: Option<Ipv6Addr>,
 }
 
 impl UserspaceTunnelConfig {
@@ -66,6 +69,7 @@ impl UserspaceTunnelConfig {
             device: "wg0".to_owned(),
             mtu: tunnel_mtu(1500),
             threads: None,
+            ipv6_source: None,
         }
     }
 
@@ -134,7 +138,11 @@ impl UserspaceTunnel {
             }
             None => vec![config.socket],
         };
-        let sockets = sockets.into_iter().map(TunnelSocket::new).collect();
+        let sources = Arc::new(SourceAddresses::new(config.ipv6_source));
+        let sockets = sockets
+            .into_iter()
+            .map(|socket| TunnelSocket::new(socket, Arc::clone(&sources)))
+            .collect();
         let engine = Arc::new(TunnelEngine::new(&config.private_key, sockets, config.mtu)?);
         let (demux_sender, demux_receiver) = mpsc::channel(QUEUE_LEN);
         let tunnel = Self {

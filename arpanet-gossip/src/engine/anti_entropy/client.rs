@@ -92,6 +92,9 @@ impl GossipEngine {
         scope: SyncScope,
         now: Duration,
     ) {
+        if peer.is_some_and(|peer| self.unroutable.contains(&peer)) {
+            return;
+        }
         if self.sync_session.is_some() {
             if let Some(peer) = peer {
                 let queued = QueuedSync { peer, scope };
@@ -131,7 +134,7 @@ impl GossipEngine {
 
     /// Starts the periodic synchronization.
     pub(in crate::engine) fn sync_with_random_member(&mut self, now: Duration) {
-        let alive: Vec<NodeAddr> = self.alive_others().collect();
+        let alive: Vec<NodeAddr> = self.routable_others().collect();
         if let Some(peer) = alive.into_iter().choose(&mut self.rng) {
             self.start_sync(Some(peer), SyncScope::Full, now);
         }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use arpanet_util::dual_stack::rate_limit_key;
 use blake2::digest::consts::U16;
 use blake2::digest::{FixedOutput, KeyInit, Mac, Update};
 use blake2::{Blake2s256, Blake2sMac, Digest};
@@ -25,7 +26,7 @@ const MAX_HANDSHAKES_WITHOUT_COOKIE: u32 = 500;
 const MAX_PROCESSING_TIME: Duration = Duration::from_millis(250);
 /// Number of handshakes per second that never need a cookie, so that one preemption does not count as load.
 const MIN_HANDSHAKES_WITHOUT_COOKIE: u32 = 20;
-/// Number of handshakes per second from one address with a valid cookie.
+/// Number of handshakes per second from one IPv4 address or IPv6 /64 with a valid cookie.
 const MAX_HANDSHAKES_PER_IP: u32 = 50;
 /// How long a cookie is valid, and how long the secret for new cookies is used.
 const COOKIE_SECRET_MAX_AGE: Duration = Duration::from_secs(120);
@@ -207,7 +208,10 @@ impl CookieChecker {
                 .map_or(MacCheck::Drop, MacCheck::SendCookie);
         }
         // Only verified addresses are counted, so forged ones use no memory.
-        let count = self.counts_by_ip.entry(from.ip()).or_default();
+        let count = self
+            .counts_by_ip
+            .entry(rate_limit_key(from.ip()))
+            .or_default();
         *count += 1;
         if *count <= MAX_HANDSHAKES_PER_IP {
             MacCheck::Accept
@@ -366,6 +370,25 @@ mod tests {
             checker.check_macs(&message, address(2), later),
             MacCheck::Accept
         );
+    }
+
+    #[test]
+    fn treats_an_ipv6_64_as_one_sender() {
+        let (mut generator, mut checker, mut message, now) = setup();
+        checker.handshake_count = MAX_HANDSHAKES_WITHOUT_COOKIE;
+        checker.window_start = Some(now);
+        let mut is_accepted = |network: u16, host: u16| {
+            let from = ([0x2001, 0xdb8, 0, network, 0, 0, 0, host], 1).into();
+            generator.add_macs(&mut message, now);
+            if let MacCheck::SendCookie(reply) = checker.check_macs(&message, from, now) {
+                assert!(generator.consume_reply(&reply, now));
+            }
+            generator.add_macs(&mut message, now);
+            checker.check_macs(&message, from, now) == MacCheck::Accept
+        };
+        let accepted = (0..100).filter(|host| is_accepted(1, *host)).count();
+        assert_eq!(accepted, MAX_HANDSHAKES_PER_IP as usize);
+        assert!(is_accepted(2, 0));
     }
 
     #[test]

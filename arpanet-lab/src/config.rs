@@ -3,6 +3,22 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
+
+/// The address families that a host has on the underlay.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum IpFamily {
+    /// Only IPv4.
+    #[default]
+    Ipv4,
+    /// Only IPv6.
+    Ipv6,
+    /// IPv4 and IPv6.
+    Dual,
+}
+
 /// Command line that runs the embedding program as a host supervisor.
 ///
 /// The program must pass all arguments that follow these to [`host_supervisor::main`](crate::host_supervisor::main).
@@ -38,15 +54,18 @@ pub struct LabConfig {
     pub supervisor: HostSupervisorCommand,
     /// Whether each host has a Docker engine with the lab's image.
     pub docker: bool,
+    /// The address families with which all hosts start.
+    pub family: IpFamily,
 }
 
 impl LabConfig {
-    /// Creates a configuration without Docker.
+    /// Creates a configuration with IPv4 and without Docker.
     pub fn new(directory: impl Into<PathBuf>, supervisor: HostSupervisorCommand) -> Self {
         Self {
             directory: directory.into(),
             supervisor,
             docker: false,
+            family: IpFamily::Ipv4,
         }
     }
 
@@ -54,6 +73,13 @@ impl LabConfig {
     #[must_use]
     pub const fn docker(mut self, docker: bool) -> Self {
         self.docker = docker;
+        self
+    }
+
+    /// Sets the address families with which all hosts start.
+    #[must_use]
+    pub const fn family(mut self, family: IpFamily) -> Self {
+        self.family = family;
         self
     }
 }

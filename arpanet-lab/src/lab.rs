@@ -1,6 +1,6 @@
 //! Creates and controls a lab.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Output};
@@ -10,7 +10,7 @@ use arpanet_netlink::Namespace;
 use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
-use crate::config::LabConfig;
+use crate::config::{IpFamily, LabConfig};
 use crate::docker;
 use crate::error::file_error;
 use crate::host;
@@ -38,8 +38,14 @@ pub enum Protocol {
 pub struct HostStatus {
     /// The host's name, `nodeN`.
     pub name: String,
-    /// The host's address on the underlay.
+    /// The host's IPv4 address on the underlay. An IPv6-only host does not use it.
     pub ip: Ipv4Addr,
+    /// The host's IPv6 address on the underlay, if it has one.
+    #[serde(default)]
+    pub ipv6: Option<Ipv6Addr>,
+    /// The host's address families.
+    #[serde(default)]
+    pub family: IpFamily,
     /// Whether the host runs.
     pub running: bool,
     /// Whether the host is disconnected from all others.
@@ -116,6 +122,7 @@ impl Lab {
                 name.clone(),
                 HostState {
                     ip,
+                    family: self.config.family,
                     init: None,
                     unplugged: false,
                     blocked: Default::default(),
@@ -168,7 +175,6 @@ impl Lab {
     }
 
     async fn power_on(&self, state: &mut LabState, name: &str) -> Result<()> {
-        let ip = state.host(name)?.ip;
         let disk = self.config.directory.join(name);
         host::create_disk_dirs(&disk)?;
         let mut command = host::supervisor_command(&self.config, "host");
@@ -178,7 +184,13 @@ impl Lab {
         // Saved before anything else can fail, so that `down` finds the process.
         state.write(&self.config.directory)?;
         let switch = self.switch(state)?;
-        switch::connect_host(&switch, name, ip, &switch::namespace_of(&init)?).await?;
+        switch::connect_host(
+            &switch,
+            name,
+            state.host(name)?,
+            &switch::namespace_of(&init)?,
+        )
+        .await?;
         switch::apply_rules(&switch, state).await
     }
 
@@ -362,12 +374,13 @@ impl Lab {
         self.power_on(&mut state, name).await
     }
 
-    /// Changes a host's address on the underlay. If the host is powered off, the change applies at its next start.
+    /// Changes a host's address on the underlay. Its IPv6 address follows: 192.168.9.7 corresponds to 2001:db8:9::7.
+    /// If the host is powered off, the change applies at its next start.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if the host does not exist, [`ErrorKind::Conflict`] if another host has the address.
     pub async fn readdress(&self, name: &str, ip: Ipv4Addr) -> Result<()> {
-        let mut state = self.state()?;
+        let state = self.state()?;
         if let Some((other, _)) = state
             .hosts
             .iter()
@@ -378,11 +391,33 @@ impl Lab {
                 format!("{ip} is the address of {other}"),
             ));
         }
+        self.change_addresses(name, |host| host.ip = ip).await
+    }
+
+    /// Changes a host's address families. Addresses that the host keeps work without interruption. Can be repeated.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the host does not exist, or if it needs IPv6 and the kernel has none.
+    pub async fn set_family(&self, name: &str, family: IpFamily) -> Result<()> {
+        self.change_addresses(name, |host| host.family = family)
+            .await
+    }
+
+    async fn change_addresses(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut HostState),
+    ) -> Result<()> {
+        let mut state = self.state()?;
+        let switch = self.switch(&state)?;
         let host = host_mut(&mut state, name)?;
-        let old = std::mem::replace(&mut host.ip, ip);
-        let namespace = host.running_init().map(switch::namespace_of).transpose()?;
-        switch::readdress(&self.switch(&state)?, name, old, ip, namespace.as_ref()).await?;
-        state.write(&self.config.directory)
+        let old = host.clone();
+        change(host);
+        if let Some(init) = host.running_init() {
+            switch::readdress(&switch, name, &old, host, &switch::namespace_of(init)?).await?;
+        }
+        state.write(&self.config.directory)?;
+        switch::apply_rules(&switch, &state).await
     }
 
     /// Returns the state of all hosts, sorted by name.
@@ -394,6 +429,8 @@ impl Lab {
         let status = |(name, host): (&String, &HostState)| HostStatus {
             name: name.clone(),
             ip: host.ip,
+            ipv6: host.ipv6(),
+            family: host.family,
             running: host.running_init().is_some(),
             unplugged: host.unplugged,
             cut_from: state

@@ -15,7 +15,7 @@ mod state;
 mod switch;
 mod vm;
 
-pub use self::config::{HostSupervisorCommand, LabConfig};
+pub use self::config::{HostSupervisorCommand, IpFamily, LabConfig};
 pub use self::engine::Engine;
 pub use self::image::IMAGE;
 pub use self::lab::{HostStatus, Lab, Protocol};

@@ -1,7 +1,7 @@
 //! The state of a lab. It is saved in the lab's directory, so that other processes can use the lab.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
@@ -9,6 +9,7 @@ use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
+use crate::config::IpFamily;
 use crate::error::file_error;
 use crate::lab::Protocol;
 
@@ -30,7 +31,10 @@ pub(crate) struct LabState {
 /// State of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostState {
+    /// Determines the addresses of both families.
     pub(crate) ip: Ipv4Addr,
+    #[serde(default)]
+    pub(crate) family: IpFamily,
     /// The host's init process. `None` while the host is powered off.
     pub(crate) init: Option<ProcessIdentity>,
     /// Whether the host is disconnected from all others.
@@ -39,6 +43,14 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
+    pub(crate) fn ipv4(&self) -> Option<Ipv4Addr> {
+        (self.family != IpFamily::Ipv6).then_some(self.ip)
+    }
+
+    pub(crate) fn ipv6(&self) -> Option<Ipv6Addr> {
+        (self.family != IpFamily::Ipv4).then(|| crate::switch::ipv6_twin(self.ip))
+    }
+
     /// Returns the init process if the host runs.
     pub(crate) fn running_init(&self) -> Option<&ProcessIdentity> {
         self.init.as_ref().filter(|init| init.is_alive())

@@ -6,7 +6,9 @@ use std::process::ExitCode;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_lab::{HostStatus, HostSupervisorCommand, Lab, LabConfig, Protocol, StopMode};
+use arpanet_lab::{
+    HostStatus, HostSupervisorCommand, IpFamily, Lab, LabConfig, Protocol, StopMode,
+};
 use arpanet_node::{Paths, host};
 use clap::{Args, Subcommand};
 
@@ -38,6 +40,9 @@ enum LabCommand {
         /// Run a Docker engine with the image arpanet2-lab on each host
         #[arg(long)]
         docker: bool,
+        /// The address families of the hosts: ipv4, ipv6 or dual
+        #[arg(long, value_parser = parse_family, default_value = "ipv4")]
+        family: IpFamily,
     },
     /// Start or stop the Docker engine of a host
     Engine {
@@ -93,8 +98,16 @@ enum LabCommand {
     Readdress {
         /// The host, nodeN
         host: String,
-        /// Its new address
+        /// Its new IPv4 address; the IPv6 address follows, as 2001:db8:9::7 for 192.168.9.7
         ip: Ipv4Addr,
+    },
+    /// Change the address families of a host
+    Family {
+        /// The host, nodeN
+        host: String,
+        /// ipv4, ipv6 or dual
+        #[arg(value_parser = parse_family)]
+        family: IpFamily,
     },
     /// List the hosts
     Status,
@@ -126,14 +139,27 @@ fn parse_protocol(text: &str) -> Result<Protocol> {
     }
 }
 
+fn parse_family(text: &str) -> Result<IpFamily> {
+    serde_json::from_value(text.into()).map_err(|_| {
+        Error::new(
+            ErrorKind::InvalidInput,
+            "the family must be ipv4, ipv6 or dual",
+        )
+    })
+}
+
 pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitCode> {
     let supervisor = HostSupervisorCommand::new(host::current_program()?, ["host-supervisor"]);
     let config = LabConfig::new(args.dir, supervisor);
     let lab = || Lab::open(config.clone());
     match args.command {
-        LabCommand::Up { hosts, docker } => {
+        LabCommand::Up {
+            hosts,
+            docker,
+            family,
+        } => {
             let spinner = spinner("creating the hosts");
-            let lab = Lab::up(config.docker(docker), hosts).await?;
+            let lab = Lab::up(config.docker(docker).family(family), hosts).await?;
             spinner.finish_and_clear();
             context.print(&*lab.status()?, render)?;
         }
@@ -164,6 +190,7 @@ pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitC
         LabCommand::Kill { host } => lab()?.kill(&host).await?,
         LabCommand::Start { host } => start_host(&lab()?, &host).await?,
         LabCommand::Readdress { host, ip } => lab()?.readdress(&host, ip).await?,
+        LabCommand::Family { host, family } => lab()?.set_family(&host, family).await?,
         LabCommand::Status => context.print(&*lab()?.status()?, render)?,
         LabCommand::Down => match lab() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -211,7 +238,10 @@ fn render(hosts: &[HostStatus]) -> String {
             for protocol in &host.blocked {
                 state.push(format!("{protocol:?} blocked").to_lowercase());
             }
-            vec![host.name.clone(), host.ip.to_string(), state.join(", ")]
+            let ipv4 = (host.family != IpFamily::Ipv6).then(|| host.ip.to_string());
+            let addresses =
+                Vec::from_iter(ipv4.into_iter().chain(host.ipv6.map(|ip| ip.to_string())));
+            vec![host.name.clone(), addresses.join(" "), state.join(", ")]
         }),
     )
 }

@@ -39,6 +39,7 @@ pub struct TestVm {
     /// Size of the memory in mebibytes.
     memory: u32,
     modules: Vec<String>,
+    kernel_parameters: String,
     programs: Vec<PathBuf>,
     files: Files,
     environment: BTreeMap<String, String>,
@@ -82,6 +83,7 @@ impl TestVm {
             kernel: kernel.into(),
             memory: 1024,
             modules: Vec::new(),
+            kernel_parameters: "console=ttyS0 quiet panic=-1 reboot=t mitigations=off".to_owned(),
             programs: Vec::new(),
             files: BTreeMap::new(),
             environment: BTreeMap::new(),
@@ -103,6 +105,13 @@ impl TestVm {
     #[must_use]
     pub fn modules<S: Into<String>>(mut self, names: impl IntoIterator<Item = S>) -> Self {
         self.modules.extend(names.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds a parameter to the kernel's command line, such as `ipv6.disable=1`.
+    #[must_use]
+    pub fn kernel_parameter(mut self, parameter: &str) -> Self {
+        self.kernel_parameters += &format!(" {parameter}");
         self
     }
 
@@ -164,10 +173,7 @@ impl TestVm {
             .arg("-initrd")
             .arg(path("initramfs"))
             // The emulator exits after a kernel panic, which the exit of the init process causes, too.
-            .args([
-                "-append",
-                "console=ttyS0 quiet panic=-1 reboot=t mitigations=off",
-            ])
+            .args(["-append", &self.kernel_parameters])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

@@ -11,6 +11,7 @@ mod args;
 mod commands;
 mod context;
 mod docker_login;
+mod endpoint;
 pub mod error_output;
 mod help;
 mod launch;

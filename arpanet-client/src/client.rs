@@ -92,6 +92,11 @@ impl NodeClient {
         self.post("/v1/peers", &endpoint).await
     }
 
+    /// Describes the members that have no address family in common with this node. Returns `None` if there are none.
+    pub async fn family_mismatch(&self) -> Result<Option<ErrorReport>> {
+        self.get("/v1/family-mismatch").await
+    }
+
     /// Removes a failed node from the cluster, and rotates the cluster key if the backends support that.
     pub async fn remove_node(&self, node: NodeAddr) -> Result<NodeRemoval> {
         self.json(self.request(Method::DELETE, &format!("/v1/nodes/{node}")))

@@ -38,6 +38,7 @@ pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>
             post(cluster::drain).delete(cluster::undrain),
         )
         .route("/v1/peers", post(cluster::find_peer))
+        .route("/v1/family-mismatch", get(cluster::family_mismatch))
         .route("/v1/key", post(keys::rotate))
         .route("/v1/password", post(keys::change_password))
         .route("/v1/why", get(why::diagnose_path))

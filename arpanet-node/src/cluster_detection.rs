@@ -37,7 +37,12 @@ fn closed_port_datagrams() -> Option<u64> {
         .next()?
         .zip(rows.next()?)
         .find(|(name, _)| *name == "NoPorts")?;
-    count.parse().ok()
+    // A kernel without IPv6 lacks this file.
+    let snmp6 = fs::read_to_string("/proc/thread-self/net/snmp6").unwrap_or_default();
+    let count6 = snmp6
+        .lines()
+        .find_map(|line| line.strip_prefix("Udp6NoPorts"));
+    Some(count.parse::<u64>().ok()? + count6.unwrap_or("0").trim().parse::<u64>().ok()?)
 }
 
 /// Returns the age of the init process, because the kernel of a container is older than the container.

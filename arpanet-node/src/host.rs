@@ -1,16 +1,17 @@
-//! DNS servers, programs and ports of this host.
+//! DNS servers, addresses, programs and ports of this host.
 
 use std::fs::Metadata;
 use std::net::IpAddr;
-use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_consul::agent::find_program;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{TransportProtocol, process_using_port};
+use arpanet_util::dual_stack;
 
 use crate::resolv_conf::ResolvConf;
+pub use crate::underlay_addresses::{is_underlay_address, underlay_addresses};
 
 /// Returns the DNS servers in `/etc/resolv.conf`.
 #[must_use]
@@ -89,7 +90,7 @@ pub fn find_in_path(name: &str) -> Option<PathBuf> {
 pub(crate) fn require_free_port(transport: TransportProtocol, port: u16) -> Result<()> {
     // A test is faster than the kernel's list of TCP sockets, which takes milliseconds.
     if transport == TransportProtocol::Tcp
-        && TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok()
+        && dual_stack::bind_tcp(dual_stack::any_address(port)).is_ok()
     {
         return Ok(());
     }

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod address_families;
 pub mod agent_lock;
 mod api;
 mod api_error;
@@ -39,6 +40,7 @@ pub mod settings;
 pub mod start_protocol;
 pub mod state_files;
 pub mod systemd;
+mod underlay_addresses;
 
 pub use self::api::cluster_router;
 pub use self::cleanup::clean_up;

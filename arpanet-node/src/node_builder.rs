@@ -13,9 +13,11 @@ use arpanet_docker::DockerRuntime;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
+use arpanet_util::dual_stack;
 use arpanet_weave::WeaveOverlay;
 use arpanet_wireguard::WireGuardOverlay;
 
+use crate::address_families::FamilyTable;
 use crate::cluster_detection::detection_time;
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
 use crate::consul::{ConsulBackend, ConsulInstallation, consul_image};
@@ -87,12 +89,17 @@ impl NodeParts {
         let gossip = Arc::new(gossip);
         let peer_search = Arc::new(PeerSearch::open(
             &paths,
-            settings,
+            node,
             Arc::clone(&gossip),
             overlay.datagrams,
         )?);
+        let listen = match settings.overlay {
+            OverlayKind::Wireguard => dual_stack::any_address(settings.port),
+            // Weave has no IPv6.
+            OverlayKind::Weave => ([0, 0, 0, 0], settings.port).into(),
+        };
         let join = JoinConfig::default()
-            .listen(std::net::SocketAddr::from(([0, 0, 0, 0], settings.port)))
+            .listen(listen)
             .udp_port(settings.port)
             .cluster_detection_time(detection_time(&paths));
         let password_hash = state.and_then(|state| state.verifier.clone());
@@ -210,6 +217,12 @@ impl NodeParts {
             consul: consul_agent,
             docker_networks,
         })
+    }
+
+    /// Returns the address families of all members. `None` if this node does not track them.
+    pub(crate) async fn family_table(&self) -> Option<FamilyTable> {
+        let families = self.peer_search.as_ref()?.families.as_ref()?;
+        families.table().await.ok()
     }
 }
 

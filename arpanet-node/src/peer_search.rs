@@ -3,12 +3,13 @@
 //! Gossip follows a member as long as one side keeps its address. Otherwise, this node sends solicitations to:
 //!
 //! - the member's former addresses
+//! - the addresses that it has published, such as those of another address family
 //! - the current addresses of its advertised host name
-//! - the broadcast addresses of the local networks, if this node reaches no majority
+//! - all hosts of the local networks, by IPv4 broadcast and IPv6 multicast, if this node reaches no majority
 //! - an address that the operator provides
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{DatagramTransport, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_gossip::GossipDiscovery;
 use arpanet_netlink::Namespace;
+use arpanet_util::dual_stack::canonical;
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
@@ -29,16 +31,20 @@ use tokio::net::{UdpSocket, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::bridge_filter::local_links;
+use crate::address_families::{ADDRESSES_KEY, AddressFamilies, decode_addresses};
 use crate::files::remove_file;
 use crate::paths::Paths;
-use crate::settings::NodeSettings;
+use crate::settings::OverlayKind;
+use crate::start_protocol::NodeSpec;
 use crate::state_files::open_persisted;
+use crate::underlay_addresses::addresses_with_links;
 
 /// The record with a node's advertised `HOST:PORT`.
 const HOST_NAME_KEY: &str = "advertised-name";
-/// Limit for the stored addresses of a member, and for those of its name.
+/// Limit for the stored addresses of a member, and for those of its name in each family.
 const MAX_ADDRESSES: usize = 4;
+/// The multicast group of all hosts on a link.
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const MEMBERS_PER_ROUND: usize = 16;
 /// The interval between rounds doubles up to the maximum.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,12 +63,17 @@ struct PeerHistory {
     /// Verified addresses. The latest one is first.
     addresses: Vec<SocketAddr>,
     host_name: Option<String>,
+    /// The addresses that the member has published last.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    published: Vec<SocketAddr>,
 }
 
 /// Searches for unreachable members. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerSearch {
     pub(crate) gossip: Arc<GossipDiscovery>,
+    /// `None` with weave, which uses only IPv4.
+    pub(crate) families: Option<AddressFamilies>,
     transport: Arc<dyn DatagramTransport>,
     port: u16,
     host_name: Option<String>,
@@ -73,7 +84,7 @@ pub(crate) struct PeerSearch {
 impl PeerSearch {
     pub(crate) fn open(
         paths: &Paths,
-        settings: &NodeSettings,
+        node: &NodeSpec,
         gossip: Arc<GossipDiscovery>,
         transport: Arc<dyn DatagramTransport>,
     ) -> Result<Self> {
@@ -86,7 +97,15 @@ impl PeerSearch {
             }
             opened => opened?,
         };
+        let settings = &node.settings;
+        let families = (settings.overlay != OverlayKind::Weave).then(|| AddressFamilies {
+            gossip: Arc::clone(&gossip),
+            local_node: node.address,
+            port: settings.port,
+            advertise: node.advertise,
+        });
         Ok(Self {
+            families,
             gossip,
             transport,
             port: settings.port,
@@ -98,12 +117,13 @@ impl PeerSearch {
 
     /// Solicits all unreachable members at one address, until a member is connected there.
     pub(crate) async fn find_at(&self, endpoint: SocketAddr) -> Result<()> {
+        let endpoint = canonical(endpoint);
         let deadline = Instant::now() + PEER_TIMEOUT;
         while Instant::now() < deadline {
             let members = self.gossip.members().await?;
             if members
                 .iter()
-                .any(|member| member.reachable && member.endpoint == Some(endpoint))
+                .any(|member| member.reachable && self.is_at(member, endpoint))
             {
                 return Ok(());
             }
@@ -116,6 +136,14 @@ impl PeerSearch {
             format!("this node is running, but no member of its cluster responds at {endpoint}");
         Err(Error::new(ErrorKind::Timeout, message)
             .with_hint("check that a node runs on that host, and that its UDP port is open"))
+    }
+
+    /// Whether the member has this address. A member with several addresses may be connected at another one.
+    fn is_at(&self, member: &Member, endpoint: SocketAddr) -> bool {
+        let histories = self.histories.get();
+        let history = histories.get(&member.node);
+        member.endpoint == Some(endpoint)
+            || history.is_some_and(|history| history.published.contains(&endpoint))
     }
 
     async fn solicit(&self, node: NodeAddr, addresses: &[SocketAddr]) {
@@ -165,37 +193,50 @@ impl PeerSearch {
     async fn search_history(&self, node: NodeAddr) {
         let history = self.histories.get().get(&node).cloned().unwrap_or_default();
         self.solicit(node, &history.addresses).await;
+        // Further IPv4 addresses belong to networks that the operator has not chosen for the cluster.
+        let has_ipv4 = history.addresses.iter().any(SocketAddr::is_ipv4);
+        let mut published = history.published;
+        published.retain(|at| !history.addresses.contains(at) && (at.is_ipv6() || !has_ipv4));
+        self.solicit(node, &published).await;
         if let Some(name) = history.host_name
             && let Ok(Ok(resolved)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await
         {
-            let addresses: Vec<_> = resolved
-                .filter(SocketAddr::is_ipv4)
-                .take(MAX_ADDRESSES)
-                .collect();
-            self.solicit(node, &addresses).await;
+            let (ipv4, ipv6): (Vec<_>, Vec<_>) = resolved.partition(SocketAddr::is_ipv4);
+            for mut addresses in [ipv4, ipv6] {
+                addresses.truncate(MAX_ADDRESSES);
+                self.solicit(node, &addresses).await;
+            }
         }
     }
 
     /// Uses its own socket, so that no member can make gossip or the tunnel send broadcasts.
     async fn broadcast(&self, nodes: &[NodeAddr], location: &mut HostLocation) -> Result<()> {
-        let addresses = location.broadcast_targets(lan_addresses().await?);
-        let failed = |source| {
-            Error::new(ErrorKind::Unavailable, "could not open a broadcast socket")
-                .with_source(source)
-        };
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
-            .await
-            .map_err(failed)?;
-        socket.set_broadcast(true).map_err(failed)?;
-
-        for datagram in nodes
+        let datagrams: Vec<_> = nodes
             .iter()
             .filter_map(|node| self.gossip.solicitation(*node, Some(self.port)))
-        {
-            for ip in &addresses {
-                // Fails for links that are down.
-                let _ = socket.send_to(&datagram, (*ip, self.port)).await;
-            }
+            .collect();
+        for (address, link) in location.networks_to_search(lan_addresses().await?) {
+            let (from, to): (SocketAddr, SocketAddr) = match *address {
+                IpNet::V4(net) => (
+                    (Ipv4Addr::UNSPECIFIED, 0).into(),
+                    (net.broadcast(), self.port).into(),
+                ),
+                // The kernel would select a link-local source, which the member cannot use as an endpoint.
+                IpNet::V6(net) => (
+                    (net.addr(), 0).into(),
+                    SocketAddrV6::new(ALL_NODES, self.port, 0, *link).into(),
+                ),
+            };
+            let send = async {
+                let socket = UdpSocket::bind(from).await?;
+                socket.set_broadcast(true)?;
+                for datagram in &datagrams {
+                    socket.send_to(datagram, to).await?;
+                }
+                std::io::Result::Ok(())
+            };
+            // Fails for links that are down.
+            let _ = send.await;
         }
         Ok(())
     }
@@ -215,8 +256,12 @@ impl PeerSearch {
         .await;
     }
 
-    /// Keeps the names of removed records, because a stopped node can return at another address.
-    async fn store_host_names(self, mut watch: Watch<(NodeAddr, RecordKey), Record>) {
+    /// Keeps the content of removed records, because a stopped node can return at another address.
+    async fn store_records(
+        self,
+        mut watch: Watch<(NodeAddr, RecordKey), Record>,
+        apply: fn(&mut PeerHistory, Record),
+    ) {
         while let Some(change) = watch.next().await {
             let records = match change {
                 Change::Snapshot(records) => records,
@@ -225,8 +270,7 @@ impl PeerSearch {
             };
             self.store(|histories| {
                 for ((node, _), record) in records {
-                    histories.entry(node).or_default().host_name =
-                        String::from_utf8(record.value.into()).ok();
+                    apply(histories.entry(node).or_default(), record);
                 }
             })
             .await;
@@ -243,45 +287,45 @@ impl PeerSearch {
     }
 }
 
+/// An address of this host, and the index of its link.
+type LanAddress = (IpNet, u32);
+
 /// The addresses of this host, and when they were first seen.
 struct HostLocation {
-    addresses: Vec<Ipv4Net>,
+    addresses: Vec<LanAddress>,
     since: Instant,
 }
 
 impl HostLocation {
-    fn new(addresses: Vec<Ipv4Net>) -> Self {
+    fn new(addresses: Vec<LanAddress>) -> Self {
         Self {
             addresses,
             since: Instant::now(),
         }
     }
 
-    /// Records the current addresses, and returns their broadcast addresses during [`BROADCAST_PERIOD`].
-    fn broadcast_targets(&mut self, addresses: Vec<Ipv4Net>) -> Vec<Ipv4Addr> {
+    /// Records the current addresses, and returns them during [`BROADCAST_PERIOD`].
+    fn networks_to_search(&mut self, addresses: Vec<LanAddress>) -> &[LanAddress] {
         if addresses != self.addresses {
             *self = Self::new(addresses);
         }
         if self.since.elapsed() > BROADCAST_PERIOD {
-            return Vec::new();
+            return &[];
         }
-        self.addresses.iter().map(Ipv4Net::broadcast).collect()
+        &self.addresses
     }
 }
 
 /// Returns the addresses of this host in networks that can contain other hosts.
-async fn lan_addresses() -> Result<Vec<Ipv4Net>> {
-    let host = Namespace::current()?.netlink()?;
-    let mut links = host.links().await?;
-    let local = local_links(&links);
-    links.retain(|link| !local.contains(&link.index));
-    let addresses = host.addresses().await?.into_iter();
+async fn lan_addresses() -> Result<Vec<LanAddress>> {
+    let addresses = addresses_with_links(&Namespace::current()?.netlink()?).await?;
     Ok(addresses
-        .filter(|address| links.iter().any(|link| link.name == address.link))
-        .filter_map(|address| match address.address {
-            IpNet::V4(net) if net.prefix_len() < 31 => Some(net),
-            _ => None,
+        .into_iter()
+        // DHCPv6 assigns addresses without the prefix of their network.
+        .filter(|(address, link)| {
+            link.name != "lo" && (address.addr().is_ipv6() || address.prefix_len() < 31)
         })
+        .map(|(address, link)| (address, link.index))
         .collect())
 }
 
@@ -302,10 +346,17 @@ impl Subsystem for PeerSearch {
             self.clone()
                 .search_continuously(self.gossip.watch_members().await?),
         );
-        tasks.spawn(
-            self.clone()
-                .store_host_names(self.gossip.watch_records(HOST_NAME_KEY).await?),
-        );
+        let names = self.gossip.watch_records(HOST_NAME_KEY).await?;
+        tasks.spawn(self.clone().store_records(names, |history, record| {
+            history.host_name = String::from_utf8(record.value.into()).ok();
+        }));
+        if let Some(families) = &self.families {
+            families.start(&mut tasks).await?;
+            let addresses = self.gossip.watch_records(ADDRESSES_KEY).await?;
+            tasks.spawn(self.clone().store_records(addresses, |history, record| {
+                history.published = decode_addresses(&record);
+            }));
+        }
         *self.tasks.lock() = tasks;
         Ok(())
     }
@@ -323,12 +374,11 @@ mod tests {
 
     #[test]
     fn broadcasts_only_after_a_start_or_a_move() {
-        let [old, new] = ["192.168.8.2/24", "192.168.8.3/24"].map(|net| net.parse().unwrap());
-        let broadcast = [Ipv4Addr::new(192, 168, 8, 255)];
+        let [old, new] = ["192.168.8.2/24", "2001:db8::3/64"].map(|net| (net.parse().unwrap(), 2));
         let mut location = HostLocation::new(vec![old]);
-        assert_eq!(location.broadcast_targets(vec![old]), broadcast);
+        assert_eq!(location.networks_to_search(vec![old]), [old]);
         location.since -= 2 * BROADCAST_PERIOD;
-        assert!(location.broadcast_targets(vec![old]).is_empty());
-        assert_eq!(location.broadcast_targets(vec![new]), broadcast);
+        assert!(location.networks_to_search(vec![old]).is_empty());
+        assert_eq!(location.networks_to_search(vec![new]), [new]);
     }
 }

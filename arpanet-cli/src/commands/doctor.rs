@@ -3,6 +3,7 @@
 mod docker;
 mod firewall;
 mod host_network;
+mod underlay;
 mod weave;
 
 use std::fs::File;
@@ -82,6 +83,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     findings.extend(docker::findings(context).await?);
     findings.extend(weave::findings(context, is_running).await?);
     findings.extend(check_consul(context).await);
+    findings.extend(underlay::findings(context).await.into_iter().flatten());
     findings.extend(firewall::findings(context).await);
     findings.extend(check_service(context));
     findings.extend(check_privileges(context, is_running).await);

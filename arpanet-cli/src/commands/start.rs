@@ -1,6 +1,6 @@
 //! `arpanet2 boot`, `server`, `client` and `start`: the commands that start a node.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 
 use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::roster::Role;
@@ -19,7 +19,7 @@ use crate::error_output::usage_error;
 use crate::output::print_message;
 use crate::password::{PasswordOptions, read_new_password, read_password};
 use crate::service::AgentService;
-use crate::{block_on, launch};
+use crate::{block_on, endpoint, launch};
 
 #[derive(Debug, Args)]
 pub(crate) struct BootArgs {
@@ -139,7 +139,7 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
     };
     let node = node_spec(context, args.address, &args.node)?;
     let seed = seed.parse()?;
-    let endpoint = resolve_endpoint(seed_ip, node.settings.port)?;
+    let endpoint = endpoint::resolve_peer(seed_ip, node.settings.port, node.settings.overlay)?;
     if seed == args.address {
         return Err(usage_error(
             format!("{seed} is both this node and its seed"),
@@ -159,6 +159,10 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
     };
     let operation = format!("joining as {}", args.address);
     start_new_node(context, &request, &args.node, &operation)?;
+    if let Ok(Some(mismatch)) = block_on(async { context.client()?.family_mismatch().await }) {
+        let hint = mismatch.hint.unwrap_or_default();
+        print_message(format!("warning: {}\nhint: {hint}", mismatch.message));
+    }
     print_message(format!("node {} is up", args.address));
     Ok(())
 }
@@ -169,12 +173,14 @@ pub(crate) fn resume(context: &CommandContext, args: &ResumeArgs) -> Result<()> 
     if args.foreground {
         return Err(launch::exec_agent(context, &request));
     }
-    let port =
-        NodeState::read(&context.paths())?.map_or(UNDERLAY_PORT, |state| state.settings.port);
+    let (port, overlay) = match NodeState::read(&context.paths())? {
+        Some(state) => (state.settings.port, state.settings.overlay),
+        None => (UNDERLAY_PORT, OverlayKind::default()),
+    };
     let peer = args
         .peer
         .as_deref()
-        .map(|text| resolve_endpoint(text, port))
+        .map(|text| endpoint::resolve_peer(text, port, overlay))
         .transpose()?;
     if peer.is_none() || !block_on(async { Ok(context.client()?.is_running().await) })? {
         match AgentService::find(context) {
@@ -231,6 +237,7 @@ fn node_spec(
     // All flags take precedence over the configuration. In both, a single backend takes precedence over the stack.
     let stack = options.stack;
     let overlay = options.overlay.or(stack.map(StackKind::overlay));
+    let overlay = overlay.unwrap_or(config.overlay_kind());
     let discovery = options.discovery.or(stack.map(StackKind::discovery));
     let runtime = options.runtime.or(stack.and_then(StackKind::runtime));
     let port = options.port.or(config.port).unwrap_or(UNDERLAY_PORT);
@@ -238,16 +245,18 @@ fn node_spec(
         match options.advertise.as_ref().or(config.advertise.as_ref()) {
             None => (None, None),
             Some(text) => {
-                resolve_endpoint(text, port)?;
-                let text = with_port(text, port);
-                text.parse()
-                    .map_or((None, Some(text)), |endpoint| (Some(endpoint), None))
+                let addresses = endpoint::resolve(text, port, overlay)?;
+                let text = endpoint::with_port(text, port);
+                match text.parse::<SocketAddr>() {
+                    Ok(_) => (addresses.first().copied(), None),
+                    Err(_) => (None, Some(text)),
+                }
             }
         };
     let settings = NodeSettings {
         port,
         advertised_name,
-        overlay: overlay.unwrap_or(config.overlay_kind()),
+        overlay,
         discovery: discovery.unwrap_or(config.discovery_kind()),
         runtime: runtime.unwrap_or(config.runtime_kind()),
         dns: options.dns.or(config.dns).unwrap_or_default(),
@@ -255,6 +264,7 @@ fn node_spec(
         weave_password: options.weave_password.as_deref().map(RouterPassword::new),
     };
     check_conflicts(options, &settings)?;
+    endpoint::check_host_families(advertise, overlay)?;
     let name = match (&options.name, &config.name) {
         (Some(name), _) => name.clone(),
         (None, Some(name)) => name.parse()?,
@@ -301,26 +311,4 @@ fn host_name() -> Result<String> {
                 .with_hint("choose a name for the node with --name")
                 .with_source(source)
         })
-}
-
-fn with_port(host: &str, default_port: u16) -> String {
-    match host.parse() {
-        Ok(ip) => SocketAddr::new(ip, default_port).to_string(),
-        Err(_) if host.contains(':') => host.to_owned(),
-        Err(_) => format!("{host}:{default_port}"),
-    }
-}
-
-/// Resolves `HOST` or `HOST:PORT`.
-fn resolve_endpoint(text: &str, default_port: u16) -> Result<SocketAddr> {
-    let host = with_port(text, default_port);
-    // The C library would read a node address such as 0.1 as an IP address.
-    let is_name = text.contains(char::is_alphabetic);
-    let look_up = || is_name.then(|| host.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4))?;
-    host.parse().ok().or_else(look_up).ok_or_else(|| {
-        usage_error(
-            format!("{text:?} is neither an IP address nor a name with an IPv4 address"),
-            "use HOST or HOST:PORT, such as 192.168.8.120, 192.168.8.120:51820 or node1.example.com",
-        )
-    })
 }

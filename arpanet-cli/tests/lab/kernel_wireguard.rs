@@ -14,20 +14,36 @@ use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, wait_for
 const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time limit of one step. Emulated processors are slow.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The tests in the virtual machine: two that otherwise use the agent's own WireGuard, and one that requires the kernel's.
-const TESTS: [&str; 3] = [
-    "cluster::lists_nodes_and_resolves_services_on_all_hosts::with_gossip",
-    "cluster::reset_restores_the_host::with_gossip",
-    "kernel_wireguard::loses_no_packet_while_agents_restart",
-];
 
 #[test]
 fn passes_in_a_virtual_machine() {
+    run_in_virtual_machine(
+        "ipv6.disable=0",
+        &[
+            "cluster::reset_restores_the_host::with_gossip",
+            "ipv6::ipv6_only_hosts_form_a_cluster_and_resume_it",
+        ],
+    );
+}
+
+#[test]
+fn passes_on_a_kernel_without_ipv6() {
+    run_in_virtual_machine(
+        "ipv6.disable=1",
+        &[
+            "cluster::lists_nodes_and_resolves_services_on_all_hosts::with_gossip",
+            "kernel_wireguard::loses_no_packet_while_agents_restart",
+        ],
+    );
+}
+
+fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str]) {
     let Some(kernel) = prerequisites::guest_kernel() else {
         return;
     };
     let tests = std::env::current_exe().unwrap();
     let guest = TestVm::new(kernel)
+        .kernel_parameter(kernel_parameter)
         .memory(2048)
         .modules(["wireguard", "tun", "veth", "bridge", "overlay"])
         .program(&tests)
@@ -38,10 +54,10 @@ fn passes_in_a_virtual_machine() {
     // One after the other, because each test starts three agents.
     let mut command = vec![tests.as_os_str()];
     command.extend(["--exact", "--test-threads=1"].map(OsStr::new));
-    command.extend(TESTS.map(OsStr::new));
+    command.extend(names.iter().map(OsStr::new));
     let run = block_on(|| guest.run(&command, GUEST_TIMEOUT)).unwrap();
     let summary = run.assert_success();
-    let expected = format!("ok. {} passed", TESTS.len());
+    let expected = format!("ok. {} passed", names.len());
     assert!(summary.contains(&expected), "{}", run.output);
     // The test harness hides the output of `eprintln!` if a test passes.
     let _ = writeln!(std::io::stderr(), "{summary}");

@@ -1,6 +1,6 @@
 //! Nodes of the cluster, and the end of the agent.
 
-use arpanet_client::{ListedNode, NodeRemoval, Shutdown};
+use arpanet_client::{ErrorReport, ListedNode, NodeRemoval, Shutdown};
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr};
 use axum::extract::{Path, State};
@@ -58,6 +58,14 @@ pub(crate) async fn find_peer(
         .peer_search
         .ok_or_else(|| Error::unsupported("this node", "search for peers"))?;
     Ok(Json(search.find_at(endpoint).await?))
+}
+
+pub(crate) async fn family_mismatch(State(state): State<NodeParts>) -> Json<Option<ErrorReport>> {
+    let mismatch = state
+        .family_table()
+        .await
+        .and_then(|table| table.local_mismatch());
+    Json(mismatch.as_ref().map(ErrorReport::from))
 }
 
 pub(crate) async fn drain(

@@ -49,6 +49,16 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         }
     }
     advice.extend(state.dns.advice());
+    if let Some(mismatch) = state
+        .family_table()
+        .await
+        .and_then(|table| table.local_mismatch())
+    {
+        advice.push(format!(
+            "{mismatch}; {}",
+            mismatch.hint().unwrap_or_default()
+        ));
+    }
     let mut connections = Vec::new();
     if let Some(weave) = &state.weave {
         match timeout(BACKEND_TIMEOUT, weave.transport().connections()).await {

@@ -1,6 +1,6 @@
 //! Explains why a packet does or does not arrive: traces its path by what the node knows, then sends one.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use arpanet_client::{Diagnosis, WhyQuery};
@@ -13,7 +13,9 @@ use arpanet_router::Pinger;
 use axum::Json;
 use axum::extract::{Query, State};
 
+use crate::address_families::FamilyTable;
 use crate::api_error::ApiResult;
+use crate::node_builder::NodeParts;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first packet can get lost while it establishes a connection.
@@ -22,13 +24,22 @@ const PING_COUNT: usize = 2;
 const LARGE_PING_BYTES: u16 = 9_000;
 
 pub(crate) async fn diagnose_path(
-    State(cluster): State<Cluster>,
+    State(state): State<NodeParts>,
     Query(query): Query<WhyQuery>,
 ) -> ApiResult<Diagnosis> {
-    Ok(Json(diagnose(&cluster, &query).await?))
+    let families = state.family_table().await;
+    Ok(Json(
+        diagnose(&state.cluster, families.as_ref(), &query).await?,
+    ))
 }
 
-async fn diagnose(cluster: &Cluster, query: &WhyQuery) -> Result<Diagnosis> {
+async fn diagnose(
+    cluster: &Cluster,
+    families: Option<&FamilyTable>,
+    query: &WhyQuery,
+) -> Result<Diagnosis> {
+    reject_ipv6(&query.from)?;
+    reject_ipv6(&query.to)?;
     let snapshot = cluster.network_snapshot().await?;
     let containers = match cluster.runtime() {
         Ok(runtime) => runtime.list().await?,
@@ -36,7 +47,16 @@ async fn diagnose(cluster: &Cluster, query: &WhyQuery) -> Result<Diagnosis> {
     };
     let from = resolve_sender(cluster, &snapshot, &query.from).await?;
     let (mut steps, to) = resolve_receiver(cluster, &snapshot, from, &query.to).await?;
+    let mismatch =
+        |receivers: &[NodeAddr]| families?.mismatch(node_of(&snapshot, from)?, receivers);
     let Some(to) = to else {
+        // DNS excludes the instances of unreachable nodes.
+        let mut instances = cluster.instances().await?;
+        instances.retain(|instance| instance.names().any(|name| name == without_port(&query.to)));
+        let mut receivers: Vec<_> = instances.iter().map(|instance| instance.node).collect();
+        receivers.sort_unstable();
+        receivers.dedup();
+        explain_mismatch(&mut steps, mismatch(&receivers));
         return Ok(Diagnosis {
             from,
             to,
@@ -45,6 +65,7 @@ async fn diagnose(cluster: &Cluster, query: &WhyQuery) -> Result<Diagnosis> {
         });
     };
     steps.extend(why::trace_packet(&snapshot, from, to));
+    explain_mismatch(&mut steps, mismatch(node_of(&snapshot, to).as_slice()));
     let is_blocked = steps.iter().any(|step| step.outcome == StepOutcome::Stops);
     let probe = probe(&snapshot, &containers, from, to, is_blocked).await;
     let is_reachable = match probe.outcome {
@@ -59,6 +80,44 @@ async fn diagnose(cluster: &Cluster, query: &WhyQuery) -> Result<Diagnosis> {
         steps,
         is_reachable,
     })
+}
+
+fn reject_ipv6(text: &str) -> Result<()> {
+    if text.parse::<Ipv6Addr>().is_err() && !text.starts_with('[') {
+        return Ok(());
+    }
+    let message = format!("{text} is an IPv6 address, and the overlay has only IPv4 addresses");
+    Err(Error::new(ErrorKind::InvalidInput, message)
+        .with_hint("to check the connection to a host, use the address of its node, such as 0.2"))
+}
+
+fn node_of(snapshot: &NetworkSnapshot, ip: Ipv4Addr) -> Option<NodeAddr> {
+    let owner = NodeAddr::owner_of(ip).map(|(node, _)| node);
+    owner.or_else(|| Some(snapshot.claims.get(&ip)?.node))
+}
+
+/// Replaces the steps that show only the effects of a missing common address family.
+fn explain_mismatch(steps: &mut Vec<TraceStep>, mismatch: Option<Error>) {
+    let Some(mismatch) = mismatch else { return };
+    steps.retain(|step| match step.stage {
+        TraceStage::Connection => false,
+        TraceStage::Health | TraceStage::Member => step.outcome == StepOutcome::Passes,
+        _ => true,
+    });
+    let hint = mismatch.hint().unwrap_or_default();
+    steps.push(TraceStep::stops(
+        TraceStage::Connection,
+        mismatch.to_string(),
+        hint,
+    ));
+}
+
+/// Removes a port, which does not affect the path.
+fn without_port(text: &str) -> &str {
+    match text.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => text,
+    }
 }
 
 /// Resolves an IP address, a node by its address or name, or a container of this host.
@@ -110,11 +169,7 @@ async fn resolve_receiver(
     from: Ipv4Addr,
     text: &str,
 ) -> Result<(Vec<TraceStep>, Option<Ipv4Addr>)> {
-    // A port is ignored, because it does not affect the path.
-    let text = match text.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => text,
-    };
+    let text = without_port(text);
     let instances = cluster.instances().await?;
     let is_service = instances
         .iter()

@@ -136,7 +136,7 @@ fn is_accepted(sender: &Namespace, mut target: SocketAddr) -> Option<bool> {
 }
 
 /// Returns the command for the active firewall.
-fn rule_hint(ufw: &str, firewalld: &str, nftables: &str) -> String {
+pub(super) fn rule_hint(ufw: &str, firewalld: &str, nftables: &str) -> String {
     if run_program("ufw", &["status"]).is_ok_and(|status| status.starts_with("Status: active")) {
         format!("run: ufw allow {ufw}")
     } else if systemd::is_active("firewalld.service") {

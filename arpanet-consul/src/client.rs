@@ -10,7 +10,7 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::config::ConsulConfig;
-use crate::error::invalid_response;
+use crate::error::{invalid_response, no_leader_error};
 use crate::query::{QueryOptions, QueryResult};
 use crate::translate::{CONSUL_SERVICE, is_reserved, is_serf_check};
 use crate::transport::{ApiRequest, HttpTransport};
@@ -164,6 +164,14 @@ impl ConsulClient {
     ) -> Result<QueryResult<Vec<ServiceEntry>>> {
         let path = format!("/v1/health/service/{}", encode_segment(name));
         let mut result = self.http.query(&path, options).fetch().await?;
+        // Consul 1.10 and later stream blocking queries of this endpoint.
+        if result.is_streamed {
+            // After an error, a watch sends a query that does not block, and whose response reports the leader.
+            if !self.has_leader().await? {
+                return Err(no_leader_error(&self.http.address));
+            }
+            result.has_leader = true;
+        }
         let entries: &mut Vec<ServiceEntry> = &mut result.value;
         // Consul ignores the case of the name.
         entries.retain(|entry| entry.service.service.eq_ignore_ascii_case(name));

@@ -49,11 +49,20 @@ const NO_LEADER_MESSAGES: [&str; 14] = [
 /// Hint for agents that reject each other's certificates.
 pub(crate) const CERTIFICATE_HINT: &str = "use one authority for the certificates of all agents, and the name server.DATACENTER.DOMAIN in those of servers";
 
+/// Errors of Go's TLS library about a certificate of either side.
+const CERTIFICATE_MESSAGES: [&str; 5] = [
+    "x509:",
+    "tls: bad certificate",
+    "tls: certificate required",
+    "tls: expired certificate",
+    "tls: unknown certificate authority",
+];
+
 /// Whether a message reports that agents reject each other's certificates.
 pub(crate) fn is_certificate_error(message: &str) -> bool {
-    message.contains("x509:")
-        || message.contains("tls: bad certificate")
-        || message.contains("tls: certificate required")
+    CERTIFICATE_MESSAGES
+        .iter()
+        .any(|needle| message.contains(needle))
 }
 
 /// Messages about missing items that come with status 500.
@@ -65,7 +74,8 @@ const NOT_FOUND_MESSAGES: [&str; 4] = [
 ];
 
 /// Messages about invalid input that come with status 500.
-const INVALID_INPUT_MESSAGES: [&str; 5] = [
+const INVALID_INPUT_MESSAGES: [&str; 6] = [
+    "invalid key name",
     "Invalid Session TTL",
     "Invalid service",
     "Invalid check",
@@ -118,6 +128,15 @@ pub(crate) fn response_error(address: &str, status: StatusCode, body: &str) -> E
         }
         _ => error,
     }
+}
+
+/// Creates the error that Consul returns while it has no leader.
+pub(crate) fn no_leader_error(address: &str) -> Error {
+    response_error(
+        address,
+        StatusCode::INTERNAL_SERVER_ERROR,
+        "No cluster leader",
+    )
 }
 
 /// Formats Consul's message on one line.
@@ -231,6 +250,21 @@ mod tests {
                 500,
                 "rpc error getting client: failed to get conn: x509: certificate signed by unknown authority",
                 Unauthenticated,
+            ),
+            (
+                500,
+                "rpc error making call: remote error: tls: unknown certificate authority",
+                Unauthenticated,
+            ),
+            (
+                500,
+                "rpc error making call: remote error: tls: expired certificate",
+                Unauthenticated,
+            ),
+            (
+                500,
+                "invalid key name, keys should respect the format",
+                InvalidInput,
             ),
             (403, "ACL not found", Unauthenticated),
             (403, "Permission denied", PermissionDenied),

@@ -9,6 +9,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -71,6 +72,7 @@ impl ConsulKeyValue {
     /// Writes an entry. The expected revision 0 means that it must not exist.
     async fn write(&self, key: &Key, expected: Option<u64>, value: Bytes) -> Result<Revision> {
         let key = check_key(key)?;
+        check_readable(key)?;
         if value.len() > MAX_VALUE_BYTES {
             let message = format!(
                 "a value of {} bytes exceeds the limit of 512 KiB",
@@ -153,6 +155,16 @@ pub(crate) fn check_path(text: &str) -> Result<()> {
         ErrorKind::InvalidInput,
         format!("{text:?} is not a valid key: a part of it is empty, . or .."),
     ))
+}
+
+/// Rejects new keys with a percent-encoded part `..`. Consul 1.22 writes them in a transaction, but cannot read or delete them.
+fn check_readable(key: &str) -> Result<()> {
+    let decoded = percent_decode_str(key).decode_utf8_lossy();
+    if decoded.split('/').all(|part| part != "..") {
+        return Ok(());
+    }
+    let message = format!("{key:?} is not a valid key: a part of it is .. in percent-encoding");
+    Err(consul_error(ErrorKind::InvalidInput, message))
 }
 
 fn to_entry(pair: KvPair) -> Entry {

@@ -33,6 +33,8 @@ pub(crate) struct QueryResult<T> {
     pub(crate) index: u64,
     /// Whether the server that responded knew a leader.
     pub(crate) has_leader: bool,
+    /// Whether the agent responded from its own copy of the data. It then always reports that there is no leader.
+    pub(crate) is_streamed: bool,
 }
 
 impl<T> QueryResult<T> {
@@ -43,6 +45,7 @@ impl<T> QueryResult<T> {
             value,
             index: index.unwrap_or(0),
             has_leader: header("x-consul-knownleader") != Some("false"),
+            is_streamed: header("x-consul-query-backend") == Some("streaming"),
         }
     }
 
@@ -51,6 +54,7 @@ impl<T> QueryResult<T> {
             value: convert(self.value),
             index: self.index,
             has_leader: self.has_leader,
+            is_streamed: self.is_streamed,
         }
     }
 }

@@ -16,7 +16,9 @@ use tokio_rustls::rustls::pki_types::DnsName;
 
 use crate::backoff::Retries;
 use crate::config::{Consistency, ConsulConfig, ms};
-use crate::error::{consul_error, invalid_response, response_error, transport_error};
+use crate::error::{
+    consul_error, invalid_response, no_leader_error, response_error, transport_error,
+};
 use crate::query::{QueryOptions, QueryResult};
 use crate::tls;
 
@@ -114,8 +116,7 @@ impl HttpTransport {
     async fn timeout_error(&self) -> Error {
         let leader = timeout(ATTEMPT_TIMEOUT, self.get("/v1/status/leader").exchange()).await;
         if matches!(leader, Ok(Ok((_, leader))) if leader.value.trim_ascii() == b"\"\"") {
-            let status = StatusCode::INTERNAL_SERVER_ERROR;
-            return response_error(&self.address, status, "No cluster leader");
+            return no_leader_error(&self.address);
         }
         let message = format!("Consul at {} did not respond in time", self.address);
         consul_error(ErrorKind::Timeout, message)

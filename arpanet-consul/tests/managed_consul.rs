@@ -173,7 +173,15 @@ async fn bootstraps_once_and_finds_its_process_again() {
     later_agent.stop().await.unwrap();
     let process = PathBuf::from(format!("/proc/{first}"));
     wait_until("the process exited", || !process.exists()).await;
+    // With this record, Consul 1.15 and later would not start.
+    let last_seen = host.directory.join("data/server_metadata.json");
+    let old_record = r#"{"last_seen_unix":1}"#;
+    fs::write(&last_seen, old_record).unwrap();
     later_agent.start(membership).await.unwrap();
+    assert_ne!(
+        fs::read_to_string(last_seen).unwrap_or_default(),
+        old_record
+    );
     assert_ne!(running_pid(&later_agent), Some(first));
     let stored = wait_for("the store responds", async || {
         host.store().get(&key).await.ok()
@@ -232,6 +240,24 @@ async fn a_boot_node_without_data_does_not_bootstrap_a_second_cluster() {
     assert!(error.hint().is_some());
     let store = hosts[0].store();
     assert!(store.get(&key).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kills_a_process_that_cannot_be_recorded() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("process.json")).unwrap();
+    let (sender, pids) = std::sync::mpsc::channel();
+    let spawn: SpawnFn = Arc::new(move |_| {
+        let child = Command::new("sleep").arg("90").spawn()?;
+        sender.send(child.id()).unwrap();
+        Ok(child)
+    });
+    let config =
+        ConsulAgentConfig::new("consul", directory.path(), directory.path().join("socket"));
+    let agent = ConsulAgent::new(config, spawn).unwrap();
+    agent.start(&memberships(1)[0]).await.unwrap_err();
+    let process = PathBuf::from(format!("/proc/{}", pids.try_recv().unwrap()));
+    wait_until("the process exited", || !process.exists()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

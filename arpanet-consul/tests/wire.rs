@@ -182,6 +182,45 @@ async fn a_watch_is_stale_without_a_leader_while_its_query_blocks() {
 }
 
 #[tokio::test]
+async fn a_streamed_watch_is_stale_only_without_a_leader() {
+    for leader in ["10.253.0.2:8300", ""] {
+        let agent = ScriptedAgent::start().await;
+        let discovery = started(&agent, config(&agent)).await;
+        agent.respond("/v1/status/leader", move |_| {
+            ScriptedReply::json(json!(leader))
+        });
+        let web = json!([scripted::entry("banana", "arpanet:w1", "web", "passing")]);
+        agent.respond("/v1/health/service/web", move |request| {
+            match request.count {
+                1 => ScriptedReply::index(40, json!([])),
+                2 => ScriptedReply::streamed(41, web.clone()),
+                _ => ScriptedReply::never(),
+            }
+        });
+        let selector = Selector::Service("web".parse().unwrap());
+        let mut watch = discovery.watch(selector).await.unwrap();
+        assert!(matches!(watch.next().await, Some(Change::Snapshot(_))));
+        match (leader, watch.next().await.unwrap()) {
+            ("", change) => assert_eq!(change, Change::Stale),
+            (_, change) => assert!(matches!(change, Change::Upsert(..)), "{change:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn writes_no_key_that_cannot_be_read() {
+    let (agent, kv) = agent_and_store().await;
+    for key in ["a/%2e%2E/b", "..%2Fb"] {
+        let error = kv
+            .put(&key.parse().unwrap(), "one".into())
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{key}");
+    }
+    assert!(agent.requests("/v1/txn").is_empty());
+}
+
+#[tokio::test]
 async fn compare_and_swap_reports_conflicts() {
     let (agent, kv) = agent_and_store().await;
     agent.respond("/v1/txn", |request| match &request.json()[0]["KV"] {

@@ -115,10 +115,20 @@ fn restarts_with_container_engine_and_agent() {
     wait_for_data();
 
     // `stop` ends Consul and keeps its data. `reset` removes everything.
+    // With this record in its volume, Consul 1.15 and later would not start.
+    let last_seen = "/var/lib/arpanet2/consul/data/server_metadata.json";
+    lab.docker(
+        "node1",
+        &format!("exec {CONTAINER} busybox ln -sf /damaged {last_seen}"),
+    );
     lab.arpanet2("node1", "stop");
     assert_eq!(inspect(&lab, ".State.Running"), "false");
     lab.arpanet2("node1", "start");
     wait_for_data();
+    lab.docker(
+        "node1",
+        &format!("exec {CONTAINER} busybox test ! -L {last_seen}"),
+    );
     for host in ["node2", "node1"] {
         lab.arpanet2(host, "reset --yes");
         assert_clean(&lab, host);

@@ -124,7 +124,7 @@ impl ConsulAgentConfig {
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
-        self.directory.join("data")
+        data_dir(&self.directory)
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
@@ -199,6 +199,10 @@ impl ConsulAgentConfig {
         add_access_control(&mut config, self, node.role == Role::Boot);
         Ok(config)
     }
+}
+
+pub(super) fn data_dir(directory: &Path) -> PathBuf {
+    directory.join("data")
 }
 
 pub(super) fn process_file(directory: &Path) -> PathBuf {

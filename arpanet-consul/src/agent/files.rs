@@ -10,7 +10,7 @@ use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::replace_file;
 use serde_json::Value;
 
-use super::ConsulAgentConfig;
+use super::config::{ConsulAgentConfig, data_dir};
 use crate::error::{consul_error, is_certificate_error};
 
 /// Part of a log that is searched for errors, from its end.
@@ -37,12 +37,29 @@ pub(super) fn touch(path: &Path) -> Result<()> {
 }
 
 pub(super) fn remove(path: &Path) -> Result<()> {
+    remove_if_exists(path).map_err(|source| file_error(path, "removed", source))
+}
+
+pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(file_error(path, "removed", source))
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
+}
+
+/// Lets the server with this [directory](ConsulAgentConfig::directory) start with its data, however long it was off.
+///
+/// Consul 1.15 and later record when a server last ran. They do not start if that record is damaged or older than a week.
+/// Older versions reject the setting for this limit (`server_rejoin_age_max`), so the record is removed. The limit is not
+/// needed, because the gossip key keeps servers of other clusters out.
+///
+/// [`ConsulAgent`](super::ConsulAgent) calls this before each start. A [`SpawnFn`](super::SpawnFn) that changes the mount
+/// namespace must call it there, too.
+///
+/// # Errors
+/// The error of the system. A missing record is no error.
+pub fn allow_rejoin(directory: &Path) -> io::Result<()> {
+    remove_if_exists(&data_dir(directory).join("server_metadata.json"))
 }
 
 /// Whether the file contains this configuration.

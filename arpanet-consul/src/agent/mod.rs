@@ -24,6 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use self::access_control::AgentTls;
 pub use self::config::ConsulAgentConfig;
+pub use self::files::allow_rejoin;
 use self::process::ConsulProcess;
 pub use self::program::find_program;
 use self::supervisor::ConsulSupervisor;
@@ -212,7 +213,7 @@ impl ConsulAgent {
             }
         };
         self.state
-            .send_replace(AgentState::Running { pid: process.pid });
+            .send_replace(AgentState::Running { pid: process.pid() });
         let supervisor = ConsulSupervisor {
             config: self.config.clone(),
             spawn: Arc::clone(&self.spawn),

@@ -13,10 +13,13 @@ use std::time::Duration;
 
 use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::process::ProcessStat;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+/// Interval between checks of a process without a descriptor.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Identifies a process across restarts of ours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,27 +29,38 @@ struct ProcessRecord {
     start_time: u64,
 }
 
+impl ProcessRecord {
+    fn is_alive(self) -> bool {
+        ProcessStat::read(self.pid)
+            .is_ok_and(|stat| stat.start_time == self.start_time && !stat.is_zombie)
+    }
+}
+
 /// A process that was alive when the value was created.
 #[derive(Debug)]
 pub(super) struct ConsulProcess {
-    pub(super) pid: i32,
-    fd: AsyncFd<OwnedFd>,
+    record: ProcessRecord,
+    /// `None` before Linux 5.3, or if a seccomp filter forbids pidfd_open(2). The process is then polled.
+    fd: Option<AsyncFd<OwnedFd>>,
 }
 
 impl ConsulProcess {
     fn open(record: ProcessRecord) -> io::Result<Self> {
         let pid = Pid::from_raw(record.pid).ok_or(io::ErrorKind::NotFound)?;
         // Open the descriptor first: the PID can't be reused for the descriptor while the start time is read.
-        let fd = pidfd_open(pid, PidfdFlags::NONBLOCK)?;
+        // The descriptor is only polled, so it needs no `PIDFD_NONBLOCK` (Linux 5.10).
+        let fd = pidfd_open(pid, PidfdFlags::empty()).ok();
         if ProcessStat::read(record.pid)?.start_time != record.start_time {
             return Err(io::ErrorKind::NotFound.into());
         }
         // SAFETY: the descriptor is owned, and its number stays the same until it is dropped.
-        let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
-        Ok(Self {
-            pid: record.pid,
-            fd,
-        })
+        let fd = fd
+            .and_then(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.ok());
+        Ok(Self { record, fd })
+    }
+
+    pub(super) const fn pid(&self) -> i32 {
+        self.record.pid
     }
 
     /// Stores a process's ID and start time in a file, atomically.
@@ -66,14 +80,23 @@ impl ConsulProcess {
     /// Waits until the process exits.
     pub(super) async fn wait_for_exit(&self) {
         // A process's descriptor becomes readable when the process exits (pidfd_open(2)).
-        if self.fd.readable().await.is_err() {
-            std::future::pending::<()>().await;
+        if let Some(fd) = &self.fd
+            && fd.readable().await.is_ok()
+        {
+            return;
+        }
+        while self.record.is_alive() {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
+    fn signal(&self, signal: Signal) {
         // The process may have exited in the meantime.
-        let _ = pidfd_send_signal(self.fd.get_ref(), signal);
+        let _ = match (&self.fd, Pid::from_raw(self.pid())) {
+            (Some(fd), _) => pidfd_send_signal(fd.get_ref(), signal),
+            (None, Some(pid)) if self.record.is_alive() => kill_process(pid, signal),
+            _ => Ok(()),
+        };
     }
 
     /// Sends SIGTERM, and SIGKILL if the process is still alive after `timeout`.
@@ -83,7 +106,10 @@ impl ConsulProcess {
             .await
             .is_err()
         {
-            tracing::warn!(pid = self.pid, "Consul did not exit in time and is killed");
+            tracing::warn!(
+                pid = self.pid(),
+                "Consul did not exit in time and is killed"
+            );
             self.signal(Signal::KILL);
             self.wait_for_exit().await;
         }
@@ -93,6 +119,54 @@ impl ConsulProcess {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Makes pidfd_open(2) fail on this thread if its flags are at least `min_flags`.
+    fn reject_pidfd_open(min_flags: u32, errno: i32) {
+        use nix::libc::{self, BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
+        let step = |code: u32, k, jf| libc::sock_filter {
+            code: code as u16,
+            jt: 0,
+            jf,
+            k,
+        };
+        // Offsets in `seccomp_data`.
+        let (call, second_argument) = (0, 24);
+        let mut filter = [
+            step(BPF_LD | BPF_W | BPF_ABS, call, 0),
+            step(BPF_JMP | BPF_JEQ, libc::SYS_pidfd_open as u32, 3),
+            step(BPF_LD | BPF_W | BPF_ABS, second_argument, 0),
+            step(BPF_JMP | BPF_JGE, min_flags, 1),
+            step(BPF_RET, libc::SECCOMP_RET_ERRNO | errno as u32, 0),
+            step(BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+        ];
+        let program = libc::sock_fprog {
+            len: filter.len() as u16,
+            filter: filter.as_mut_ptr(),
+        };
+        nix::sys::prctl::set_no_new_privs().unwrap();
+        // SAFETY: the program and its instructions live until the call returns.
+        let result = unsafe {
+            libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER,
+                &raw const program,
+            )
+        };
+        assert_eq!(result, 0);
+    }
+
+    #[test]
+    fn works_on_old_kernels() {
+        let linux_5_4 = (1, nix::libc::EINVAL);
+        let linux_4_19 = (0, nix::libc::ENOSYS);
+        for (min_flags, errno) in [linux_5_4, linux_4_19] {
+            let test = move || {
+                reject_pidfd_open(min_flags, errno);
+                finds_a_recorded_process_until_it_exits();
+            };
+            std::thread::spawn(test).join().unwrap();
+        }
+    }
 
     #[tokio::test]
     async fn finds_a_recorded_process_until_it_exits() {
@@ -106,11 +180,11 @@ mod tests {
         let pid = i32::try_from(child.id()).unwrap();
         let process = ConsulProcess::record(pid, &file).unwrap();
         assert_eq!(
-            ConsulProcess::find_recorded(&file).map(|kept| kept.pid),
+            ConsulProcess::find_recorded(&file).map(|found| found.pid()),
             Some(pid)
         );
         process.terminate(Duration::from_secs(10)).await;
-        child.wait().unwrap();
+        assert!(child.try_wait().unwrap().is_some());
         assert!(ConsulProcess::find_recorded(&file).is_none());
         // A reused PID has another start time.
         let mine = i32::try_from(std::process::id()).unwrap();

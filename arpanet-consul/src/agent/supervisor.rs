@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::config::ConsulAgentConfig;
+use super::files::{allow_rejoin, remove_if_exists};
 use super::process::ConsulProcess;
 use super::{AgentState, POLL_INTERVAL, SpawnFn};
 use crate::client::ConsulClient;
@@ -42,7 +43,11 @@ impl ConsulSupervisor {
                 delay = MIN_RESTART_DELAY;
             }
             self.state.send_replace(AgentState::Restarting);
-            tracing::warn!(pid = process.pid, ?delay, "Consul exited and is restarted");
+            tracing::warn!(
+                pid = process.pid(),
+                ?delay,
+                "Consul exited and is restarted"
+            );
             process = loop {
                 tokio::time::sleep(delay).await;
                 delay = (delay * 2).min(MAX_RESTART_DELAY);
@@ -52,7 +57,7 @@ impl ConsulSupervisor {
                 }
             };
             self.state
-                .send_replace(AgentState::Running { pid: process.pid });
+                .send_replace(AgentState::Running { pid: process.pid() });
             tokio::select! {
                 // The next iteration handles the exit.
                 () = process.wait_for_exit() => {}
@@ -73,10 +78,8 @@ impl ConsulSupervisor {
 pub(super) fn spawn_consul(config: &ConsulAgentConfig, spawn: &SpawnFn) -> Result<ConsulProcess> {
     let process_result = (|| {
         // A killed process leaves its socket, and a new one could not listen there.
-        match fs::remove_file(&config.socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&config.socket)?;
+        allow_rejoin(&config.directory)?;
         let stderr = fs::OpenOptions::new()
             .create(true)
             .write(true)
@@ -95,6 +98,10 @@ pub(super) fn spawn_consul(config: &ConsulAgentConfig, spawn: &SpawnFn) -> Resul
         let mut child = spawn(&mut command)?;
         let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
         let process = ConsulProcess::record(pid, &config.process_file());
+        if process.is_err() {
+            // Nothing could find or stop it later, and it would keep Consul's ports.
+            let _ = child.kill();
+        }
         // A child that nobody waits for remains as a zombie.
         std::thread::Builder::new()
             .name("consul".to_owned())

@@ -41,30 +41,54 @@ impl RecordedRequest {
     }
 }
 
-/// Response to a request: status, index and body. `None` means no response.
-#[derive(Debug, Clone)]
-pub(crate) struct ScriptedReply(Option<(u16, Option<u64>, String)>);
+/// Response to a request.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ScriptedReply {
+    /// `None` means no response.
+    status: Option<u16>,
+    index: Option<u64>,
+    body: String,
+    is_streamed: bool,
+}
 
 impl ScriptedReply {
     pub(crate) fn json(body: Value) -> Self {
-        Self(Some((200, None, body.to_string())))
+        Self::error(200, &body.to_string())
     }
 
     pub(crate) fn index(index: u64, body: Value) -> Self {
-        Self(Some((200, Some(index), body.to_string())))
+        Self {
+            index: Some(index),
+            ..Self::json(body)
+        }
+    }
+
+    /// Responds like Consul 1.10 and later to a blocking query for a service.
+    pub(crate) fn streamed(index: u64, body: Value) -> Self {
+        Self {
+            is_streamed: true,
+            ..Self::index(index, body)
+        }
     }
 
     pub(crate) fn missing(index: u64) -> Self {
-        Self(Some((404, Some(index), String::new())))
+        Self {
+            index: Some(index),
+            ..Self::error(404, "")
+        }
     }
 
     pub(crate) fn error(status: u16, body: &str) -> Self {
-        Self(Some((status, None, body.to_owned())))
+        Self {
+            status: Some(status),
+            body: body.to_owned(),
+            ..Self::default()
+        }
     }
 
     /// Keeps the connection open without responding.
-    pub(crate) const fn never() -> Self {
-        Self(None)
+    pub(crate) fn never() -> Self {
+        Self::default()
     }
 }
 
@@ -262,19 +286,23 @@ async fn handle_request(State(inner): State<Arc<ScriptedState>>, request: Reques
         None if path.starts_with("/v1/health/service/") => ScriptedReply::index(1, json!([])),
         None => ScriptedReply::error(404, &format!("no script for {path}")),
     };
-    let Some((status, index, body)) = reply.0 else {
+    let Some(status) = reply.status else {
         return std::future::pending().await;
+    };
+    let (backend, knows_leader) = match reply.is_streamed {
+        true => ("streaming", "false"),
+        false => ("blocking-query", "true"),
     };
     let mut response = Response::builder()
         .status(status)
         // Has an effect with the status of a redirect only.
         .header("Location", "/v1/status/leader")
         .header("X-Consul-Default-Acl-Policy", "allow")
-        .header("X-Consul-Query-Backend", "blocking-query");
-    if let Some(index) = index {
+        .header("X-Consul-Query-Backend", backend);
+    if let Some(index) = reply.index {
         response = response
             .header("X-Consul-Index", index)
-            .header("X-Consul-Knownleader", "true");
+            .header("X-Consul-Knownleader", knows_leader);
     }
-    response.body(Body::from(body)).unwrap()
+    response.body(Body::from(reply.body)).unwrap()
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
 
-use arpanet_consul::agent::SpawnFn;
+use arpanet_consul::agent::{SpawnFn, allow_rejoin};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::{SidecarConfig, SidecarContainer};
 use arpanet_netlink::Namespace;
@@ -104,6 +104,8 @@ impl ConsulContainer {
         router
             .run(|| {
                 enter_namespaces(&namespaces)?;
+                // The volume with the data is mounted only here.
+                allow_rejoin(&self.directory)?;
                 drop_capabilities()?;
                 command.spawn()
             })

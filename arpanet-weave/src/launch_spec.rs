@@ -24,7 +24,8 @@ use crate::{PeerName, RouterPassword};
 
 pub(crate) const CONTAINER_NAME: &str = "arpanet2-weaver";
 /// The router needs `iptables`.
-const PATH_VARIABLE: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(crate) const PATH_VARIABLE: &str =
+    "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The program, arguments and password with which a weave router is launched.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ impl LaunchSpec {
             configured
                 .unwrap_or_else(|| RouterPassword::derive(&membership.cluster, &membership.key))
         });
-        let arguments = arguments(config, name, membership.local_node.name.as_str(), host);
+        let mut arguments = arguments(config, name, membership.local_node.name.as_str(), host);
         let program = config.binary.as_deref().map(Path::to_string_lossy);
         let program = program.or(image.map(Into::into));
         let arguments_text: Vec<_> = arguments
@@ -61,6 +62,8 @@ impl LaunchSpec {
         let parts = arguments_text.iter().map(AsRef::as_ref);
         let fingerprint =
             fingerprint(parts.chain([program.as_deref().unwrap_or_default(), secret]));
+        // Weave's default is 200 connections. The fingerprint omits this argument, so that an upgrade keeps a running router.
+        arguments.extend(["--conn-limit".into(), "0".into()]);
         Self {
             name,
             arguments,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::HostContainerRuntime;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{Namespace, Netlink};
@@ -21,6 +22,7 @@ use crate::cleanup::{self, DATABASE, LOG, RESTART_SENTINEL};
 use crate::client::WeaveClient;
 use crate::config::{ExistingRouter, WeaveConfig};
 use crate::error::{backend_error, file_error, is_not_running, system_error};
+use crate::firewall::accept_bridged_frames;
 use crate::launch_spec::{CONTAINER_NAME, LaunchSpec, is_local_ip};
 use crate::log;
 use crate::report::WeaveReport;
@@ -84,6 +86,17 @@ impl Launcher {
     /// [`ErrorKind::Timeout`] if the router does not start, with its log as the cause.
     pub(crate) async fn ensure_running(&self, membership: &Membership) -> Result<WeaveRouter> {
         let _guard = self.operations.lock().await;
+        let router = self.find_or_launch(membership).await?;
+        if router.is_managed {
+            let (host, bridge) = (self.host.clone(), self.config.bridge.clone());
+            if let Err(error) = run_blocking(move || accept_bridged_frames(&host, &bridge)).await {
+                tracing::warn!(%error, "the firewall can drop frames on the bridge of weave");
+            }
+        }
+        Ok(router)
+    }
+
+    async fn find_or_launch(&self, membership: &Membership) -> Result<WeaveRouter> {
         let spec = self.launch_spec(membership)?;
         let record = RouterRecord::read(&self.config.directory)?;
         if let Some(record) = &record
@@ -167,11 +180,14 @@ impl Launcher {
     }
 
     async fn clean_up(&self, host: &Netlink, record: &RouterRecord) -> Result<()> {
-        self.stop(record).await?;
+        // The files of the image stay accessible through this namespace until the container is removed.
+        let image = record.container_mounts();
+        terminate(record).await?;
         let mut result = Ok(());
         if !record.bridge_existed {
-            result = cleanup::remove_network(host, &self.config.bridge).await;
+            result = cleanup::remove_network(host, &self.config.bridge, image).await;
         }
+        result = result.and(self.remove_container(record).await);
         if let Some(socket) = self.config.http_addr.strip_prefix('/') {
             let socket = Path::new("/").join(socket);
             result = result.and(crate::router_record::remove_file(&socket));

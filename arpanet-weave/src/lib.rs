@@ -10,6 +10,7 @@ mod client;
 mod config;
 mod diagnosis;
 mod error;
+mod firewall;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod launch_spec;

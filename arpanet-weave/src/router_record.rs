@@ -77,6 +77,14 @@ impl RouterRecord {
         remove_file(&record_path(directory))
     }
 
+    /// Opens the mount namespace of the router, if it is running in a container.
+    pub(crate) fn container_mounts(&self) -> Option<fs::File> {
+        let process = self.process.as_ref().filter(|_| self.is_container)?;
+        let mounts = fs::File::open(format!("/proc/{}/ns/mnt", process.pid)).ok()?;
+        // The id may belong to another process by now.
+        process.is_alive().then_some(mounts)
+    }
+
     /// Whether the router's process is running.
     pub(crate) fn is_running(&self) -> bool {
         self.process.as_ref().is_some_and(ProcessIdentity::is_alive)

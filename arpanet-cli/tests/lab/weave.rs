@@ -92,6 +92,30 @@ fn runs_the_router_in_a_container_without_a_local_program() {
 }
 
 #[test]
+fn works_on_a_host_with_legacy_iptables() {
+    let Some(lab) = TestLab::start_with_simulated_weave(2) else {
+        return;
+    };
+    // The router uses nftables. Docker sets this policy, and loads br_netfilter.
+    lab.run(
+        "node1",
+        "ln -sf /usr/sbin/iptables-legacy /etc/alternatives/iptables",
+    );
+    lab.run("node1", "iptables -P FORWARD DROP");
+    let rules = || {
+        lab.shell(
+            "node1",
+            "(iptables-nft-save; iptables-legacy-save) | grep -i weave || true",
+        )
+    };
+    lab.create_cluster();
+    lab.wait_for_ping("node2", "10.255.0.1");
+    assert_contains(&rules(), &["WEAVE-EXPOSE"]);
+    lab.arpanet2("node1", "reset --yes");
+    assert_eq!(rules(), "");
+}
+
+#[test]
 fn setup_checks_the_classic_stack_and_lists_downloads() {
     let Some(lab) = TestLab::start_with_classic_stack(1) else {
         return;

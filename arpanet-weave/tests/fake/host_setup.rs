@@ -8,8 +8,9 @@ use super::capture::{PCAP, PORT};
 use super::fatal;
 use super::options::Options;
 
+/// Uses nftables whatever the host uses, like the image of weave 2.9.
 fn iptables(words: &[&str]) -> bool {
-    let output = Command::new("iptables")
+    let output = Command::new("iptables-nft")
         .args(["-w", "5"])
         .args(words)
         .output();

@@ -64,6 +64,7 @@ fn run(directory: &Path) -> ! {
     if std::env::var("CHECKPOINT_DISABLE").is_err() {
         fatal("asking the internet for newer versions");
     }
+    log_info(&format!("connection limit: {}", options.connection_limit));
     host_setup::create(&options);
     let database = database(&options.database());
     let peers = initial_peers(&options, &database);

@@ -11,6 +11,8 @@ pub(super) struct Options {
     pub(super) bridge: String,
     pub(super) prefix: String,
     pub(super) http: String,
+    /// 0 means no limit.
+    pub(super) connection_limit: usize,
     pub(super) peers: Vec<String>,
 }
 
@@ -19,6 +21,7 @@ impl Options {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let mut options = Self {
             port: 6783,
+            connection_limit: 200,
             ..Self::default()
         };
         let mut words = text.lines();
@@ -37,6 +40,10 @@ impl Options {
             match word {
                 "--host" => options.host = Some(text),
                 "--port" => options.port = value.parse().map_err(|_| format!("{word}: {value}"))?,
+                "--conn-limit" => {
+                    options.connection_limit =
+                        value.parse().map_err(|_| format!("{word}: {value}"))?
+                }
                 "--name" => options.name = text,
                 "--nickname" => options.nickname = text,
                 "--weave-bridge" => options.bridge = text,

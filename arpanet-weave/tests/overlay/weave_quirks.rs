@@ -47,6 +47,17 @@ async fn ignores_the_peers_of_an_earlier_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lifts_the_limit_of_connections() {
+    let Some([one]) = WeaveHost::on_switch().await else {
+        return;
+    };
+    one.launch().await;
+    let log = fs::read_to_string(one.path("weave/weaver.log")).unwrap();
+    assert!(log.contains("connection limit: 0\n"), "{log}");
+    one.reset_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reports_a_locked_database_immediately() {
     let Some([one]) = WeaveHost::on_switch().await else {
         return;

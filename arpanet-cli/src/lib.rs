@@ -17,6 +17,7 @@ mod help;
 mod launch;
 mod layer_progress;
 mod log_file;
+mod node_name;
 pub mod output;
 mod password;
 mod password_argument;

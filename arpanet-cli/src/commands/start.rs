@@ -19,7 +19,7 @@ use crate::error_output::usage_error;
 use crate::output::print_message;
 use crate::password::{PasswordOptions, read_new_password, read_password};
 use crate::service::AgentService;
-use crate::{block_on, endpoint, launch};
+use crate::{block_on, endpoint, launch, node_name};
 
 #[derive(Debug, Args)]
 pub(crate) struct BootArgs {
@@ -147,7 +147,7 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         ));
     }
     let password = read_password(password, &args.password)?;
-    let request = StartRequest {
+    let mut request = StartRequest {
         task: StartTask::Join {
             node,
             role,
@@ -158,13 +158,33 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         password: Some(password),
     };
     let operation = format!("joining as {}", args.address);
-    start_new_node(context, &request, &args.node, &operation)?;
+    let mut result = start_new_node(context, &request, &args.node, &operation);
+    let has_default_name = args.node.name.is_none() && context.config.name.is_none();
+    if let (Err(error), StartTask::Join { node, .. }) = (&result, &mut request.task)
+        && has_default_name
+        && is_name_conflict(error)
+    {
+        let name = node_name::with_address(node.name.as_str(), node.address)?;
+        print_message(format!(
+            "note: this node is named {name}, because another one is named {}",
+            node.name
+        ));
+        node.name = name;
+        result = start_new_node(context, &request, &args.node, &operation);
+    }
+    result?;
     if let Ok(Some(mismatch)) = block_on(async { context.client()?.family_mismatch().await }) {
         let hint = mismatch.hint.unwrap_or_default();
         print_message(format!("warning: {}\nhint: {hint}", mismatch.message));
     }
     print_message(format!("node {} is up", args.address));
     Ok(())
+}
+
+/// Whether a seed has rejected the name of a node. Only the hint distinguishes that from a rejected address.
+fn is_name_conflict(error: &Error) -> bool {
+    error.kind() == ErrorKind::AlreadyExists
+        && error.hint().is_some_and(|hint| hint.contains("--name"))
 }
 
 pub(crate) fn resume(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
@@ -268,7 +288,7 @@ fn node_spec(
     let name = match (&options.name, &config.name) {
         (Some(name), _) => name.clone(),
         (None, Some(name)) => name.parse()?,
-        (None, None) => host_name()?.parse()?,
+        (None, None) => node_name::default_name(address)?,
     };
     Ok(NodeSpec {
         address,
@@ -301,14 +321,4 @@ fn check_conflicts(options: &NodeOptions, settings: &NodeSettings) -> Result<()>
         )),
         _ => Ok(()),
     }
-}
-
-fn host_name() -> Result<String> {
-    nix::unistd::gethostname()
-        .map(|name| name.to_string_lossy().into_owned())
-        .map_err(|source| {
-            Error::new(ErrorKind::Internal, "could not read the host name")
-                .with_hint("choose a name for the node with --name")
-                .with_source(source)
-        })
 }

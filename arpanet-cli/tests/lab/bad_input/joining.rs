@@ -26,6 +26,28 @@ fn respond_once(lab: &TestLab, response: &'static [u8]) -> JoinHandle<()> {
 }
 
 #[test]
+fn any_host_name_gives_a_unique_node_name() {
+    let Some(lab) = TestLab::start(3) else {
+        return;
+    };
+    let rename = |host, name| lab.shell(host, &format!("echo {name} > /proc/sys/kernel/hostname"));
+    rename("node1", "Web_01.example.com");
+    rename("node2", "web-01.example.org");
+    rename("node3", "localhost");
+    lab.create_cluster();
+    // A member keeps its name.
+    rename("node1", "other");
+    lab.restart_agent("node1");
+    for (host, name) in [
+        ("node1", "web-01"),
+        ("node2", "web-01-0-2"),
+        ("node3", "node-0-14"),
+    ] {
+        assert_eq!(lab.status(host)["node"]["name"], name);
+    }
+}
+
+#[test]
 fn explains_why_the_seed_does_not_respond() {
     let Some(lab) = TestLab::start(2) else {
         return;

@@ -93,6 +93,30 @@ impl DnsServer {
         self.add_listener(udp, tcp, ListenerKind::HostResolver)
     }
 
+    /// Like [`listen_for_host`](Self::listen_for_host), but serves the sockets only until the returned future is dropped, which
+    /// closes them. The caller must drop it if their address becomes an upstream.
+    ///
+    /// # Errors
+    /// [`Internal`](ErrorKind::Internal) if a socket can't be used.
+    pub fn serve_host(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+    ) -> Result<impl Future<Output = ()> + Send + use<>> {
+        let (udp, tcp, _) = register_sockets(udp, tcp)?;
+        let listener = Arc::new(DnsListener {
+            handler: Arc::clone(&self.handler),
+            limits: ClientLimits::default(),
+            kind: ListenerKind::HostResolver,
+        });
+        Ok(async move {
+            tokio::join!(
+                udp::serve(udp, Arc::clone(&listener)),
+                tcp::serve(tcp, listener)
+            );
+        })
+    }
+
     fn add_listener(
         &self,
         udp: std::net::UdpSocket,

@@ -18,5 +18,5 @@ pub async fn clean_up(config: &HostConfig) -> Result<()> {
     consul::container::remove_container(config).await?;
     node_builder::restore_container_resolvers(config).await?;
     overlay::undo_host_changes(config).await?;
-    host_dns::set_entry(false)
+    host_dns::remove_entry()
 }

@@ -37,7 +37,8 @@ pub struct HostConfig {
     pub domain: Option<String>,
     /// DNS servers for all other domains.
     pub upstreams: Option<Vec<SocketAddr>>,
-    /// Whether programs of this host resolve names of the cluster. The default is `true`.
+    /// Whether programs of this host resolve names of the cluster. By default they do, unless another program manages
+    /// `/etc/resolv.conf`. `true` lets the agent change that file, too.
     pub host_dns: Option<bool>,
     /// The TCP address for `/metrics`.
     pub metrics_address: Option<SocketAddr>,

@@ -5,7 +5,7 @@
 //! - inside the containers of the network driver ([`sandbox_dns`](crate::sandbox_dns))
 //! - in the router namespace, for hosts and for containers that are attached by labels
 //! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::bridge_dns))
-//! - on the loopback interface of hosts without systemd-resolved ([`host_dns`])
+//! - on the loopback interface of hosts without systemd-resolved ([`host_dns`](crate::host_dns))
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -21,10 +21,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::HostConfig;
 use crate::bridge_dns::BridgeDns;
 use crate::consul::AnonymousAccess;
 use crate::dns_clients;
-use crate::host_dns::{self, HostDns};
+use crate::host_dns::{HostDns, HostDnsSettings, remove_entry};
 use crate::overlay::RouterHost;
 use crate::resolv_conf::{self, DNS_PORT};
 use crate::sandbox_dns::SandboxDns;
@@ -34,10 +35,7 @@ use crate::settings::DnsKind;
 #[derive(Debug)]
 pub(crate) struct ClusterDns {
     config: DnsConfig,
-    /// Whether the upstream resolvers are those of the host, instead of those in `config`.
-    uses_host_resolvers: bool,
-    /// Whether programs of the host resolve names of the cluster.
-    serves_host: bool,
+    host_config: HostConfig,
     resolv_conf_writes: SerialExecutor,
     router: Arc<dyn RouterHost>,
     runtime: Arc<dyn Runtime>,
@@ -53,15 +51,14 @@ impl ClusterDns {
     /// Starts nothing. `has_acls` adds a check after the start whether Consul's ACLs allow DNS queries.
     pub(crate) fn new(
         config: DnsConfig,
-        host_config: &crate::HostConfig,
+        host_config: &HostConfig,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
         has_acls: bool,
     ) -> Self {
         Self {
             config,
-            uses_host_resolvers: host_config.upstreams.is_none(),
-            serves_host: host_config.host_dns.unwrap_or(true),
+            host_config: host_config.clone(),
             resolv_conf_writes: SerialExecutor::default(),
             router,
             runtime,
@@ -142,19 +139,25 @@ impl Subsystem for ClusterDns {
         let (file_changes, changed_files) = watch::channel(());
         tasks.spawn(resolv_conf::follow(
             Arc::clone(&server),
-            self.uses_host_resolvers,
+            self.host_config.upstreams.is_none(),
             file_changes,
         ));
-        if self.serves_host {
-            let host_dns = HostDns {
-                node,
-                domain: self.config.domain.clone(),
-                server: Arc::clone(&server),
-                uses_host_resolvers: self.uses_host_resolvers,
-                writes: self.resolv_conf_writes.clone(),
-            };
-            tasks.spawn(host_dns.run(changed_files));
-        }
+        let writes = self.resolv_conf_writes.clone();
+        match HostDnsSettings::new(&self.host_config, node) {
+            Some(settings) => {
+                let server = Arc::clone(&server);
+                tasks.spawn(
+                    HostDns {
+                        settings,
+                        server,
+                        writes,
+                    }
+                    .run(changed_files),
+                )
+            }
+            // An agent with other settings can have been killed.
+            None => tasks.spawn(async move { remove_entry_or_warn(&writes).await }),
+        };
         tasks.spawn(bridge.run());
         tasks.spawn(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
@@ -167,16 +170,7 @@ impl Subsystem for ClusterDns {
     async fn stop(&self) -> Result<()> {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
-        if let Err(error) = self
-            .resolv_conf_writes
-            .run(|| host_dns::set_entry(false))
-            .await
-        {
-            tracing::warn!(
-                error = error.message_with_causes(),
-                "the host still lists the agent as a DNS server"
-            );
-        }
+        remove_entry_or_warn(&self.resolv_conf_writes).await;
         self.sandboxes.lock().take();
         self.bridge_address.send_replace(None);
         let server = self.server.lock().take();
@@ -184,6 +178,15 @@ impl Subsystem for ClusterDns {
             server.stop().await;
         }
         Ok(())
+    }
+}
+
+async fn remove_entry_or_warn(writes: &SerialExecutor) {
+    if let Err(error) = writes.run(remove_entry).await {
+        tracing::warn!(
+            error = error.message_with_causes(),
+            "the host still lists the agent as a DNS server"
+        );
     }
 }
 

@@ -13,10 +13,10 @@ use arpanet_util::dual_stack;
 use crate::resolv_conf::ResolvConf;
 pub use crate::underlay_addresses::{is_underlay_address, underlay_addresses};
 
-/// Returns the DNS servers in `/etc/resolv.conf`.
+/// Returns the DNS servers in `/etc/resolv.conf`, and those behind a local one such as the stub of systemd-resolved.
 #[must_use]
 pub fn host_resolvers() -> Vec<IpAddr> {
-    ResolvConf::of_host().servers
+    ResolvConf::of_host().servers_with_upstreams()
 }
 
 /// Returns the path of this program, to run its other commands.

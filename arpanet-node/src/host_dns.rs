@@ -1,40 +1,60 @@
 //! Lets programs of the host resolve the names in the cluster's domain.
 //!
 //! systemd-resolved gets a route for the domain on the link `arpanet0`, which disappears with the link. On other hosts, a loopback address
-//! of the agent becomes the first server in `/etc/resolv.conf`. Without an agent, that address rejects queries at once, so resolvers
-//! use the next server without a delay.
+//! of the agent becomes the first server in `/etc/resolv.conf`, unless there is an [`Obstacle`]. Without an agent, that address rejects
+//! queries at once, so resolvers use the next server without a delay.
 
-use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+mod entry;
+mod obstacle;
+
+use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use arpanet_core::blocking::{SerialExecutor, run_blocking};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
 use arpanet_router::HOST_LINK;
-use arpanet_util::file::replace_file;
-use arpanet_util::sandbox::with_host_mounts;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use crate::files::{file_error, if_exists};
-use crate::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf, with_entry};
+use self::entry::add_entry;
+pub(crate) use self::entry::remove_entry;
+pub(crate) use self::obstacle::HostDnsSettings;
+use self::obstacle::Obstacle;
+use crate::HostConfig;
+use crate::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
 use crate::systemd::run_program;
 
-const RESOLVED_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+/// Interval between checks for obstacles outside of the file, such as a newly installed program.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Explains why programs of this host do not resolve names of the cluster, and what to configure.
+///
+/// Call it after a lookup has failed while the agent of `node` is running. Returns the cause and the advice, or `None` if
+/// `host_dns` is disabled.
+#[must_use]
+pub fn explain_host_dns_failure(config: &HostConfig, node: NodeAddr) -> Option<(String, String)> {
+    let settings = HostDnsSettings::new(config, node)?;
+    let file = ResolvConf::of_host();
+    Some(match settings.find_obstacle(&file) {
+        Some(obstacle) => (obstacle.to_string(), settings.advice(&obstacle, &file)),
+        None => (
+            format!(
+                "the agent cannot listen on [{AGENT_ADDRESS}]:{DNS_PORT}, cannot write {RESOLV_CONF}, or uses an older config.toml"
+            ),
+            "its log has the cause; restart the agent after a change of config.toml".to_owned(),
+        ),
+    })
+}
 
 /// Keeps the resolver of the host configured.
 #[derive(Debug)]
 pub(crate) struct HostDns {
-    pub(crate) node: NodeAddr,
-    pub(crate) domain: String,
+    pub(crate) settings: HostDnsSettings,
     pub(crate) server: Arc<DnsServer>,
-    /// Whether the server forwards other names to the host's own DNS servers.
-    pub(crate) uses_host_resolvers: bool,
     /// Orders the changes of `resolv.conf`, which continue after a cancellation.
     pub(crate) writes: SerialExecutor,
 }
@@ -43,11 +63,12 @@ pub(crate) struct HostDns {
 struct HostDnsState {
     /// The index of the link that systemd-resolved has settings for.
     resolved_link: Option<u32>,
-    is_listening: bool,
+    /// The task that serves the agent's address, if any.
+    listener: JoinSet<()>,
 }
 
 impl HostDns {
-    /// Applies the settings, and again after each change of `resolv.conf` or the host's links.
+    /// Applies the settings, and again after each change of `resolv.conf`, the obstacles or the host's links.
     pub(crate) async fn run(self, mut file_changes: watch::Receiver<()>) {
         let Ok(mut link_changes) = Namespace::current().and_then(|host| host.monitor()) else {
             return tracing::warn!("could not monitor the links of this host");
@@ -55,76 +76,67 @@ impl HostDns {
         let mut state = HostDnsState::default();
         let mut last_problem = None;
         loop {
-            let problem = self
-                .apply(&mut state)
-                .await
-                .err()
-                .map(|error| error.message_with_causes());
+            let (problem, interval) = match self.apply(&mut state).await {
+                Ok(obstacle) => (
+                    obstacle.map(|obstacle| obstacle.to_string()),
+                    CHECK_INTERVAL,
+                ),
+                Err(error) => (Some(error.message_with_causes()), RETRY_INTERVAL),
+            };
             if problem.is_some() && problem != last_problem {
                 tracing::warn!(
                     error = problem,
-                    "programs of this host cannot resolve names of the cluster"
+                    "programs of this host may not resolve names of the cluster; see arpanet2 doctor"
                 );
             }
             last_problem = problem;
             tokio::select! {
                 Ok(()) = file_changes.changed() => {}
                 Ok(()) = link_changes.changed(), if state.resolved_link.is_some() => {}
-                () = tokio::time::sleep(RETRY_INTERVAL), if last_problem.is_some() => {}
-                else => return,
+                () = tokio::time::sleep(interval) => {}
             }
         }
     }
 
-    async fn apply(&self, state: &mut HostDnsState) -> Result<()> {
-        let config = ResolvConf::of_host();
-        let obstacle = self.obstacle(&config);
-        if obstacle.is_none() && !state.is_listening {
-            self.listen()?;
-            state.is_listening = true;
-        }
-        self.writes
-            .run(move || set_entry(obstacle.is_none()))
-            .await?;
-        if config.servers.contains(&RESOLVED_STUB.into()) {
-            return self.configure_resolved(state).await;
-        }
-        obstacle.map_or(Ok(()), |obstacle| {
-            let message = format!(
-                "{obstacle}; forward the domain {} to {} yourself",
-                self.domain,
-                self.node.discovery()
-            );
-            Err(Error::new(ErrorKind::Unsupported, message))
-        })
-    }
-
-    /// Returns why the agent cannot be added to `resolv.conf`.
-    fn obstacle(&self, config: &ResolvConf) -> Option<&'static str> {
-        if config.servers.is_empty() || config.servers.iter().any(IpAddr::is_loopback) {
-            // It may read its own upstreams from the file, which would cause a loop.
-            Some("the host has a local DNS server")
-        } else if config.has_unsupported_server {
-            Some("resolv.conf has a server that the agent cannot use")
-        } else if config.rotates {
-            Some("resolv.conf has the option rotate")
+    /// Returns the obstacle if the host cannot be configured.
+    async fn apply(&self, state: &mut HostDnsState) -> Result<Option<Obstacle>> {
+        let settings = self.settings.clone();
+        let inspect = move || {
+            let text = std::fs::read(RESOLV_CONF).unwrap_or_default();
+            let obstacle = settings.find_obstacle(&ResolvConf::from_bytes(&text));
+            Ok::<_, Error>((text, obstacle))
+        };
+        let (text, obstacle) = run_blocking(inspect).await?;
+        if obstacle.is_some() {
+            // A local server that has already read the entry would forward the agent's queries back to it.
+            state.listener.shutdown().await;
+            self.writes.run(remove_entry).await?;
+        } else if let Err(error) = self.listen(state) {
+            self.writes.run(remove_entry).await?;
+            return Err(error);
         } else {
-            (!self.uses_host_resolvers).then_some("the agent has other upstreams than the host")
+            self.writes.run(move || add_entry(&text)).await?;
         }
+        if obstacle == Some(Obstacle::ResolvedStub) {
+            return self.configure_resolved(state).await.map(|()| None);
+        }
+        Ok(obstacle)
     }
 
-    fn listen(&self) -> Result<()> {
+    /// Serves the agent's address. A second call does nothing.
+    fn listen(&self, state: &mut HostDnsState) -> Result<()> {
+        if !state.listener.is_empty() {
+            return Ok(());
+        }
         let addr = (AGENT_ADDRESS, DNS_PORT);
         let (udp, tcp) = UdpSocket::bind(addr)
             .and_then(|udp| Ok((udp, TcpListener::bind(addr)?)))
             .map_err(|source| {
-                Error::new(
-                    ErrorKind::Unavailable,
-                    format!("DNS could not listen on {AGENT_ADDRESS}"),
-                )
-                .with_source(source)
+                let message = format!("DNS could not listen on {AGENT_ADDRESS}");
+                Error::new(ErrorKind::Unavailable, message).with_source(source)
             })?;
-        self.server.listen_for_host(udp, tcp)
+        state.listener.spawn(self.server.serve_host(udp, tcp)?);
+        Ok(())
     }
 
     async fn configure_resolved(&self, state: &mut HostDnsState) -> Result<()> {
@@ -134,11 +146,11 @@ impl HostDns {
         }
         // The server is last, so that it never receives other domains.
         let settings = [
-            ("domain", format!("~{}", self.domain)),
+            ("domain", format!("~{}", self.settings.domain)),
             ("default-route", "no".to_owned()),
             ("dnssec", "no".to_owned()),
             ("dnsovertls", "no".to_owned()),
-            ("dns", self.node.discovery().to_string()),
+            ("dns", self.settings.node.discovery().to_string()),
         ];
         run_blocking(move || {
             settings.iter().try_for_each(|(name, value)| {
@@ -149,21 +161,4 @@ impl HostDns {
         state.resolved_link = link;
         Ok(())
     }
-}
-
-/// Adds the agent to `resolv.conf`, or removes it. Blocks while it writes.
-pub(crate) fn set_entry(is_present: bool) -> Result<()> {
-    let update = || -> io::Result<()> {
-        let path = fs::canonicalize(RESOLV_CONF)?;
-        let text = fs::read(&path)?;
-        let updated = with_entry(&text, is_present);
-        if updated != text {
-            let mode = fs::metadata(&path)?.mode();
-            with_host_mounts(|| replace_file(&path, &updated, mode))?;
-        }
-        Ok(())
-    };
-    if_exists(update())
-        .map(drop)
-        .map_err(file_error("update", Path::new(RESOLV_CONF)))
 }

@@ -48,6 +48,7 @@ pub use self::cluster_detection::CLUSTER_DETECTION_TIME;
 pub use self::config::HostConfig;
 pub use self::consul::consul_image;
 pub use self::consul::container as consul_container;
+pub use self::host_dns::explain_host_dns_failure;
 pub use self::network_driver::run_plugin_proxy;
 pub use self::overlay::WEAVE_BRIDGE;
 pub use self::paths::Paths;

@@ -2,6 +2,7 @@
 
 mod docker;
 mod firewall;
+mod host_dns;
 mod host_network;
 mod underlay;
 mod weave;
@@ -87,7 +88,9 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     findings.extend(firewall::findings(context).await);
     findings.extend(check_service(context));
     findings.extend(check_privileges(context, is_running).await);
+    findings.extend(host_dns::check_label());
     if is_running {
+        findings.extend(host_dns::check_lookup(context).await);
         findings.extend(check_path_mtus(context).await);
         findings.extend(check_containers(context).await);
         findings.extend(check_split_networks(context).await);

@@ -2,6 +2,7 @@
 
 mod compose;
 mod docker_py;
+mod host_resolver;
 mod names;
 mod service_lists;
 

@@ -12,6 +12,7 @@ fn connections_and_names_survive_network_managers() {
     };
     first.run(INSTALL);
     second.run(INSTALL);
+    second.run("mkdir -p /etc/arpanet2 && echo 'host_dns = true' >> /etc/arpanet2/config.toml");
     create_cluster(&first, &second);
     for (machine, disruption) in [
         (
@@ -48,6 +49,17 @@ fn connections_and_names_survive_network_managers() {
     for machine in [&first, &second] {
         machine.run("! getent hosts web");
     }
+    // With k3s, the agent leaves resolv.conf, and the advice of `doctor` restores the names.
+    second.run("mkdir -p /var/lib/rancher/k3s");
+    second.wait_until("! grep ::1 /etc/resolv.conf");
+    let report = second.run("arpanet2 doctor");
+    let mut commands = report
+        .lines()
+        .filter_map(|line| line.split_once("systemd-resolved, and run: "));
+    second.run(commands.next().expect(&report).1);
+    second.wait_until(
+        "getent hosts web.service.consul && resolvectl dns | grep 'Global: 192.168.8.1'",
+    );
 }
 
 #[test]

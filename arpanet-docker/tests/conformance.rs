@@ -12,8 +12,9 @@ use std::time::Duration;
 use arpanet_core::Runtime;
 use arpanet_core::runtime::{ContainerState, RestartPolicy};
 use arpanet_docker::{DockerConfig, DockerRuntime};
-use arpanet_lab::IMAGE;
+use arpanet_lab::{DockerVariant, IMAGE};
 use arpanet_testkit::conformance::{self, RuntimeHarness};
+use arpanet_testkit::prerequisites::current_docker;
 use async_trait::async_trait;
 
 use self::engines::{EngineFixture, shell};
@@ -85,8 +86,18 @@ async fn run_conformance_suite(fixture: &EngineFixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn docker_passes_the_conformance_suite() {
-    if let Some(fixture) = EngineFixture::start().await {
+async fn current_docker_with_the_containerd_image_store_passes_the_conformance_suite() {
+    let variant = DockerVariant::new(current_docker()).with_containerd_image_store();
+    if variant.packages.is_some()
+        && let Some(fixture) = EngineFixture::start_variant(variant).await
+    {
+        run_conformance_suite(&fixture).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn installed_docker_passes_the_conformance_suite() {
+    if let Some(fixture) = EngineFixture::start_variant(DockerVariant::default()).await {
         run_conformance_suite(&fixture).await;
     }
 }

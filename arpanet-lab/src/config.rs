@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::docker::DockerVariant;
+
 /// The address families that a host has on the underlay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -52,6 +54,8 @@ pub struct LabConfig {
     pub directory: PathBuf,
     /// Command line that starts a host supervisor.
     pub supervisor: HostSupervisorCommand,
+    /// The variant of the hosts' Docker engines.
+    pub docker_variant: DockerVariant,
     /// Whether each host has a Docker engine with the lab's image.
     pub docker: bool,
     /// The address families with which all hosts start.
@@ -64,9 +68,17 @@ impl LabConfig {
         Self {
             directory: directory.into(),
             supervisor,
+            docker_variant: DockerVariant::default(),
             docker: false,
             family: IpFamily::Ipv4,
         }
+    }
+
+    /// Sets the variant of the hosts' Docker engines.
+    #[must_use]
+    pub fn docker_variant(mut self, variant: DockerVariant) -> Self {
+        self.docker_variant = variant;
+        self
     }
 
     /// Sets whether `up` starts a Docker engine on each host.

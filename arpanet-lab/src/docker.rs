@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::process::ProcessIdentity;
+use serde::{Deserialize, Serialize};
 
 use crate::image::{self, IMAGE};
 use crate::process;
@@ -28,18 +29,60 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Mount point of the control groups.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// The command line of an engine that uses this control group for its containers.
-pub(crate) fn command_line(cgroup: &str, data_dir: &Path) -> Vec<String> {
-    vec![
-        "env".to_owned(),
-        format!("PATH={SEARCH_PATH}"),
-        "dockerd".to_owned(),
-        format!("--data-root={}", data_dir.display()),
-        "--exec-root=/run/docker".to_owned(),
-        format!("--pidfile={PID_FILE}"),
-        format!("--host=unix://{SOCKET}"),
-        format!("--cgroup-parent=/{cgroup}"),
-    ]
+/// Mounts the programs below the directory `$0` over the installed ones, and runs a command. A second run mounts nothing.
+const MOUNT_SCRIPT: &str = r#"for program in sbin/dockerd sbin/docker-proxy bin/containerd bin/containerd-shim-runc-v2 bin/docker; do
+    [ "$0/usr/$program" -ef "/usr/$program" ] || mount --bind "$0/usr/$program" "/usr/$program" || exit
+done
+exec "$@""#;
+
+/// The programs and the image store of a Docker engine. The default is the installed engine with its default store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DockerVariant {
+    /// The directory into which Debian's `docker.io`, `docker-cli` and `containerd` of another release are unpacked. In the engine's
+    /// namespaces, their programs replace the installed ones.
+    pub packages: Option<PathBuf>,
+    /// Whether containerd stores the images, as it does by default since Docker 29. Needs Docker 28 or later.
+    pub containerd_image_store: bool,
+}
+
+impl DockerVariant {
+    /// Selects the packages that are unpacked in this directory, or the installed ones.
+    #[must_use]
+    pub fn new(packages: Option<PathBuf>) -> Self {
+        Self {
+            packages,
+            containerd_image_store: false,
+        }
+    }
+
+    /// Selects the containerd image store.
+    #[must_use]
+    pub const fn with_containerd_image_store(mut self) -> Self {
+        self.containerd_image_store = true;
+        self
+    }
+
+    /// Returns the command line of an engine that uses this control group for its containers.
+    pub(crate) fn command_line(&self, cgroup: &str, data_dir: &Path) -> Vec<String> {
+        let mut arguments = vec!["env".to_owned(), format!("PATH={SEARCH_PATH}")];
+        if let Some(packages) = &self.packages {
+            let packages = packages.to_string_lossy();
+            arguments.extend(["sh", "-c", MOUNT_SCRIPT, &packages].map(String::from));
+        }
+        arguments.extend([
+            "dockerd".to_owned(),
+            format!("--data-root={}", data_dir.display()),
+            "--exec-root=/run/docker".to_owned(),
+            format!("--pidfile={PID_FILE}"),
+            format!("--host=unix://{SOCKET}"),
+            format!("--cgroup-parent=/{cgroup}"),
+        ]);
+        if self.containerd_image_store {
+            arguments.push("--feature=containerd-snapshotter=true".to_owned());
+        }
+        arguments
+    }
 }
 
 /// Returns a name for a control group. It is unique on this machine, because it depends on the lab's directory.

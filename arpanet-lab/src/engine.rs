@@ -8,7 +8,7 @@ use arpanet_netlink::Namespace;
 use arpanet_util::process::ProcessIdentity;
 use tempfile::TempDir;
 
-use crate::docker;
+use crate::docker::{self, DockerVariant};
 use crate::error::file_error;
 use crate::podman;
 use crate::process::{self, StopMode};
@@ -20,9 +20,9 @@ const INIT_SCRIPT: &str = "ip link set lo up && mount -t tmpfs -o mode=755 tmpfs
     && echo ready && sleep infinity; exit 1";
 
 /// Which engine is started.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum EngineKind {
-    Docker,
+    Docker(DockerVariant),
     Podman,
 }
 
@@ -45,7 +45,15 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Unavailable`] with the reason if the engine cannot be started.
     pub async fn start() -> Result<Self> {
-        Self::start_engine(EngineKind::Docker).await
+        Self::start_variant(DockerVariant::default()).await
+    }
+
+    /// Starts a variant of Docker, and waits until it responds.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] with the reason if the engine cannot be started.
+    pub async fn start_variant(variant: DockerVariant) -> Result<Self> {
+        Self::start_engine(EngineKind::Docker(variant)).await
     }
 
     /// Starts Podman's service with Docker's API, and waits until it responds. Its containers continue when the service stops.
@@ -102,8 +110,8 @@ impl Engine {
             return Ok(());
         }
         let data_dir = self.data_dir();
-        let arguments = match self.kind {
-            EngineKind::Docker => docker::command_line(&self.cgroup, &data_dir),
+        let arguments = match &self.kind {
+            EngineKind::Docker(variant) => variant.command_line(&self.cgroup, &data_dir),
             EngineKind::Podman => {
                 podman::command_line(&data_dir).map_err(file_error("create", &data_dir))?
             }
@@ -173,7 +181,7 @@ impl Drop for Engine {
             let _ = process.wait();
         }
         match self.kind {
-            EngineKind::Docker => docker::remove_cgroup(&self.cgroup),
+            EngineKind::Docker(_) => docker::remove_cgroup(&self.cgroup),
             EngineKind::Podman => podman::container_cgroups(&self.data_dir())
                 .iter()
                 .for_each(|cgroup| docker::remove_cgroup(cgroup)),

@@ -109,6 +109,7 @@ impl Lab {
     async fn start_hosts(&self, hosts: u8) -> Result<()> {
         let switch = host::start_supervisor(host::supervisor_command(&self.config, "switch"))?;
         let mut state = LabState {
+            docker_variant: self.config.docker_variant.clone(),
             switch: Some(switch),
             docker: self.config.docker,
             ..LabState::default()
@@ -149,7 +150,8 @@ impl Lab {
         if docker::engine_process(&init).is_some() {
             return Ok(());
         }
-        let arguments = docker::command_line(&self.cgroup_name(name), Path::new("/var/lib/docker"));
+        let variant = self.state()?.docker_variant;
+        let arguments = variant.command_line(&self.cgroup_name(name), Path::new("/var/lib/docker"));
         let log_path = self.config.directory.join(name).join("docker.log");
         let mut command = self.command(name, 0, &arguments)?;
         // In a separate process group, signals of this process's terminal do not reach the engine.

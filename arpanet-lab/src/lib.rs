@@ -16,6 +16,7 @@ mod switch;
 mod vm;
 
 pub use self::config::{HostSupervisorCommand, IpFamily, LabConfig};
+pub use self::docker::DockerVariant;
 pub use self::engine::Engine;
 pub use self::image::IMAGE;
 pub use self::lab::{HostStatus, Lab, Protocol};

@@ -10,6 +10,7 @@ use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
 use crate::config::IpFamily;
+use crate::docker::DockerVariant;
 use crate::error::file_error;
 use crate::lab::Protocol;
 
@@ -21,6 +22,8 @@ pub(crate) struct LabState {
     /// The process that keeps the switch's network namespace open.
     pub(crate) switch: Option<ProcessIdentity>,
     pub(crate) hosts: BTreeMap<String, HostState>,
+    #[serde(default)]
+    pub(crate) docker_variant: DockerVariant,
     /// Whether each host has a Docker engine.
     #[serde(default)]
     pub(crate) docker: bool,

@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::path::PathBuf;
 
 /// Whether the machine must have a prerequisite.
 #[must_use]
@@ -46,6 +47,19 @@ pub fn guest_kernel() -> Option<OsString> {
     let path = std::env::var_os("ARPANET_KERNEL");
     let reason = "ARPANET_KERNEL is not set; .ci/kernel downloads a kernel";
     available_or_skip("qemu", path.ok_or(reason))
+}
+
+/// Returns the directory with the packages of a current Docker engine from the environment variable `ARPANET_DOCKER`. If it is
+/// not set, the caller must use the installed engine or skip the test.
+///
+/// # Panics
+/// If the variable is not set and `current-docker` is required.
+#[must_use]
+#[track_caller]
+pub fn current_docker() -> Option<PathBuf> {
+    let path = std::env::var_os("ARPANET_DOCKER").map(PathBuf::from);
+    let reason = "the current Docker engine: ARPANET_DOCKER is not set; .ci/docker downloads it";
+    available_or_skip("current-docker", path.ok_or(reason))
 }
 
 #[track_caller]

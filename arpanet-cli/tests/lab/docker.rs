@@ -1,5 +1,7 @@
 //! Containers that `arpanet2 run` starts on Docker engines, and problems with the engine.
 
+mod engines;
+
 use crate::test_lab::TestLab;
 
 const RUN_WEB: &str = "run --image arpanet2-lab --net 10.1.0.0/16 --service web --port 80 --name w1 -- httpd -f -p 80 -h /bin";

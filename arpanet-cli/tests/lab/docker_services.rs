@@ -14,7 +14,7 @@ test_each_stack!(
     docker
 );
 
-fn labels_register_services_that_follow_their_containers(lab: TestLab) {
+pub(crate) fn labels_register_services_that_follow_their_containers(lab: TestLab) {
     lab.create_cluster();
     lab.docker_run_web("node2", "one", "one");
     lab.docker_run_web("node3", "two", "two");
@@ -89,9 +89,12 @@ fn labels_register_services_that_follow_their_containers(lab: TestLab) {
 
 #[test]
 fn ignores_privileges_from_images_and_shows_privileged_containers() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    if let Some(lab) = TestLab::start_with_docker(2) {
+        only_the_creator_grants_privileges(lab);
+    }
+}
+
+pub(crate) fn only_the_creator_grants_privileges(lab: TestLab) {
     lab.create_cluster();
     lab.docker_run_idle("node1", "base", "");
     let commit = format!(

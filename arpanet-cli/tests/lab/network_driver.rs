@@ -20,7 +20,7 @@ fn can_ping(lab: &TestLab, host: &str, container: &str, ip: &str) -> bool {
 
 test_each_stack!(connects_containers_on_all_engines, 3, docker);
 
-fn connects_containers_on_all_engines(lab: TestLab) {
+pub(crate) fn connects_containers_on_all_engines(lab: TestLab) {
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
     lab.docker("node1", CREATE_NETWORK);

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use arpanet_consul::agent::find_program;
-use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig, StopMode};
+use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig, StopMode};
 use arpanet_netlink::Namespace;
 use arpanet_testkit::prerequisites;
 use tempfile::TempDir;
@@ -138,12 +138,27 @@ pub(crate) struct TestLab {
 impl TestLab {
     /// Starts hosts without Docker.
     pub(crate) fn start(hosts: u8) -> Option<Self> {
-        is_root().then(|| Self::create(hosts, false))
+        is_root().then(|| Self::create(hosts, None))
     }
 
-    /// Starts hosts with a Docker engine each.
+    /// Starts hosts with a Docker engine each: that of `ARPANET_DOCKER`, or else the installed one.
     pub(crate) fn start_with_docker(hosts: u8) -> Option<Self> {
-        (is_root() && has_docker()).then(|| Self::create(hosts, true))
+        Self::start_with_engine(hosts, DockerVariant::new(prerequisites::current_docker()))
+    }
+
+    /// Starts hosts with the installed Docker engine, which is 20.10 on Debian 12.
+    pub(crate) fn start_with_installed_docker(hosts: u8) -> Option<Self> {
+        Self::start_with_engine(hosts, DockerVariant::default())
+    }
+
+    /// Starts hosts with the Docker engine of `ARPANET_DOCKER` and the containerd image store.
+    pub(crate) fn start_with_containerd_image_store(hosts: u8) -> Option<Self> {
+        let variant = DockerVariant::new(Some(prerequisites::current_docker()?));
+        Self::start_with_engine(hosts, variant.with_containerd_image_store())
+    }
+
+    fn start_with_engine(hosts: u8, variant: DockerVariant) -> Option<Self> {
+        (is_root() && has_docker()).then(|| Self::create(hosts, Some(variant)))
     }
 
     /// Starts hosts that are configured for service discovery by Consul.
@@ -193,10 +208,12 @@ impl TestLab {
         Some(lab)
     }
 
-    fn create(hosts: u8, docker: bool) -> Self {
+    fn create(hosts: u8, docker: Option<DockerVariant>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let supervisor = HostSupervisorCommand::new(PathBuf::from(BINARY), ["host-supervisor"]);
-        let config = LabConfig::new(directory.path().join("lab"), supervisor).docker(docker);
+        let config = LabConfig::new(directory.path().join("lab"), supervisor)
+            .docker(docker.is_some())
+            .docker_variant(docker.unwrap_or_default());
         Self {
             hosts: block_on(|| Lab::up(config, hosts)).unwrap(),
             directory,
@@ -529,7 +546,11 @@ impl TestLab {
 
     /// Configures Docker to keep containers running while the engine is stopped.
     pub(crate) fn enable_live_restore(&self, host: &str) {
-        let settings = "{\"live-restore\": true}";
+        self.configure_docker(host, &serde_json::json!({"live-restore": true}));
+    }
+
+    /// Restarts the Docker engine of a host with these settings in `daemon.json`.
+    pub(crate) fn configure_docker(&self, host: &str, settings: &serde_json::Value) {
         self.stop_docker(host);
         self.shell(
             host,

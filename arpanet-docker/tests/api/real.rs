@@ -23,7 +23,7 @@ impl RealEngineFixture {
         if !has_docker() {
             return None;
         }
-        let engine = Engine::start().await.unwrap();
+        let engine = crate::engines::start_docker().await;
         let address = ["addr", "add", "10.254.2.12/32", "dev", "lo"];
         let added = engine.command("ip").args(address).status();
         assert!(added.unwrap().success());

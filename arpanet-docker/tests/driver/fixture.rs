@@ -246,7 +246,7 @@ impl DriverFixture {
         lock: Option<RwLockReadGuard<'static, ()>>,
         proxy_timeout: Option<Duration>,
     ) -> Self {
-        let engine = Engine::start().await.unwrap();
+        let engine = crate::engines::start_docker().await;
         let cluster = Arc::new(SingleHostCluster::new(&engine.namespace().unwrap()).await);
         let directory = tempfile::tempdir().unwrap();
         let agent = DriverAgent {

@@ -7,11 +7,17 @@ use std::time::Duration;
 
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_docker::{DockerConfig, DockerRuntime};
-use arpanet_lab::{Engine, IMAGE};
+use arpanet_lab::{DockerVariant, Engine, IMAGE};
 use arpanet_testkit::prerequisites;
 
 pub(crate) fn has_docker() -> bool {
     is_available("docker", "/usr/sbin/dockerd")
+}
+
+/// Starts the Docker engine of `ARPANET_DOCKER`, or else the installed one.
+pub(crate) async fn start_docker() -> Engine {
+    let variant = DockerVariant::new(prerequisites::current_docker());
+    Engine::start_variant(variant).await.unwrap()
 }
 
 /// Whether an engine can be started. If not, prints that the test is skipped, or fails if `ARPANET_LIVE` requires the engine.
@@ -54,10 +60,15 @@ pub(crate) struct EngineFixture {
 impl EngineFixture {
     /// Starts Docker. Returns `None` if the test is skipped.
     pub(crate) async fn start() -> Option<Self> {
+        Self::start_variant(DockerVariant::new(prerequisites::current_docker())).await
+    }
+
+    /// Starts a variant of Docker. Returns `None` if the test is skipped.
+    pub(crate) async fn start_variant(variant: DockerVariant) -> Option<Self> {
         if !has_docker() {
             return None;
         }
-        Some(Self::connect(Engine::start().await.unwrap()).await)
+        Some(Self::connect(Engine::start_variant(variant).await.unwrap()).await)
     }
 
     /// Starts Podman. Returns `None` if the test is skipped.

@@ -32,6 +32,8 @@ pub(crate) struct QueryHandler {
     zone: Zone,
     index: RwLock<Index>,
     upstreams: RwLock<Arc<Upstreams>>,
+    /// The resolvers that the container engine configures. If there are any, they replace `upstreams` for containers.
+    engine_upstreams: RwLock<Arc<Upstreams>>,
     upstream_timeout: Duration,
     /// The server of the forward zone, if there is one.
     pub(crate) delegate: Upstreams,
@@ -52,6 +54,7 @@ pub(crate) struct ForwardedQuery {
     query: Message,
     limit: ResponseLimit,
     lookup: ZoneLookup,
+    is_from_container: bool,
 }
 
 impl QueryHandler {
@@ -63,6 +66,7 @@ impl QueryHandler {
             domain: config.domain,
             index: RwLock::default(),
             upstreams: RwLock::new(Arc::new(Upstreams::new(config.upstreams, config.timeout))),
+            engine_upstreams: RwLock::new(Arc::new(Upstreams::new(Vec::new(), config.timeout))),
             upstream_timeout: config.timeout,
             delegate: Upstreams::new(delegate, config.timeout),
         })
@@ -90,8 +94,28 @@ impl QueryHandler {
             .upstreams
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        self.zone.set_has_upstreams(!resolvers.is_empty());
+        self.zone
+            .set_has_upstreams(!resolvers.is_empty() || self.engine_upstreams().is_some());
         *upstreams = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
+    }
+
+    /// Returns `None` if the container engine configures no resolvers.
+    pub(crate) fn engine_upstreams(&self) -> Option<Arc<Upstreams>> {
+        let upstreams = self
+            .engine_upstreams
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        (!upstreams.resolvers().is_empty()).then(|| Arc::clone(&upstreams))
+    }
+
+    pub(crate) fn set_engine_upstreams(&self, resolvers: Vec<SocketAddr>) {
+        self.zone
+            .set_has_upstreams(!resolvers.is_empty() || !self.upstreams().resolvers().is_empty());
+        let upstreams = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
+        *self
+            .engine_upstreams
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = upstreams;
     }
 
     /// Answers a message, or returns what is needed to forward it.
@@ -155,6 +179,7 @@ impl QueryHandler {
                 query,
                 limit,
                 lookup,
+                is_from_container: client.is_container(),
             })),
         }
     }
@@ -184,6 +209,7 @@ impl QueryHandler {
             query,
             limit,
             mut lookup,
+            is_from_container,
         } = forwarded;
         let respond = |answer| encode(self.zone.respond(&query, answer), limit);
         let ask_engine = async |within| {
@@ -195,7 +221,11 @@ impl QueryHandler {
         let response = loop {
             lookup = match lookup {
                 ZoneLookup::Local(answer) => break respond(answer),
-                ZoneLookup::Upstream => break self.upstreams().query(&bytes, limit).await,
+                ZoneLookup::Upstream => {
+                    let of_engine = self.engine_upstreams().filter(|_| is_from_container);
+                    let upstreams = of_engine.unwrap_or_else(|| self.upstreams());
+                    break upstreams.query(&bytes, limit).await;
+                }
                 ZoneLookup::Engine { fallback: None } => {
                     break ask_engine(ENGINE_FORWARD_TIMEOUT).await;
                 }

@@ -24,6 +24,14 @@ impl SearchList {
         }
     }
 
+    /// Combines the domains and options of two lists.
+    pub(crate) fn union(&self, other: &Self) -> Self {
+        Self {
+            domains: [&self.domains[..], &other.domains].concat(),
+            is_searched_first: self.is_searched_first || other.is_searched_first,
+        }
+    }
+
     /// Iterates over the names that a resolver would expand to this one.
     pub(crate) fn original_names<'a>(
         &'a self,

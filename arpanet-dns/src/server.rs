@@ -31,6 +31,8 @@ pub struct DnsServer {
     /// The addresses of the shared sockets.
     addresses: Mutex<Vec<SocketAddr>>,
     container_limits: ClientLimits,
+    /// The search lists of the host and of the container engine.
+    search_lists: Mutex<[SearchList; 2]>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -62,6 +64,7 @@ impl DnsServer {
             handler: Arc::clone(&handler),
             addresses: Mutex::default(),
             container_limits: ClientLimits::default(),
+            search_lists: Mutex::default(),
             tasks: Mutex::default(),
         };
         for (udp, tcp) in sockets {
@@ -129,6 +132,10 @@ impl DnsServer {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .extend(addresses);
+        // The engine can have this socket as its resolver.
+        if let Some(upstreams) = self.handler.engine_upstreams() {
+            self.set_engine_upstreams(upstreams.resolvers().to_vec());
+        }
         let listener = Arc::new(DnsListener {
             handler: Arc::clone(&self.handler),
             limits: ClientLimits::default(),
@@ -204,8 +211,33 @@ impl DnsServer {
 
     /// Replaces the search domains that containers inherit from their host.
     pub fn set_search_list(&self, search_list: SearchList) {
+        self.change_search_lists(|[of_host, _]| *of_host = search_list);
+    }
+
+    /// Replaces the settings that the container engine gives to its containers. Unless `upstreams` has only addresses of this
+    /// server, containers use them instead of the other upstream resolvers.
+    pub fn set_engine_settings(&self, upstreams: Vec<SocketAddr>, search_list: SearchList) {
+        self.set_engine_upstreams(upstreams);
+        self.change_search_lists(|[_, of_engine]| *of_engine = search_list);
+    }
+
+    fn set_engine_upstreams(&self, mut upstreams: Vec<SocketAddr>) {
+        let addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        upstreams.retain(|upstream| !reaches_any(*upstream, &addresses));
+        self.handler.set_engine_upstreams(upstreams);
+    }
+
+    fn change_search_lists(&self, change: impl FnOnce(&mut [SearchList; 2])) {
+        let mut lists = self
+            .search_lists
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        change(&mut lists);
         let index = self.handler.index().write();
-        index.unwrap_or_else(PoisonError::into_inner).search_list = search_list;
+        index.unwrap_or_else(PoisonError::into_inner).search_list = lists[0].union(&lists[1]);
     }
 
     /// Sets or removes the networks of the local container with this address. Without them, a container is assumed to be only in

@@ -10,18 +10,19 @@ use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerSummary, NetworkInspect,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
-    StopContainerOptionsBuilder,
+    CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
 
-use crate::error::{engine_error, http_error, if_found};
+use crate::error::{engine_error, error_message, http_error, if_found};
 use crate::spec::round_up_to_seconds;
+use crate::{api_version, lenient_json};
 
 /// Timeout of requests that only read state.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,13 +30,10 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of requests that change something, including the work of drivers and disks.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Retry interval while a container changes its state.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// Maximum number of concurrent container inspections.
 const MAX_CONCURRENT_INSPECTIONS: usize = 32;
 
-/// Limits responses that bollard does not read. They can contain the labels of untrusted images.
+/// Limits the responses of [`EngineClient::get`]. They can contain the labels of untrusted images.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Client of the engine at a socket. Each request has its own connection, so the client keeps working after the engine was
@@ -44,6 +42,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 pub(crate) struct EngineClient {
     socket: PathBuf,
     negotiated: Mutex<Option<Docker>>,
+    http: Mutex<Option<reqwest::Client>>,
     permits: Semaphore,
 }
 
@@ -52,6 +51,7 @@ impl EngineClient {
         Self {
             socket,
             negotiated: Mutex::new(None),
+            http: Mutex::new(None),
             permits: Semaphore::const_new(MAX_CONCURRENT_INSPECTIONS),
         }
     }
@@ -67,14 +67,20 @@ impl EngineClient {
             Some(docker) => docker,
             None => {
                 let path = self.socket.to_string_lossy();
-                let new_client =
-                    Docker::connect_with_unix(&path, QUERY_TIMEOUT.as_secs(), API_DEFAULT_VERSION)
-                        .map_err(|failure| self.map_error(failure))?;
+                let new_client = |version: &_| {
+                    Docker::connect_with_unix(&path, QUERY_TIMEOUT.as_secs(), version)
+                        .map_err(|failure| self.map_error(failure))
+                };
+                let unversioned = new_client(API_DEFAULT_VERSION)?;
                 // The timeout of bollard covers only the head of the response, and a starting engine can hang after it.
-                let docker = tokio::time::timeout(QUERY_TIMEOUT, new_client.negotiate_version())
-                    .await
-                    .unwrap_or(Err(Failure::RequestTimeoutError))
-                    .map_err(|failure| self.map_error(failure))?;
+                let version =
+                    tokio::time::timeout(QUERY_TIMEOUT, api_version::negotiate(&unversioned))
+                        .await
+                        .unwrap_or(Err(Failure::RequestTimeoutError))
+                        .map_err(|failure| self.map_error(failure))?;
+                let docker = new_client(&version)?.with_request_modifier(move |request| {
+                    api_version::add_to_request(version, request)
+                });
                 self.negotiated.lock().replace(docker.clone());
                 docker
             }
@@ -82,11 +88,18 @@ impl EngineClient {
         Ok(docker.with_timeout(timeout))
     }
 
-    /// Converts an error. If the engine is unavailable, the next request negotiates the API version again, because the engine
-    /// may have been upgraded.
+    /// Converts an error of bollard.
     pub(crate) fn map_error(&self, failure: Failure) -> Error {
-        let error = engine_error(&self.socket, failure);
-        if error.kind() == ErrorKind::Unavailable {
+        self.renegotiate_after(engine_error(&self.socket, failure))
+    }
+
+    /// Makes the next request negotiate the API version again if the error can come from an upgrade of the engine. Engines reject
+    /// an unsupported version as invalid input.
+    fn renegotiate_after(&self, error: Error) -> Error {
+        if matches!(
+            error.kind(),
+            ErrorKind::Unavailable | ErrorKind::InvalidInput
+        ) {
             self.negotiated.lock().take();
         }
         error
@@ -124,15 +137,12 @@ impl EngineClient {
     /// Inspects a container by its name, its id, or a prefix of the id.
     pub(crate) async fn inspect_container(&self, id: &str) -> Result<ContainerInspectResponse> {
         let _permit = self.permits.acquire().await;
-        retry_transient(|| self.query(async move |docker| docker.inspect_container(id, None).await))
-            .await
+        self.get_json(&format!("/containers/{id}/json")).await
     }
 
     /// Returns all containers, running or not.
     pub(crate) async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
-        let all = || Some(ListContainersOptionsBuilder::new().all(true).build());
-        retry_transient(|| self.query(async move |docker| docker.list_containers(all()).await))
-            .await
+        self.get_list("/containers/json?all=true").await
     }
 
     pub(crate) async fn create_container(
@@ -168,17 +178,41 @@ impl EngineClient {
     }
 
     pub(crate) async fn inspect_network(&self, id: &str) -> Result<NetworkInspect> {
-        self.query(async |docker| docker.inspect_network(id, None).await)
-            .await
+        self.get_json(&format!("/networks/{id}")).await
     }
 
-    /// Prepares a request that bollard cannot send.
+    /// Prepares a request that bollard cannot send. It has the API version if an earlier request has negotiated it.
     pub(crate) fn http(&self, method: Method, uri: &str) -> Result<RequestBuilder> {
-        let client = client_builder()
-            .unix_socket(self.socket())
-            .build()
-            .map_err(|source| http_error(&self.socket, source))?;
-        Ok(client.request(method, format!("http://docker{uri}")))
+        let mut http = self.http.lock();
+        let client = match &mut *http {
+            Some(client) => client,
+            None => {
+                let builder = client_builder().pool_max_idle_per_host(0);
+                let client = builder.unix_socket(self.socket()).build();
+                http.insert(client.map_err(|source| http_error(&self.socket, source))?)
+            }
+        };
+        let version = self.negotiated.lock().as_ref().map(Docker::client_version);
+        let prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
+        Ok(client.request(method, format!("http://docker{prefix}{uri}")))
+    }
+
+    /// Reads an object. Unlike bollard, this omits values that Docker's API does not define, instead of failing.
+    pub(crate) async fn get_json<T: DeserializeOwned>(&self, uri: &str) -> Result<T> {
+        self.connect(QUERY_TIMEOUT).await?;
+        // With a limit, the labels of one container could make the list of all containers unreadable.
+        let body = self.get_at_most(uri, usize::MAX).await?;
+        let parsed = serde_json::from_slice(&body)
+            .or_else(|_| lenient_json::from_value(serde_json::from_slice(&body)?));
+        parsed.map_err(|error| self.map_error(error.into()))
+    }
+
+    /// Reads a list like [`get_json`](Self::get_json). Parses each element separately, so that omitted values take linear time.
+    pub(crate) async fn get_list<T: DeserializeOwned>(&self, uri: &str) -> Result<Vec<T>> {
+        let elements: Option<Vec<Value>> = self.get_json(uri).await?;
+        let elements = elements.into_iter().flatten().map(lenient_json::from_value);
+        let parsed: serde_json::Result<Vec<T>> = elements.collect();
+        parsed.map_err(|error| self.map_error(error.into()))
     }
 
     /// Sends a GET request that bollard has no function for, and returns the response's body.
@@ -187,38 +221,23 @@ impl EngineClient {
     /// [`ErrorKind::Unavailable`] and [`ErrorKind::Timeout`] if the engine does not respond; others depend on the response's
     /// status, such as [`ErrorKind::NotFound`].
     pub(crate) async fn get(&self, uri: &str) -> Result<Bytes> {
-        let failed = |source| http_error(&self.socket, source);
+        self.get_at_most(uri, MAX_RESPONSE_BYTES).await
+    }
+
+    async fn get_at_most(&self, uri: &str, max_bytes: usize) -> Result<Bytes> {
+        let failed = |source| self.renegotiate_after(http_error(&self.socket, source));
         let request = self.http(Method::GET, uri)?.timeout(QUERY_TIMEOUT);
         let response = request.send().await.map_err(failed)?;
         let status = response.status();
-        let body = read_body(response, MAX_RESPONSE_BYTES).await;
+        let body = read_body(response, max_bytes).await;
         // An oversized body counts as empty. Callers then fail to parse it, and do not retry.
         let body = body.map_err(failed)?.unwrap_or_default();
         match status {
             StatusCode::OK => Ok(body.into()),
             status => Err(self.map_error(Failure::DockerResponseServerError {
                 status_code: status.as_u16(),
-                message: String::from_utf8_lossy(&body).into_owned(),
+                message: error_message(&String::from_utf8_lossy(&body)),
             })),
-        }
-    }
-}
-
-/// Repeats a request while a container is between two states. Podman then reports the state `stopped`, which Docker's API does
-/// not have.
-async fn retry_transient<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
-    let is_transient = |error: &Error| {
-        error.kind() == ErrorKind::Incompatible
-            && std::error::Error::source(error)
-                .is_some_and(|source| source.to_string().contains("variant `stopped`"))
-    };
-    let deadline = Instant::now() + QUERY_TIMEOUT;
-    loop {
-        match request().await {
-            Err(error) if is_transient(&error) && Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await
-            }
-            result => return result,
         }
     }
 }

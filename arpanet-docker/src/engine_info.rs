@@ -1,7 +1,9 @@
 //! Version, settings and networks of an engine.
 
+use std::collections::BTreeMap;
+
 use arpanet_core::Result;
-use bollard::models::LocalNodeState;
+use bollard::models::{LocalNodeState, Network, SystemInfo};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +16,9 @@ use crate::config::DockerConfig;
 pub struct EngineInfo {
     /// The version, such as `20.10.24`.
     pub version: String,
+    /// Whether the engine is Podman, which has its own version numbers.
+    #[serde(default)]
+    pub is_podman: bool,
     /// The storage driver, such as `overlay2`.
     pub storage_driver: String,
     /// The cgroup driver: `cgroupfs`, `systemd` or `none`.
@@ -40,6 +45,9 @@ pub struct EngineNetwork {
     pub driver: String,
     /// The network's IPv4 subnets.
     pub subnets: Vec<Ipv4Net>,
+    /// The options of the network's driver.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
 }
 
 impl EngineInfo {
@@ -49,13 +57,14 @@ impl EngineInfo {
     /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond.
     pub async fn fetch(config: &DockerConfig) -> Result<Self> {
         let client = EngineClient::new(config.socket.clone());
-        let info = client.query(async |docker| docker.info().await).await?;
-        let networks = client
-            .query(async |docker| docker.list_networks(None).await)
-            .await?;
+        let info: SystemInfo = client.get_json("/info").await?;
+        let version = client.query(async |docker| docker.version().await).await?;
+        let mut components = version.components.into_iter().flatten();
+        let networks: Vec<Network> = client.get_list("/networks").await?;
         let networks = networks.into_iter().map(|network| EngineNetwork {
             name: network.name.unwrap_or_default(),
             driver: network.driver.unwrap_or_default(),
+            options: network.options.into_iter().flatten().collect(),
             subnets: network
                 .ipam
                 .and_then(|ipam| ipam.config)
@@ -66,6 +75,7 @@ impl EngineInfo {
         });
         Ok(Self {
             version: info.server_version.unwrap_or_default(),
+            is_podman: components.any(|component| component.name.starts_with("Podman")),
             storage_driver: info.driver.unwrap_or_default(),
             cgroup_driver: info
                 .cgroup_driver

@@ -127,6 +127,12 @@ fn error_kind(status: u16, message: &str) -> ErrorKind {
     }
 }
 
+/// Returns the message of an error response.
+pub(crate) fn error_message(body: &str) -> String {
+    let json: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
+    json["message"].as_str().unwrap_or(body).to_owned()
+}
+
 /// Formats the engine's message as one sentence. Returns `None` if it is empty.
 pub(crate) fn engine_message(message: &str) -> Option<String> {
     let text = message.split_whitespace().collect::<Vec<_>>().join(" ");

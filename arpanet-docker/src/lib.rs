@@ -2,18 +2,22 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod api_version;
 mod client;
 mod config;
 mod creator_settings;
 pub mod driver;
 mod driver_endpoints;
 mod engine_info;
+mod engine_process;
+mod engine_settings;
 mod error;
 mod event_watcher;
 mod exec;
 mod image;
 mod inventory;
 mod label_store;
+mod lenient_json;
 mod logs;
 mod resolver;
 mod runtime;
@@ -28,5 +32,7 @@ pub use self::api::{
 };
 pub use self::config::DockerConfig;
 pub use self::engine_info::{EngineInfo, EngineNetwork};
+pub use self::engine_process::{EngineProcess, local_path};
+pub use self::engine_settings::{CONFIG_BACKUP_EXTENSION, EngineSettings};
 pub use self::runtime::DockerRuntime;
 pub use self::sidecar::{DockerHostContainers, SidecarConfig, SidecarContainer};

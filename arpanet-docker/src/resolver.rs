@@ -6,7 +6,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::ResolverConfig;
@@ -14,6 +14,7 @@ use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 
 use crate::driver_endpoints::{has_custom_dns, has_embedded_dns};
+use crate::engine_process::local_path;
 use crate::error::{backend_error, file_error, if_found};
 use crate::inventory::ContainerInventory;
 
@@ -29,6 +30,15 @@ fn is_running(inspected: &ContainerInspectResponse) -> bool {
     state.is_some_and(|state| state.running == Some(true) && state.restarting != Some(true))
 }
 
+/// Returns the file that the engine has written. For a container that mounts another file, the engine reports that file instead.
+fn generated_file(inspected: &ContainerInspectResponse) -> Option<PathBuf> {
+    let mut mounts = inspected.mounts.iter().flatten();
+    let is_replaced = mounts.any(|mount| mount.destination.as_deref() == Some("/etc/resolv.conf"));
+    let file = inspected.resolv_conf_path.as_ref();
+    file.filter(|file| !file.is_empty() && !is_replaced)
+        .map(PathBuf::from)
+}
+
 /// Changes the name servers of a running container, or restores the engine's if `resolver` is `None`. Returns whether the
 /// container uses `resolver`.
 pub(crate) async fn set(
@@ -42,15 +52,16 @@ pub(crate) async fn set(
         return Err(backend_error(ErrorKind::Unavailable, message));
     }
     let keeps_servers = has_embedded_dns(&inspected) || has_custom_dns(&inspected);
-    let file = inspected.resolv_conf_path.unwrap_or_default();
-    if keeps_servers || file.is_empty() {
+    let Some(file) = generated_file(&inspected).filter(|_| !keeps_servers) else {
         return Ok(false);
-    }
+    };
+    let socket = inventory.client.socket().to_owned();
     let domains = inspected
         .host_config
         .and_then(|config| config.dns_search)
         .unwrap_or_default();
-    run_blocking(move || update_file(file.as_ref(), resolver.as_ref(), &domains)).await
+    run_blocking(move || update_file(&local_path(&socket, &file), resolver.as_ref(), &domains))
+        .await
 }
 
 /// Updates the file. Returns whether it has the servers of `resolver`.
@@ -89,7 +100,8 @@ async fn restore(inventory: &ContainerInventory, id: &str) -> Result<()> {
     // The engine writes a new file when it starts a stopped container.
     if let Some(inspected) = if_found(inventory.client.inspect_container(id).await)?
         && is_running(&inspected)
-        && let Some(file) = inspected.resolv_conf_path.as_ref().map(Path::new)
+        && let Some(file) = inspected.resolv_conf_path.as_ref()
+        && let file = &local_path(inventory.client.socket(), file.as_ref())
         && let Ok(text) = fs::read_to_string(file)
         && text.starts_with(HEADER)
     {

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::runtime::{
     Container, ContainerSpec, ContainerState, Exec, ExecSpec, LogOptions, Output, Pull, PullPolicy,
     PullReporter, PullRequest, ResolverConfig, RestartPolicy, Runtime, RuntimeCapabilities,
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{EngineClient, OPERATION_TIMEOUT};
 use crate::config::DockerConfig;
+use crate::engine_settings::EngineSettings;
 use crate::error::{BACKEND, backend_error, if_found};
 use crate::event_watcher::LazyEventWatcher;
 use crate::inventory::ContainerInventory;
@@ -127,7 +129,20 @@ impl EngineRuntime {
 
     async fn create(self: Arc<Self>, spec: ContainerSpec) -> Result<Container> {
         let name = spec::validate(&spec)?;
-        let body = spec::create_body(&spec, name)?;
+        let mut body = spec::create_body(&spec, name)?;
+        // The search domain of the cluster would replace those of the engine.
+        if spec.dns == [ROUTER_ADDRESS]
+            && let Some(domains) = body
+                .host_config
+                .as_mut()
+                .and_then(|config| config.dns_search.as_mut())
+        {
+            domains.extend(
+                EngineSettings::fetch(self.client().socket())
+                    .await
+                    .dns_search,
+            );
+        }
         if spec.pull == PullPolicy::Always {
             match if_found(self.inventory.get(name).await)? {
                 Some(existing) => return reuse_existing(existing, &spec),

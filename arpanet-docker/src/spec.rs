@@ -309,11 +309,12 @@ fn engine_health(state: &bollard::models::ContainerState) -> Option<EngineHealth
     if state.paused == Some(true) {
         return Some(EngineHealth::Paused);
     }
-    match state.health.as_ref()?.status? {
-        HealthStatusEnum::STARTING => Some(EngineHealth::Starting),
-        HealthStatusEnum::HEALTHY => Some(EngineHealth::Healthy),
-        HealthStatusEnum::UNHEALTHY => Some(EngineHealth::Unhealthy),
-        _ => None,
+    match state.health.as_ref()?.status {
+        // A status that Docker does not define, such as Podman's `reset`, is no result of the check.
+        Some(HealthStatusEnum::STARTING) | None => Some(EngineHealth::Starting),
+        Some(HealthStatusEnum::HEALTHY) => Some(EngineHealth::Healthy),
+        Some(HealthStatusEnum::UNHEALTHY) => Some(EngineHealth::Unhealthy),
+        Some(_) => None,
     }
 }
 

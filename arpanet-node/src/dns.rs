@@ -131,10 +131,19 @@ impl Subsystem for ClusterDns {
             context.clone(),
             self.bridge_address.clone(),
         );
-        let sandboxes = Arc::new(SandboxDns::new(Arc::clone(&server), context.clone()));
+        let sandboxes = Arc::new(SandboxDns::new(
+            Arc::clone(&server),
+            context.clone(),
+            self.host_config.docker_config().socket,
+        ));
         *self.sandboxes.lock() = Some(Arc::clone(&sandboxes));
-        let clients =
-            dns_clients::update_clients(Arc::clone(&self.runtime), Arc::clone(&server), sandboxes);
+        let clients = dns_clients::update_clients(
+            Arc::clone(&self.runtime),
+            Arc::clone(&server),
+            sandboxes,
+            self.host_config.docker_config().socket,
+            self.host_config.upstreams.is_none(),
+        );
         let mut tasks = self.tasks.lock();
         let (file_changes, changed_files) = watch::channel(());
         tasks.spawn(resolv_conf::follow(

@@ -1,23 +1,43 @@
 //! Provides the DNS server with the networks of each container. A container in several networks can resolve the names of all of
-//! them, from any of its addresses.
+//! them, from any of its addresses. The server also gets the DNS settings of Docker's `daemon.json`.
 
 use std::collections::HashMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use arpanet_core::addr::system_range;
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::watch::Change;
 use arpanet_core::{Cluster, ContainerName, Runtime};
-use arpanet_dns::DnsServer;
+use arpanet_dns::{DnsServer, SearchList};
+use arpanet_docker::EngineSettings;
 
+use crate::resolv_conf::DNS_PORT;
 use crate::sandbox_dns::{InspectedClient, SandboxDns};
 
-/// Updates the DNS server until the runtime ends the watch.
+/// Updates the DNS server until the runtime ends the watch. Without `sets_upstreams`, the server keeps the upstream resolvers of its
+/// configuration.
 pub(crate) async fn update_clients(
     runtime: Arc<dyn Runtime>,
     server: Arc<DnsServer>,
     sandboxes: Arc<SandboxDns>,
+    engine_socket: PathBuf,
+    sets_upstreams: bool,
 ) {
+    let load_settings = async || {
+        let mut settings = match runtime.name() {
+            "docker" => EngineSettings::fetch(&engine_socket).await,
+            _ => EngineSettings::default(),
+        };
+        if !sets_upstreams {
+            settings.dns.clear();
+        }
+        server.set_engine_settings(upstreams(&settings.dns), search_list(&settings));
+        settings.dns
+    };
+    // A starting engine runs containers before it responds.
+    let mut engine_servers = load_settings().await;
     let mut watch = match runtime.watch().await {
         Ok(watch) => watch,
         Err(error) => {
@@ -27,12 +47,50 @@ pub(crate) async fn update_clients(
     };
     let mut table = ClientTable::default();
     while let Some(change) = watch.next().await {
+        if matches!(change, Change::Snapshot(_) | Change::Fresh) {
+            engine_servers = load_settings().await;
+        }
         for ip in table.apply(change) {
-            let client = table.client(ip);
-            server.set_client_networks(ip, client.map(|client| client.networks.clone()));
-            sandboxes.set_inspected(ip, client.cloned());
+            let mut client = table.client(ip).cloned();
+            if let Some(client) = &mut client {
+                client.needs_engine_dns |= has_private_server(client, &engine_servers);
+            }
+            server.set_client_networks(ip, client.as_ref().map(|client| client.networks.clone()));
+            sandboxes.set_inspected(ip, client);
         }
     }
+}
+
+/// Returns the servers of the engine that the agent can query for containers. Other nodes are omitted, because they could forward
+/// the query back.
+fn upstreams(servers: &[IpAddr]) -> Vec<SocketAddr> {
+    let is_node = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if system_range().iter().any(|net| net.contains(ip)));
+    let servers = servers
+        .iter()
+        .filter(|ip| !ip.is_loopback() && !is_node(ip));
+    servers.map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect()
+}
+
+/// Whether a server is reachable only from inside the container, from where Docker's resolver sends its queries.
+fn has_private_server(client: &InspectedClient, servers: &[IpAddr]) -> bool {
+    let is_in_networks = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if client.networks.iter().any(|net| net.contains(*ip)));
+    servers
+        .iter()
+        .any(|ip| ip.is_loopback() || is_in_networks(ip))
+}
+
+fn search_list(settings: &EngineSettings) -> SearchList {
+    let mut list = SearchList::default();
+    settings
+        .dns_search
+        .iter()
+        .for_each(|domain| list.add(domain));
+    let mut ndots = settings
+        .dns_options
+        .iter()
+        .filter_map(|option| option.strip_prefix("ndots:"));
+    list.is_searched_first = ndots.any(|dots| dots != "0");
+    list
 }
 
 /// The running containers, by name and by address.

@@ -136,7 +136,7 @@ impl NetworkDriverSubsystem {
 
     /// Lets containers use Docker's own DNS until the node starts again.
     pub(crate) async fn restore_docker_dns(&self) -> Result<()> {
-        restore_docker_dns(&self.paths).await
+        restore_docker_dns(&self.paths, &self.engine_socket).await
     }
 
     /// Returns the Docker networks of the cluster, with their names.
@@ -183,6 +183,7 @@ impl Subsystem for NetworkDriverSubsystem {
         let _ = sync.set(started_sync.await?);
         let state = self.paths.driver_state();
         let driver = run_blocking(move || NetworkDriver::open(state, backend)).await?;
+        driver.correct_hosts_files(&self.engine_socket);
         if let Some(sync) = sync.get() {
             sync.set_driver(&driver);
         }
@@ -217,9 +218,9 @@ impl Subsystem for NetworkDriverSubsystem {
     }
 }
 
-async fn restore_docker_dns(paths: &Paths) -> Result<()> {
+async fn restore_docker_dns(paths: &Paths, engine_socket: &Path) -> Result<()> {
     for sandbox in driver::stored_sandboxes(paths.driver_state())? {
-        sandbox_dns::remove_redirect(&sandbox).await;
+        sandbox_dns::remove_redirect(engine_socket, &sandbox).await;
     }
     Ok(())
 }
@@ -230,7 +231,7 @@ async fn restore_docker_dns(paths: &Paths) -> Result<()> {
 /// # Errors
 /// If the plugin socket cannot be removed.
 pub(crate) async fn remove_driver(config: &HostConfig) -> Result<()> {
-    if let Err(error) = restore_docker_dns(&config.paths()).await {
+    if let Err(error) = restore_docker_dns(&config.paths(), &config.docker_config().socket).await {
         tracing::warn!(%error, "could not restore Docker's DNS in containers");
     }
     let plugin_socket = Path::new(driver::PLUGIN_SOCKET);

@@ -15,6 +15,7 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::SubsystemContext;
 use arpanet_core::{AppAddr, AppNet, Error, ErrorKind, Result};
 use arpanet_dns::{ContainerClient, DnsServer, EngineNames, EngineResolver};
+use arpanet_docker::local_path;
 use arpanet_netlink::Namespace;
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{Accept, Destination, DestinationPort, Dnat, Source};
@@ -54,6 +55,7 @@ pub(crate) struct InspectedClient {
 pub(crate) struct SandboxDns {
     server: Arc<DnsServer>,
     context: SubsystemContext,
+    engine_socket: PathBuf,
     state: Mutex<SandboxTable>,
 }
 
@@ -93,10 +95,15 @@ impl SandboxTable {
 }
 
 impl SandboxDns {
-    pub(crate) fn new(server: Arc<DnsServer>, context: SubsystemContext) -> Self {
+    pub(crate) fn new(
+        server: Arc<DnsServer>,
+        context: SubsystemContext,
+        engine_socket: PathBuf,
+    ) -> Self {
         Self {
             server,
             context,
+            engine_socket,
             state: Mutex::default(),
         }
     }
@@ -126,7 +133,7 @@ impl SandboxDns {
                 task.abort();
                 let _ = task.await;
             }
-            return remove_redirect(path).await;
+            return remove_redirect(&self.engine_socket, path).await;
         }
         let (attempt, first_attempt) = oneshot::channel();
         {
@@ -141,6 +148,7 @@ impl SandboxDns {
             let serve = serve(
                 Arc::clone(&self.server),
                 self.context.clone(),
+                self.engine_socket.clone(),
                 path.to_owned(),
                 receiver,
                 attempt,
@@ -155,7 +163,7 @@ impl SandboxDns {
                 },
             );
         }
-        if Namespace::open(path).is_ok() {
+        if open_sandbox(&self.engine_socket, path).is_ok() {
             let _ = first_attempt.await;
         }
     }
@@ -165,14 +173,16 @@ impl SandboxDns {
 async fn serve(
     server: Arc<DnsServer>,
     context: SubsystemContext,
+    engine_socket: PathBuf,
     path: PathBuf,
     client: watch::Receiver<ContainerClient>,
     attempt: oneshot::Sender<()>,
 ) {
     let mut attempt = Some(attempt);
     let started_at = Instant::now();
+    let mut path_by_engine = local_path(&engine_socket, &path);
     let namespace = loop {
-        match Namespace::open(&path) {
+        match Namespace::open(&path).or_else(|_| Namespace::open(&path_by_engine)) {
             Ok(namespace) => break namespace,
             Err(_) if started_at.elapsed() < CREATION_TIMEOUT => sleep(POLL_INTERVAL).await,
             Err(error) => {
@@ -180,6 +190,8 @@ async fn serve(
                     tracing::warn!(%error, "cannot open the network namespace of a container to serve DNS in it");
                 }
                 sleep(RETRY_INTERVAL).await;
+                // The engine may have been restarted.
+                path_by_engine = local_path(&engine_socket, &path);
             }
         }
     };
@@ -203,6 +215,11 @@ async fn serve(
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Opens a sandbox, which an engine with its own mount namespace has mounted only there.
+fn open_sandbox(engine_socket: &Path, path: &Path) -> Result<Namespace> {
+    Namespace::open(path).or_else(|_| Namespace::open(local_path(engine_socket, path)))
 }
 
 fn redirect_table() -> Table {
@@ -240,8 +257,8 @@ fn listen(namespace: &Namespace) -> Result<(UdpSocket, TcpListener)> {
 }
 
 /// Returns 127.0.0.11 of a sandbox to Docker's resolver. Does nothing if the sandbox is gone.
-pub(crate) async fn remove_redirect(path: &Path) {
-    if let Ok(namespace) = Namespace::open(path)
+pub(crate) async fn remove_redirect(engine_socket: &Path, path: &Path) {
+    if let Ok(namespace) = open_sandbox(engine_socket, path)
         && let Err(error) = run_blocking(move || redirect_table().delete(&namespace)).await
     {
         tracing::warn!(sandbox = %path.display(), %error, "could not restore Docker's DNS in a container");

@@ -11,9 +11,9 @@ use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::DockerHostContainers;
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
+use arpanet_node::host;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, StackKind};
 use arpanet_node::state_files::NodeState;
-use arpanet_node::{host, systemd};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -86,7 +86,7 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     }
     let mut report = SetupReport::default();
     if args.undo {
-        report.docker = engine::plan_undo(root)?;
+        report.docker = engine::plan_undo(context, root)?;
     } else {
         report.checks = doctor::findings(context).await?;
         report.missing_images = missing_images(context).await;
@@ -100,7 +100,10 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     }
     let is_ok = report.checks.iter().all(|finding| finding.ok);
     report.done = is_ok && !args.dry_run;
-    report.restart = report.docker.is_some() && !systemd::is_running(root);
+    report.restart = report
+        .docker
+        .as_ref()
+        .is_some_and(|change| !change.restarts_engine(root));
     // Printed before the changes, so that the user knows them if one fails.
     context.print(&report, render)?;
     if !is_ok {
@@ -177,7 +180,7 @@ fn check_stack(context: &CommandContext, stack: StackKind) -> Result<()> {
 /// Restores the configuration of Docker if it was changed. Returns whether the user has to restart the engine.
 pub(crate) async fn restore_docker(context: &CommandContext) -> Result<bool> {
     let root = Path::new("/");
-    match engine::plan_undo(root)? {
+    match engine::plan_undo(context, root)? {
         None => Ok(false),
         Some(change) => engine::apply(context, &change, root)
             .await

@@ -12,7 +12,9 @@ const LABEL: &str = "--label arpanet.net=10.1.0.0/16";
 /// Returns the lines of a container's resolv.conf without comments.
 fn resolv_conf(lab: &TestLab, host: &str, container: &str) -> Vec<String> {
     let text = lab.docker(host, &format!("exec {container} cat /etc/resolv.conf"));
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    let lines = text
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(str::to_owned).collect()
 }
 

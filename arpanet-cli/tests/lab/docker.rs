@@ -1,6 +1,8 @@
 //! Containers that `arpanet2 run` starts on Docker engines, and problems with the engine.
 
+mod engine_files;
 mod engines;
+mod settings;
 
 use crate::test_lab::TestLab;
 

@@ -86,7 +86,12 @@ fn containers_with_live_restore_keep_their_connections() {
     lab.start_docker("node2");
     lab.wait_for_addresses("node1", "job", 0);
     let status = lab.arpanet2("node2", "ps");
-    assert_contains(&status, &["running", "exited (137)"]);
+    // Newer engines do not report the real code of such a container.
+    let exited = format!(
+        "exited ({})",
+        lab.docker("node2", "inspect -f {{.State.ExitCode}} job")
+    );
+    assert_contains(&status, &["running", &exited]);
 
     // Without live-restore, containers end with their engine, and start with it.
     lab.stop_docker("node1");

@@ -151,6 +151,12 @@ impl TestLab {
         Self::start_with_engine(hosts, DockerVariant::default())
     }
 
+    /// Starts hosts with the Docker engine of `ARPANET_DOCKER`.
+    pub(crate) fn start_with_current_docker(hosts: u8) -> Option<Self> {
+        let variant = DockerVariant::new(Some(prerequisites::current_docker()?));
+        Self::start_with_engine(hosts, variant)
+    }
+
     /// Starts hosts with the Docker engine of `ARPANET_DOCKER` and the containerd image store.
     pub(crate) fn start_with_containerd_image_store(hosts: u8) -> Option<Self> {
         let variant = DockerVariant::new(Some(prerequisites::current_docker()?));

@@ -16,6 +16,7 @@ use super::policy::{AcceptedHosts, Rejection};
 use super::server::ServerContext;
 use crate::client::EngineClient;
 use crate::driver::DRIVER_NAME;
+use crate::engine_settings::EngineSettings;
 use crate::image::{ImageDefaults, inspect_defaults_by_name};
 
 /// Maximum number of bytes to read at once.
@@ -241,14 +242,18 @@ impl<'a, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RequestForwarder<'a, R, W>
         {
             return None;
         }
+        let mut dns = self.context.dns();
         let image = match container_create::image_to_inspect(&body) {
             Some(name) => {
+                // The search domain of the cluster would replace those of the engine.
+                dns.search_domains
+                    .extend(EngineSettings::fetch(engine.socket()).await.dns_search);
                 let defaults = timeout(INSPECTION_TIMEOUT, inspect_defaults_by_name(&engine, name));
                 defaults.await.ok().flatten().unwrap_or_default()
             }
             None => ImageDefaults::default(),
         };
-        container_create::with_dns(body, &image, &self.context.dns())
+        container_create::with_dns(body, &image, &dns)
     }
 
     /// Reads a whole body. Returns its data and the received bytes, or `None` if it is too long, incomplete or malformed. In

@@ -61,7 +61,8 @@ pub trait NetworkBackend: fmt::Debug + Send + Sync + 'static {
 
     /// Reports the addresses in a sandbox, the network namespace of a container. Without addresses, the container has left all networks.
     ///
-    /// Before version 28, Docker creates the namespace at `path` only after this call.
+    /// Before version 28, Docker creates the namespace at `path` only after this call. The path is in the mount namespace of
+    /// the engine; see [`local_path`](crate::local_path).
     async fn update_sandbox(&self, path: &Path, addresses: Vec<AppAddr>) {
         let _ = (path, addresses);
     }

@@ -55,12 +55,19 @@ impl NetworkDriver {
         })
     }
 
-    pub(super) fn endpoint_info(&self, request: EndpointRef) -> Result<Value> {
-        let id: EndpointId = request.endpoint_id.parse()?;
-        Ok(match self.state.get().endpoints.get(&id) {
-            Some(endpoint) => json!({"Value": {"address": endpoint.addr.to_string()}}),
-            None => json!({"Value": {}}),
-        })
+    pub(super) async fn endpoint_info(&self, request: EndpointRef) -> Result<Value> {
+        let Some(addr) = self.address_of(&request.endpoint_id.parse()?) else {
+            return Ok(json!({"Value": {}}));
+        };
+        // This is the last request before the container starts.
+        if let Some(files) = self.hosts_files.get() {
+            files.correct_entry(addr.ip()).await;
+        }
+        Ok(json!({"Value": {"address": addr.to_string()}}))
+    }
+
+    fn address_of(&self, id: &EndpointId) -> Option<AppAddr> {
+        Some(self.state.get().endpoints.get(id)?.addr)
     }
 
     pub(super) async fn delete_endpoint(&self, request: EndpointRef) -> Result<Value> {
@@ -99,6 +106,9 @@ impl NetworkDriver {
         });
         let has_routes = updated.await?;
         self.report_sandbox(&request.sandbox).await;
+        if let Some((files, addr)) = self.hosts_files.get().zip(self.address_of(&id)) {
+            files.expect_entry(&request.sandbox, addr.ip()).await;
+        }
         // The engine rejects a second route to the same destination. If the first endpoint leaves, the routes of the overlay's
         // attachment remain, which have a higher metric.
         let mut routes = Vec::new();
@@ -126,6 +136,9 @@ impl NetworkDriver {
                 .change(|state| state.endpoints.get_mut(&id)?.sandbox.take());
             if let Some(sandbox) = left.await? {
                 self.report_sandbox(&sandbox).await;
+                if let Some((files, addr)) = self.hosts_files.get().zip(self.address_of(&id)) {
+                    files.remove_entry(&sandbox, addr.ip()).await;
+                }
             }
         }
         Ok(json!({}))

@@ -2,10 +2,11 @@
 //!
 //! - An engine that is killed before it has stored a new endpoint never requests its removal.
 //! - An engine tries only once to start the containers with a restart policy. That fails while no agent is running.
+//! - An engine creates its [gateway bridge](super::gateway_bridge) without its default options.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use arpanet_core::{EndpointId, Result};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::NetworkDriver;
 use super::network_sync::EngineNetworks;
+use super::{NetworkDriver, gateway_bridge};
 
 /// Interval between two comparisons. Engines store a new endpoint within milliseconds, so one that is missing twice is lost.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,25 +32,32 @@ impl EngineRepair {
     /// Starts comparing the endpoints of the driver with those of the engine at this socket.
     #[must_use]
     pub fn start(driver: Arc<NetworkDriver>, engine: impl Into<PathBuf>) -> Self {
-        let engine = EngineNetworks::new(engine.into());
         Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(repair_after_starts(driver, engine))),
+            _task: AbortOnDropHandle::new(tokio::spawn(repair_after_starts(driver, engine.into()))),
         }
     }
 }
 
-async fn repair_after_starts(driver: Arc<NetworkDriver>, engine: EngineNetworks) {
+async fn repair_after_starts(driver: Arc<NetworkDriver>, socket: PathBuf) {
+    let engine = EngineNetworks::new(socket.clone());
     loop {
         tokio::select! {
             () = engine.wait_for_stop() => {}
-            Err(error) = repair(&driver, &engine) => tracing::debug!(%error, "cannot compare the endpoints of driver and engine"),
+            Err(error) = repair(&driver, &engine, &socket) => tracing::debug!(%error, "cannot compare the endpoints of driver and engine"),
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn repair(driver: &NetworkDriver, engine: &EngineNetworks) -> Result<Infallible> {
-    // First, because a lost endpoint can have the address of a container.
+async fn repair(
+    driver: &NetworkDriver,
+    engine: &EngineNetworks,
+    socket: &Path,
+) -> Result<Infallible> {
+    if let Err(error) = gateway_bridge::create_with_default_options(socket).await {
+        tracing::debug!(%error, "cannot create the gateway bridge");
+    }
+    // Before the restarts, because a lost endpoint can have the address of a container.
     collect_orphans(driver, engine).await?;
     engine.start_failed_containers().await?;
     loop {

@@ -27,6 +27,8 @@ mod endpoint;
 mod engine_repair;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod gateway_bridge;
+mod hosts_file;
 mod ipam;
 mod journal;
 mod network;
@@ -38,7 +40,7 @@ mod state;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::blocking::PersistedValue;
@@ -48,7 +50,9 @@ use serde_json::{Value, json};
 
 pub use self::backend::NetworkBackend;
 pub use self::engine_repair::EngineRepair;
-pub use self::network_sync::{NetworkSync, remove_gateway_bridge, remove_networks};
+pub use self::gateway_bridge::{GATEWAY_BRIDGE, GATEWAY_BRIDGE_OPTIONS, remove_gateway_bridge};
+use self::hosts_file::HostsFiles;
+pub use self::network_sync::{NetworkSync, remove_networks};
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{
     PROXY_VERSION, PluginProxyConfig, proxy_version, run_proxy, stop_proxy,
@@ -67,6 +71,7 @@ const UNUSED_LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct NetworkDriver {
     backend: Arc<dyn NetworkBackend>,
     state: PersistedValue<DriverState>,
+    hosts_files: OnceLock<Arc<HostsFiles>>,
 }
 
 /// A response to the engine.
@@ -86,7 +91,14 @@ impl NetworkDriver {
         Ok(Arc::new(Self {
             backend,
             state: state::open(state.into())?,
+            hosts_files: OnceLock::new(),
         }))
+    }
+
+    /// Makes the driver correct the entries that Docker 28 at this socket writes for containers into their `/etc/hosts`. A second
+    /// call has no effect.
+    pub fn correct_hosts_files(&self, engine: impl Into<PathBuf>) {
+        let _ = self.hosts_files.set(HostsFiles::new(engine.into()));
     }
 
     /// Restores the state of an earlier process in the cluster: reserves the addresses again, and removes links without an
@@ -168,11 +180,14 @@ impl NetworkDriver {
     }
 
     async fn dispatch(&self, method: &str, body: &[u8]) -> Result<PluginResponse> {
+        if body.is_empty() {
+            return respond_without_body(method);
+        }
         Ok(PluginResponse::Json(match method {
             "NetworkDriver.CreateNetwork" => self.create_network(parse(body)?).await?,
             "NetworkDriver.DeleteNetwork" => self.delete_network(parse(body)?).await?,
             "NetworkDriver.CreateEndpoint" => self.create_endpoint(parse(body)?).await?,
-            "NetworkDriver.EndpointOperInfo" => self.endpoint_info(parse(body)?)?,
+            "NetworkDriver.EndpointOperInfo" => self.endpoint_info(parse(body)?).await?,
             "NetworkDriver.DeleteEndpoint" => self.delete_endpoint(parse(body)?).await?,
             "NetworkDriver.Join" => self.join(parse(body)?).await?,
             "NetworkDriver.Leave" => self.leave(parse(body)?).await?,
@@ -196,6 +211,44 @@ pub fn stored_sandboxes(state: impl Into<PathBuf>) -> Result<Vec<PathBuf>> {
 fn parse<Request: DeserializeOwned>(body: &[u8]) -> Result<Request> {
     serde_json::from_slice(body).map_err(|source| {
         invalid_request("the request of the engine is invalid").with_source(source)
+    })
+}
+
+/// Whether the request removes something.
+fn is_removal(method: &str) -> bool {
+    matches!(
+        method,
+        "NetworkDriver.Leave"
+            | "NetworkDriver.DeleteEndpoint"
+            | "NetworkDriver.DeleteNetwork"
+            | "IpamDriver.ReleaseAddress"
+    )
+}
+
+/// Whether the request creates or reads something, so that only a running agent can respond.
+fn needs_agent(method: &str) -> bool {
+    matches!(
+        method,
+        "NetworkDriver.CreateNetwork"
+            | "NetworkDriver.CreateEndpoint"
+            | "NetworkDriver.EndpointOperInfo"
+            | "NetworkDriver.Join"
+            | "IpamDriver.RequestPool"
+            | "IpamDriver.RequestAddress"
+    )
+}
+
+/// Responds to a request without a body. After a connection has failed, Docker repeats the request without it.
+///
+/// Removals succeed: either the first attempt has arrived, or [`EngineRepair`] and [`NetworkSync`] find the difference.
+fn respond_without_body(method: &str) -> Result<PluginResponse> {
+    if needs_agent(method) {
+        let message = "the connection to the driver arpanet was interrupted, and Docker has repeated its request without the content";
+        return Err(Error::new(ErrorKind::Unavailable, message).with_hint("run the command again"));
+    }
+    Ok(match is_removal(method) {
+        true => PluginResponse::Json(json!({})),
+        false => static_response(method),
     })
 }
 

@@ -13,6 +13,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use serde_json::Value;
 use tokio::net::UnixListener;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::journal::RequestJournal;
@@ -55,10 +56,11 @@ impl DriverServer {
             journal.clear().await?;
         }
         driver.restore().await;
-        let task = tokio::spawn(serve(listener, move |method, body| {
+        let handle = move |method: String, body: Bytes| {
             let driver = Arc::clone(&driver);
             async move { driver.handle_request(&method, &body).await }
-        }));
+        };
+        let task = tokio::spawn(serve(listener, handle, std::future::pending()));
         Ok(Self { socket, task })
     }
 }
@@ -96,16 +98,17 @@ pub(super) fn listen(socket: &Path) -> Result<UnixListener> {
     })
 }
 
-/// Handles requests until the listener fails.
+/// Handles requests until `stop` is ready, and then completes those that it has received.
 pub(super) async fn serve<F>(
     listener: UnixListener,
     handle: impl Fn(String, Bytes) -> F + Clone + Send + Sync + 'static,
+    stop: impl Future<Output = ()> + Send + 'static,
 ) where
     F: Future<Output = PluginResponse> + Send + 'static,
 {
     let handler = move |uri: Uri, body: Bytes| {
         let method = uri.path().trim_start_matches('/').to_owned();
-        // Completes the request if the engine disconnects. The engine will repeat it, and find the result.
+        // Completes the request if the engine disconnects, because its next attempt has no body.
         let handled = tokio::spawn(handle(method.clone(), body));
         async move {
             let Ok(response) = handled.await else {
@@ -116,7 +119,16 @@ pub(super) async fn serve<F>(
             (status, headers, body.to_string()).into_response()
         }
     };
-    if let Err(error) = axum::serve(listener, Router::new().fallback(handler)).await {
+    // Open connections have their own tasks, which must also end if this future is dropped.
+    let (_is_alive, dropped) = oneshot::channel::<()>();
+    let stop = async move {
+        tokio::select! {
+            () = stop => {}
+            _ = dropped => {}
+        }
+    };
+    let server = axum::serve(listener, Router::new().fallback(handler));
+    if let Err(error) = server.with_graceful_shutdown(stop).await {
         tracing::error!(%error, "the network driver has stopped responding");
     }
 }

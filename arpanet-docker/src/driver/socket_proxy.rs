@@ -15,7 +15,7 @@
 //! engine. If no agent starts, the engine's first start after a reboot takes longer, and later ones are delayed by seconds.
 //!
 //! Proxy and agent can have different versions. A new proxy replaces the socket atomically, and then stops the old proxy. The
-//! engine repeats requests that are interrupted by this.
+//! old proxy completes its requests first, because the engine repeats an interrupted request without its body.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,13 +23,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use bytes::Bytes;
 use serde_json::json;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::{DeferredRequest, RequestJournal};
-use super::{PluginResponse, client, error_body, full_message, server, static_response};
+use super::{
+    PluginResponse, client, error_body, full_message, is_removal, needs_agent,
+    respond_without_body, server, static_response,
+};
 use crate::error::file_error;
 
 /// Timeout of requests to the agent and to another proxy.
@@ -104,7 +108,7 @@ pub(super) struct PluginSocketProxy {
     stop: Notify,
 }
 
-/// Runs a proxy until [`stop_proxy`] is called. Calls `ready` as soon as the socket exists.
+/// Runs a proxy until [`stop_proxy`] is called and its requests are complete. Calls `ready` as soon as the socket exists.
 ///
 /// # Errors
 /// [`ErrorKind::Unavailable`] if the socket cannot be created.
@@ -124,17 +128,18 @@ pub async fn run_proxy(config: PluginProxyConfig, ready: impl FnOnce()) -> Resul
             let _ = timeout(REQUEST_TIMEOUT, client::send(old_proxy, STOP_METHOD, b"{}")).await;
         });
     }
-    let serving = server::serve(listener, {
+    let stopping = Arc::clone(&proxy);
+    let handle = move |method: String, body: Bytes| {
         let proxy = Arc::clone(&proxy);
-        move |method, body| {
-            let proxy = Arc::clone(&proxy);
-            async move { proxy.handle_request(&method, &body).await }
-        }
-    });
-    tokio::select! {
-        () = serving => Ok(()),
-        () = proxy.stop.notified() => Ok(()),
-    }
+        async move { proxy.handle_request(&method, &body).await }
+    };
+    server::serve(
+        listener,
+        handle,
+        async move { stopping.stop.notified().await },
+    )
+    .await;
+    Ok(())
 }
 
 /// Returns the version of the proxy at a socket, or `None` if there is none.
@@ -173,16 +178,9 @@ impl PluginSocketProxy {
                 self.stop.notify_one();
                 Ok(PluginResponse::Json(json!({})))
             }
-            "NetworkDriver.Leave"
-            | "NetworkDriver.DeleteEndpoint"
-            | "NetworkDriver.DeleteNetwork"
-            | "IpamDriver.ReleaseAddress" => self.forward_or_defer(method, body).await,
-            "NetworkDriver.CreateNetwork"
-            | "NetworkDriver.CreateEndpoint"
-            | "NetworkDriver.EndpointOperInfo"
-            | "NetworkDriver.Join"
-            | "IpamDriver.RequestPool"
-            | "IpamDriver.RequestAddress" => self.forward_when_ready(method, body).await,
+            _ if body.is_empty() => respond_without_body(method),
+            _ if is_removal(method) => self.forward_or_defer(method, body).await,
+            _ if needs_agent(method) => self.forward_when_ready(method, body).await,
             _ => Ok(static_response(method)),
         };
         result.unwrap_or_else(|error| PluginResponse::Json(error_body(&full_message(&error))))

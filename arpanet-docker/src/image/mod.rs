@@ -11,6 +11,7 @@ pub(crate) use self::defaults::{
 
 use arpanet_core::runtime::{PullPolicy, PullReporter, PullRequest, PulledImage};
 use arpanet_core::{ErrorKind, Result};
+use bollard::models::ImageInspect;
 
 use crate::client::EngineClient;
 use crate::error::{backend_error, if_found};
@@ -49,6 +50,7 @@ pub(crate) async fn pull(
 
 /// Returns the id of a local image.
 pub(crate) async fn find_image_id(client: &EngineClient, image: &str) -> Result<Option<String>> {
-    let inspected = client.query(async |docker| docker.inspect_image(image).await);
-    Ok(if_found(inspected.await)?.map(|image| image.id.unwrap_or_default()))
+    let uri = format!("/images/{image}/json");
+    Ok(if_found(client.get_json::<ImageInspect>(&uri).await)?
+        .map(|image| image.id.unwrap_or_default()))
 }

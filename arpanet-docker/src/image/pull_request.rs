@@ -12,12 +12,12 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE;
 use reqwest::header::HeaderValue;
 use reqwest::{Method, RequestBuilder, StatusCode};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::pull_error::pull_error;
 use super::pull_events::{JsonStreamDecoder, PullStreamEvent};
 use crate::client::EngineClient;
-use crate::error::{backend_error, http_error};
+use crate::error::{backend_error, error_message, http_error};
 
 /// How long the engine can be silent, for example while it contacts the registry or verifies a layer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -69,12 +69,6 @@ async fn with_idle_timeout<T>(operation: impl Future<Output = T>) -> Result<T> {
             backend_error(ErrorKind::Timeout, message)
                 .with_hint("try again: complete layers are kept")
         })
-}
-
-/// Returns the message of an error response.
-fn error_message(body: &str) -> String {
-    let json: Value = serde_json::from_str(body).unwrap_or_default();
-    json["message"].as_str().unwrap_or(body).to_owned()
 }
 
 fn build_request(client: &EngineClient, request: &PullRequest) -> Result<RequestBuilder> {

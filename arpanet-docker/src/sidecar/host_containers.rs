@@ -138,6 +138,8 @@ fn create_body(container: &HostContainerSpec) -> ContainerCreateBody {
             ]),
             network_mode: Some("host".to_owned()),
             pid_mode: Some("host".to_owned()),
+            // An engine with `userns-remap` rejects the namespaces of the host otherwise.
+            userns_mode: Some("host".to_owned()),
             binds: Some(container.mounts.iter().map(bind).collect()),
             log_config: Some(HostConfigLogConfig {
                 typ: Some("json-file".to_owned()),

@@ -4,7 +4,8 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
-use arpanet_lab::{Engine, IMAGE, StopMode};
+use arpanet_lab::{DockerVariant, Engine, IMAGE, StopMode};
+use arpanet_testkit::prerequisites::current_docker;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
@@ -20,10 +21,14 @@ struct RealEngineFixture {
 impl RealEngineFixture {
     /// Returns `None` if there is no engine. Fails if `ARPANET_LIVE` requires one.
     async fn new() -> Option<Self> {
+        Self::with_variant(DockerVariant::new(current_docker())).await
+    }
+
+    async fn with_variant(variant: DockerVariant) -> Option<Self> {
         if !has_docker() {
             return None;
         }
-        let engine = crate::engines::start_docker().await;
+        let engine = Engine::start_variant(variant).await.unwrap();
         let address = ["addr", "add", "10.254.2.12/32", "dev", "lo"];
         let added = engine.command("ip").args(address).status();
         assert!(added.unwrap().success());
@@ -130,7 +135,8 @@ async fn streams_data_in_both_directions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builds_an_image() {
-    let Some(fixture) = RealEngineFixture::new().await else {
+    // Newer clients need the plugin buildx for BuildKit.
+    let Some(fixture) = RealEngineFixture::with_variant(DockerVariant::default()).await else {
         return;
     };
     let directory = tempfile::tempdir().unwrap();

@@ -162,6 +162,21 @@ async fn keeps_endpoints_over_restarts_of_engine_and_driver() {
     for mode in [StopMode::Graceful, StopMode::Kill] {
         fixture.engine.stop(mode).await.unwrap();
         fixture.engine.start_again().await.unwrap();
+        // The engine can respond before it has restarted its containers.
+        let restart = async {
+            while fixture
+                .docker("ps -q --filter name=c1 --filter status=running")
+                .is_empty()
+            {
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            }
+        };
+        engines::within(
+            std::time::Duration::from_secs(30),
+            "c1 is not restarted",
+            restart,
+        )
+        .await;
         // `c1` was restarted with its address. `c2` has ended and has no endpoint.
         fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
         let addresses = fixture.docker("exec c1 ip -4 -o addr");

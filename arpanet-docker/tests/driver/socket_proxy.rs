@@ -1,9 +1,13 @@
 //! The plugin socket proxy: engines never wait for a missing agent, and deferred requests are handled when it returns.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use arpanet_docker::driver;
+use arpanet_docker::driver::{self, PluginProxyConfig};
 use arpanet_lab::StopMode;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinHandle;
 
 use crate::fixture::{DriverFixture, SHOP};
 
@@ -102,4 +106,67 @@ async fn a_new_proxy_replaces_the_old_one_and_can_be_stopped() {
     assert_eq!(driver::proxy_version(&socket).await, None);
     assert!(!socket.exists());
     driver::stop_proxy(&socket).await.unwrap();
+}
+
+/// Sends a request of the engine to a socket. The result is the whole response.
+async fn send_request(
+    socket: &Path,
+    method: &str,
+    body: &str,
+) -> impl Future<Output = String> + use<> {
+    let mut stream = UnixStream::connect(socket).await.unwrap();
+    let length = body.len();
+    let request = format!("POST /{method} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    async move {
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+}
+
+/// Starts a proxy with its files in this directory. The task ends with the proxy.
+async fn spawn_proxy(directory: &Path) -> JoinHandle<()> {
+    let [socket, agent, journal] = ["plugin", "agent", "journal"].map(|name| directory.join(name));
+    let config = PluginProxyConfig::new(socket, agent, journal).agent_start_timeout(LIMIT);
+    let (ready, is_ready) = tokio::sync::oneshot::channel();
+    let proxy = driver::run_proxy(config, || ready.send(()).unwrap());
+    let proxy = tokio::spawn(async { proxy.await.unwrap() });
+    is_ready.await.unwrap();
+    proxy
+}
+
+#[tokio::test]
+async fn explains_a_request_that_the_engine_repeats_without_its_body() {
+    let directory = tempfile::tempdir().unwrap();
+    let _proxy = spawn_proxy(directory.path()).await;
+    let socket = directory.path().join("plugin");
+    for (method, expected) in [
+        ("NetworkDriver.Join", "run the command again"),
+        ("NetworkDriver.DeleteEndpoint", "\r\n{}"),
+        ("Plugin.Activate", "IpamDriver"),
+    ] {
+        let response = send_request(&socket, method, "").await.await;
+        assert!(response.contains(expected), "{response}");
+    }
+    assert!(!directory.path().join("journal").exists());
+}
+
+#[tokio::test]
+async fn a_replaced_proxy_ends_only_after_its_requests() {
+    let directory = tempfile::tempdir().unwrap();
+    let agent = UnixListener::bind(directory.path().join("agent")).unwrap();
+    let mut old_proxy = spawn_proxy(directory.path()).await;
+    let response = send_request(&directory.path().join("plugin"), "NetworkDriver.Join", "{}").await;
+    let (mut forwarded, _) = agent.accept().await.unwrap();
+    assert_ne!(forwarded.read(&mut [0; 1024]).await.unwrap(), 0);
+    let _new_proxy = spawn_proxy(directory.path()).await;
+    let ended = tokio::time::timeout(Duration::from_millis(300), &mut old_proxy).await;
+    assert!(ended.is_err());
+    forwarded
+        .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue")
+        .await
+        .unwrap();
+    assert!(response.await.ends_with("true"));
+    old_proxy.await.unwrap();
 }

@@ -1,22 +1,27 @@
 //! Checks of the Docker engine.
 
+mod settings;
+
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use arpanet_core::addr::SystemSubnet;
 use arpanet_core::{AppNet, Result, Runtime};
 use arpanet_docker::driver::DRIVER_NAME;
-use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork};
+use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork, EngineSettings, local_path};
 use arpanet_netlink::{
     Link, Namespace, TransportProtocol, process_using_address, process_using_port,
 };
-use arpanet_node::settings::RuntimeKind;
+use arpanet_node::settings::{DiscoveryKind, OverlayKind, RuntimeKind};
 use ipnet::Ipv4Net;
 
 use super::Finding;
 use crate::context::CommandContext;
 
-/// The oldest supported version.
-const MIN_MAJOR_VERSION: u32 = 20;
+/// The oldest supported versions, as major and minor number.
+const MIN_DOCKER_VERSION: (u32, u32) = (20, 10);
+const MIN_PODMAN_VERSION: (u32, u32) = (4, 0);
 
 /// The usual port of engines that serve their API without authentication.
 const PLAINTEXT_API_PORT: u16 = 2375;
@@ -35,7 +40,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         }
     };
     let mut findings = vec![
-        check_version(&info.version),
+        check_version(&info.version, info.is_podman),
         check_storage(&info.storage_driver),
         check_cgroups(&info.cgroup_driver),
         check_forwarding(info.ipv4_forwarding),
@@ -45,25 +50,53 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         TransportProtocol::Tcp,
         PLAINTEXT_API_PORT,
     )));
+    let engine_settings = EngineSettings::fetch(&config.socket).await;
+    findings.extend(settings::findings(&engine_settings, &info.networks));
+    if context.config.overlay_kind() == OverlayKind::Weave
+        || context.config.discovery_kind() == DiscoveryKind::Consul
+    {
+        findings.extend(check_mounts(&config.socket));
+    }
     let bridge = DockerRuntime::open(config)?.bridge_address().await?;
     findings.extend(bridge.map(|ip| check_dns(ip, dns_process(ip))));
-    findings.extend(check_mtu().await?);
+    findings.extend(check_mtu(&info.networks).await?);
     Ok(findings)
 }
 
-fn check_version(version: &str) -> Finding {
-    let major: Option<u32> = version
-        .split('.')
-        .next()
-        .and_then(|major| major.parse().ok());
-    match major {
-        Some(major) if major < MIN_MAJOR_VERSION => Finding::fail(
-            "docker",
-            format!("the engine is {version}"),
-            format!("install docker {MIN_MAJOR_VERSION}.10 or later"),
+fn check_version(version: &str, is_podman: bool) -> Finding {
+    let (name, (major, minor), message) = match is_podman {
+        true => (
+            "Podman",
+            MIN_PODMAN_VERSION,
+            format!("the engine is Podman {version}"),
         ),
-        _ => Finding::pass("docker", format!("the engine is {version}")),
+        false => (
+            "docker",
+            MIN_DOCKER_VERSION,
+            format!("the engine is {version}"),
+        ),
+    };
+    match version.split('.').next().map(str::parse::<u32>) {
+        Some(Ok(actual)) if actual < major => Finding::fail(
+            "docker",
+            message,
+            format!("install {name} {major}.{minor} or later"),
+        ),
+        _ => Finding::pass("docker", message),
     }
+}
+
+/// The containers of Consul and Weave mount directories in `/var/lib`, which Docker's snap does not share with the host.
+fn check_mounts(socket: &Path) -> Option<Finding> {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let directory = Path::new("/var/lib");
+    (identity(directory)? != identity(&local_path(socket, directory))?).then(|| {
+        Finding::note(
+            "docker",
+            "the engine does not see /var/lib of this host, as in a snap, so it cannot run Consul or Weave from their images",
+            "set consul and weaver in config.toml to programs on this host, or install Docker from a package",
+        )
+    })
 }
 
 fn check_storage(driver: &str) -> Finding {
@@ -106,7 +139,7 @@ fn check_forwarding(is_enabled: bool) -> Finding {
     )
 }
 
-/// Networks of Docker in this range can hide parts of the overlay.
+/// Networks of Docker in this range can collide with networks of the cluster.
 const OVERLAY_NETWORK: Ipv4Net = Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 0, 0, 0), 8);
 
 fn check_networks(networks: &[EngineNetwork], app_networks: &[AppNet]) -> Vec<Finding> {
@@ -134,8 +167,9 @@ fn check_networks(networks: &[EngineNetwork], app_networks: &[AppNet]) -> Vec<Fi
                     Finding::fail("networks", format!("{subject} overlaps {other}"), hint)
                 }
                 None => {
-                    let message =
-                        format!("{subject} hides that part of the overlay from this host");
+                    let message = format!(
+                        "{subject} is in the range of the cluster, whose networks must avoid it"
+                    );
                     Finding::note("networks", message, hint)
                 }
             });
@@ -193,14 +227,16 @@ fn check_dns(bridge: Ipv4Addr, process: Option<String>) -> Finding {
 }
 
 /// Compares the MTU of the bridge with the one of the default route.
-async fn check_mtu() -> Result<Vec<Finding>> {
+async fn check_mtu(networks: &[EngineNetwork]) -> Result<Vec<Finding>> {
     let netlink = Namespace::current()?.netlink()?;
     let links = netlink.links().await?;
     let mtu_of = |name: &str| {
         let link = links.iter().find(|link: &&Link| link.name == name);
         link.map(|link| link.mtu)
     };
-    let Some(bridge) = mtu_of("docker0") else {
+    let network = networks.iter().find(|network| network.name == "bridge");
+    let name = network.and_then(|network| network.options.get(settings::NAME_OPTION));
+    let Some(bridge) = name.and_then(|name| mtu_of(name)) else {
         return Ok(Vec::new());
     };
     let routes = netlink.routes().await?;
@@ -247,7 +283,8 @@ mod tests {
     #[test]
     fn gives_a_hint_for_every_problem() {
         for finding in [
-            check_version("19.03.1"),
+            check_version("19.03.1", false),
+            check_version("3.4.4", true),
             check_storage("vfs"),
             check_cgroups("none"),
             check_forwarding(false),
@@ -256,6 +293,7 @@ mod tests {
         ] {
             assert!(finding.hint.is_some(), "{finding:?}");
         }
-        assert!(check_version("20.10.24").ok && check_version("27.1.0-rc1").ok);
+        assert!(check_version("20.10.24", false).ok && check_version("27.1.0-rc1", false).ok);
+        assert!(check_version("4.3.1", true).ok && !check_version("4.3.1", false).ok);
     }
 }

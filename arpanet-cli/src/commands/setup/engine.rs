@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result, Runtime};
-use arpanet_docker::{DockerRuntime, EngineInfo};
+use arpanet_docker::{CONFIG_BACKUP_EXTENSION, DockerRuntime, EngineInfo, EngineProcess};
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use arpanet_node::systemd::{self, DOCKER_UNIT, systemctl};
 use serde::Serialize;
@@ -14,9 +14,9 @@ use crate::context::CommandContext;
 
 /// The default path, relative to the root directory.
 const CONFIG_FILE: &str = "etc/docker/daemon.json";
-/// The additional extension of the backup. An empty backup means that the file did not exist.
-const BACKUP_EXTENSION: &str = "before-arpanet2";
-const PID_FILE: &str = "run/docker.pid";
+/// The directory with the files of all snaps.
+const SNAP_DIRECTORY: &str = "var/snap";
+const SNAP_CONFIG_FILE: &str = "var/snap/docker/current/config/daemon.json";
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change of `daemon.json`.
@@ -44,6 +44,11 @@ impl DaemonChange {
     pub(super) fn is_needed(&self) -> bool {
         self.backup != BackupAction::Keep || !self.difference.is_empty()
     }
+
+    /// Whether [`apply`] restarts the engine. The snap has its own unit, which is not known to keep containers running.
+    pub(super) fn restarts_engine(&self, root: &Path) -> bool {
+        systemd::is_running(root) && !self.path.starts_with(root.join(SNAP_DIRECTORY))
+    }
 }
 
 /// Plans the change with which containers in Docker's own networks use the DNS server of the cluster.
@@ -63,17 +68,26 @@ pub(super) async fn plan(context: &CommandContext, root: &Path) -> Result<Daemon
         .with_hint("start dockerd without --bridge none")
     })?;
     let settings = DaemonSettings { dns };
-    plan_with(root, &settings, info.in_swarm)
+    plan_with(
+        root,
+        &daemon_command_line(context),
+        &settings,
+        info.in_swarm,
+    )
 }
 
-fn plan_with(root: &Path, settings: &DaemonSettings, in_swarm: bool) -> Result<DaemonChange> {
+fn plan_with(
+    root: &Path,
+    command_line: &[String],
+    settings: &DaemonSettings,
+    in_swarm: bool,
+) -> Result<DaemonChange> {
     if in_swarm {
         let message = "the Docker engine is in a swarm, which does not support live-restore";
         return Err(Error::new(ErrorKind::Conflict, message)
             .with_hint("leave the swarm first: docker swarm leave"));
     }
-    let command_line = daemon_command_line(root);
-    let conflicts = daemon::keys_on_command_line(&command_line);
+    let conflicts = daemon::keys_on_command_line(command_line);
     if let Some(key) = conflicts.first() {
         let message = format!(
             "dockerd has the option --{key}, and does not start if daemon.json has it too (moby/moby 25471)"
@@ -83,7 +97,7 @@ fn plan_with(root: &Path, settings: &DaemonSettings, in_swarm: bool) -> Result<D
             conflicts.join(" and --")
         )));
     }
-    let path = config_path(root, &command_line);
+    let path = config_path(root, command_line);
     let text = read(&path)?;
     let after = daemon::merge(&path, text.as_deref(), settings)?;
     let difference = after.as_ref().map_or_else(String::new, |after| {
@@ -105,8 +119,19 @@ fn plan_with(root: &Path, settings: &DaemonSettings, in_swarm: bool) -> Result<D
 ///
 /// # Errors
 /// [`ErrorKind::Corrupt`] for an invalid file.
-pub(super) fn plan_undo(root: &Path) -> Result<Option<DaemonChange>> {
-    let path = config_path(root, &daemon_command_line(root));
+pub(super) fn plan_undo(context: &CommandContext, root: &Path) -> Result<Option<DaemonChange>> {
+    plan_undo_with(root, &daemon_command_line(context))
+}
+
+fn plan_undo_with(root: &Path, command_line: &[String]) -> Result<Option<DaemonChange>> {
+    // A stopped engine has no command line.
+    let paths = [
+        config_path(root, command_line),
+        root.join(SNAP_CONFIG_FILE),
+        root.join(CONFIG_FILE),
+    ];
+    let path = paths.iter().find(|path| backup_path(path).exists());
+    let path = path.unwrap_or(&paths[0]).clone();
     let Some(backup) = read(&backup_path(&path))? else {
         return Ok(None);
     };
@@ -131,7 +156,7 @@ pub(super) async fn apply(
     root: &Path,
 ) -> Result<bool> {
     write_files(change)?;
-    if !systemd::is_running(root) {
+    if !change.restarts_engine(root) {
         return Ok(false);
     }
     if systemd::is_active(DOCKER_UNIT) {
@@ -190,18 +215,14 @@ fn write_files(change: &DaemonChange) -> Result<()> {
     Ok(())
 }
 
+/// An empty backup means that the file did not exist.
 fn backup_path(path: &Path) -> PathBuf {
-    path.with_added_extension(BACKUP_EXTENSION)
+    path.with_added_extension(CONFIG_BACKUP_EXTENSION)
 }
 
-fn daemon_command_line(root: &Path) -> Vec<String> {
-    let read = || -> Option<Vec<String>> {
-        let pid = std::fs::read_to_string(root.join(PID_FILE)).ok()?;
-        let line = std::fs::read(root.join("proc").join(pid.trim()).join("cmdline")).ok()?;
-        let line = String::from_utf8_lossy(&line);
-        Some(line.split('\0').map(str::to_owned).collect())
-    };
-    read().unwrap_or_default()
+fn daemon_command_line(context: &CommandContext) -> Vec<String> {
+    let engine = EngineProcess::find(&context.config.docker_config().socket);
+    engine.map_or_else(Vec::new, |engine| engine.command_line().to_vec())
 }
 
 fn config_path(root: &Path, command_line: &[String]) -> PathBuf {
@@ -231,32 +252,32 @@ mod tests {
                 std::fs::create_dir_all(file(root).parent().unwrap()).unwrap();
                 std::fs::write(file(root), text).unwrap();
             }
-            assert_eq!(plan_undo(root).unwrap(), None);
-            let change = plan_with(root, &settings(), false).unwrap();
+            assert_eq!(plan_undo_with(root, &[]).unwrap(), None);
+            let change = plan_with(root, &[], &settings(), false).unwrap();
             assert!(change.difference.contains("+ "), "{change:?}");
             write_files(&change).unwrap();
             let backup = std::fs::read_to_string(backup_path(&file(root))).unwrap();
             assert_eq!(backup, original.unwrap_or_default());
 
-            let second = plan_with(root, &settings(), false).unwrap();
+            let second = plan_with(root, &[], &settings(), false).unwrap();
             assert!(!second.is_needed(), "{second:?}");
             // The address of the bridge has changed. The backup keeps the original.
             let mut other = settings();
             other.dns = "172.18.0.1".parse().unwrap();
-            write_files(&plan_with(root, &other, false).unwrap()).unwrap();
+            write_files(&plan_with(root, &[], &other, false).unwrap()).unwrap();
             assert_eq!(
                 std::fs::read_to_string(backup_path(&file(root))).unwrap(),
                 backup
             );
 
-            let undo = plan_undo(root).unwrap().unwrap();
+            let undo = plan_undo_with(root, &[]).unwrap().unwrap();
             write_files(&undo).unwrap();
             assert_eq!(
                 std::fs::read_to_string(file(root)).ok().as_deref(),
                 original
             );
             assert!(!backup_path(&file(root)).exists());
-            assert_eq!(plan_undo(root).unwrap(), None);
+            assert_eq!(plan_undo_with(root, &[]).unwrap(), None);
         }
     }
 
@@ -266,7 +287,7 @@ mod tests {
         let root = directory.path();
         std::fs::create_dir_all(file(root).parent().unwrap()).unwrap();
         std::fs::write(file(root), "{").unwrap();
-        let error = plan_with(root, &settings(), false).unwrap_err();
+        let error = plan_with(root, &[], &settings(), false).unwrap_err();
         assert!(error.to_string().contains("line 1"), "{error}");
         assert_eq!(std::fs::read_to_string(file(root)).unwrap(), "{");
         assert!(!backup_path(&file(root)).exists());
@@ -276,22 +297,34 @@ mod tests {
     fn rejects_changes_that_would_break_the_daemon() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let error = plan_with(root, &settings(), true).unwrap_err();
+        let error = plan_with(root, &[], &settings(), true).unwrap_err();
         assert!(error.hint().unwrap().contains("swarm leave"), "{error:?}");
-        std::fs::create_dir_all(root.join("run")).unwrap();
-        std::fs::create_dir_all(root.join("proc/7")).unwrap();
-        std::fs::write(root.join(PID_FILE), "7\n").unwrap();
-        let set_command_line = |words: &str| {
-            std::fs::write(root.join("proc/7/cmdline"), words.replace(' ', "\0")).unwrap()
+        let plan = |line: &str| {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            plan_with(root, &words, &settings(), false)
         };
-        set_command_line("dockerd --dns 1.1.1.1");
-        let error = plan_with(root, &settings(), false).unwrap_err();
+        let error = plan("dockerd --dns 1.1.1.1").unwrap_err();
         assert!(error.to_string().contains("25471"), "{error}");
-        set_command_line("dockerd --config-file /etc/other.json");
-        let change = plan_with(root, &settings(), false).unwrap();
+        let change = plan("dockerd --config-file /etc/other.json").unwrap();
         assert_eq!(change.path, root.join("etc/other.json"));
-        set_command_line("dockerd --config-file=/etc/third.json");
-        let change = plan_with(root, &settings(), false).unwrap();
+        let change = plan("dockerd --config-file=/etc/third.json").unwrap();
         assert_eq!(change.path, root.join("etc/third.json"));
+    }
+
+    #[test]
+    fn restores_the_file_of_a_stopped_snap_without_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        std::fs::create_dir_all(root.join("run/systemd/system")).unwrap();
+        assert!(
+            plan_with(root, &[], &settings(), false)
+                .unwrap()
+                .restarts_engine(root)
+        );
+        let snap = [format!("--config-file=/{SNAP_CONFIG_FILE}")];
+        write_files(&plan_with(root, &snap, &settings(), false).unwrap()).unwrap();
+        let undo = plan_undo_with(root, &[]).unwrap().unwrap();
+        assert_eq!(undo.path, root.join(SNAP_CONFIG_FILE));
+        assert!(!undo.restarts_engine(root));
     }
 }

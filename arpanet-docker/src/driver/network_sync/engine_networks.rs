@@ -98,9 +98,10 @@ fn create_request(net: AppNet, spec: &NetworkSpec) -> NetworkCreateRequest {
 /// Whether the engine may have failed to restart a container because of the driver.
 fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
     // The errors of a missing driver differ between versions of Docker, so only other causes are listed.
-    const OTHER_CAUSES: [&str; 5] = [
+    const OTHER_CAUSES: [&str; 6] = [
         "port is already allocated",
-        "bind: address",
+        "bind: ",
+        "failed to bind host port",
         "error mounting",
         "mount source path",
         "invalid mount config",
@@ -244,25 +245,6 @@ impl EngineNetworks {
     }
 }
 
-/// Removes the network `docker_gwbridge` if it is unused and was created after `since`. An engine creates it for the first container
-/// in a network of the driver, and never removes it.
-///
-/// # Errors
-/// Those of the engine.
-pub async fn remove_gateway_bridge(socket: &Path, since: std::time::SystemTime) -> Result<()> {
-    const NAME: &str = "docker_gwbridge";
-    let engine = EngineNetworks::new(socket.to_owned());
-    if let Some(network) = if_found(engine.0.inspect_network(NAME).await)?
-        && network.created.is_some_and(|created| created > since)
-        && network
-            .containers
-            .is_none_or(|containers| containers.is_empty())
-    {
-        engine.remove(NAME).await?;
-    }
-    Ok(())
-}
-
 /// Removes all networks of the driver from an engine, and disconnects their containers. Used before the driver is removed.
 ///
 /// # Errors
@@ -291,6 +273,26 @@ mod tests {
             (
                 "unless-stopped",
                 "Bind for 0.0.0.0:9000 failed: port is already allocated",
+                false,
+            ),
+            (
+                "always",
+                "Error starting userland proxy: listen tcp4 0.0.0.0:80: bind: address already in use",
+                false,
+            ),
+            (
+                "always",
+                "listen tcp4 192.0.2.1:80: bind: cannot assign requested address",
+                false,
+            ),
+            (
+                "always",
+                "failed to bind host port for 0.0.0.0:80:172.18.0.2:80/tcp: address already in use",
+                false,
+            ),
+            (
+                "always",
+                "failed to bind host port 0.0.0.0:80/tcp: address already in use",
                 false,
             ),
         ] {

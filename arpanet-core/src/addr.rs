@@ -242,6 +242,17 @@ pub fn system_range() -> [Ipv4Net; 4] {
         .map(|(octet, prefix)| Ipv4Net::new_assert(Ipv4Addr::new(10, octet, 0, 0), prefix))
 }
 
+/// Returns 10.253.0.0/16, 10.254.0.0/16 and 10.255.0.0/16: the system subnets that every cluster uses.
+#[must_use]
+pub fn node_range() -> [Ipv4Net; 3] {
+    [
+        SystemSubnet::Discovery,
+        SystemSubnet::Docker,
+        SystemSubnet::Overlay,
+    ]
+    .map(SystemSubnet::cidr)
+}
+
 /// Whether application containers can have this address: 10.0.0.0 to 10.240.255.255.
 #[must_use]
 pub const fn is_application(ip: Ipv4Addr) -> bool {

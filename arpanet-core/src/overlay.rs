@@ -2,6 +2,7 @@
 //!
 //! Backends implement the trait [`Overlay`].
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -95,6 +96,8 @@ pub struct PeerSpec {
     pub announcement: Announcement,
     /// Container addresses that are routed to the peer. Its system addresses are always included.
     pub allowed_ips: Vec<AppAddr>,
+    /// The plugin subnets in which the peer has a container. `None` if that is unknown: all of them then count as used.
+    pub plugins: Option<BTreeSet<PluginBlock>>,
 }
 
 impl PeerSpec {
@@ -110,6 +113,7 @@ impl PeerSpec {
             endpoint,
             announcement,
             allowed_ips: Vec::new(),
+            plugins: None,
         }
     }
 
@@ -117,6 +121,13 @@ impl PeerSpec {
     #[must_use]
     pub fn with_allowed_ips(mut self, allowed_ips: Vec<AppAddr>) -> Self {
         self.allowed_ips = allowed_ips;
+        self
+    }
+
+    /// Sets the plugin subnets in which the peer has a container.
+    #[must_use]
+    pub fn with_plugins(mut self, plugins: Option<BTreeSet<PluginBlock>>) -> Self {
+        self.plugins = plugins;
         self
     }
 }
@@ -341,7 +352,7 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     /// call with the same endpoint and address returns the same link.
     ///
     /// The container engine moves this end into the container and assigns the address. It adds a direct route to
-    /// 169.254.1.1, and routes to [`system_range`](crate::addr::system_range) through it. A route to 10.0.0.0/8 would
+    /// 169.254.1.1, and routes to [`node_range`](crate::addr::node_range) through it. A route to 10.0.0.0/8 would
     /// prevent Docker from connecting the container to further networks.
     ///
     /// The address works and is isolated like any other. [`attached`](Overlay::attached) does not return it,

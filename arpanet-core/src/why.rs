@@ -327,7 +327,7 @@ impl PathTrace<'_> {
                 self.push(TraceStep::stops(
                     TraceStage::Claim,
                     format!("no container has {ip}"),
-                    "the container may have ended, or lost the address in a conflict: see arpanet2 ps on its node",
+                    "the container may have ended, or lost the address in a conflict: see arpanet2 ps on its node; outside of the cluster's networks, the host's own routes apply",
                 ))?;
                 return None;
             }
@@ -335,7 +335,7 @@ impl PathTrace<'_> {
                 self.push(TraceStep::stops(
                     TraceStage::Claim,
                     format!("{ip} is not an address of the cluster"),
-                    "the cluster uses 10.0.0.0/8; the host's own routes apply to other addresses",
+                    "the cluster uses parts of 10.0.0.0/8; the host's own routes apply to other addresses",
                 ))?;
                 return None;
             }

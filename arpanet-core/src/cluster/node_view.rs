@@ -103,7 +103,10 @@ impl NodeView {
             None if needs_announcement => return None,
             other => other.unwrap_or_default(),
         };
-        let peer = PeerSpec::new(node, member.endpoint, announcement);
+        // The record of a new member is about to arrive.
+        let node_record = self.records.node_record(node);
+        let plugins = node_record.map_or(Some(BTreeSet::new()), |record| record.plugins);
+        let peer = PeerSpec::new(node, member.endpoint, announcement).with_plugins(plugins);
         Some(peer.with_allowed_ips(self.records.addresses_of(node)))
     }
 

@@ -1,11 +1,13 @@
 //! Keys and encoding of the records that nodes publish through discovery.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::addr::PluginBlock;
 use crate::{AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// Key of the overlay's announcement, in the overlay's own format.
@@ -42,6 +44,9 @@ pub(super) struct NodeRecord {
     /// Name of the overlay backend, which must be the same on all nodes.
     #[serde(default)]
     pub(super) overlay: Option<String>,
+    /// The plugin subnets in which the node has a container. Missing in the records of older versions.
+    #[serde(default)]
+    pub(super) plugins: Option<BTreeSet<PluginBlock>>,
 }
 
 /// Returns the key of a claim, which is unique for an address and a container.

@@ -60,7 +60,7 @@ impl RecordContent {
 /// Changes of the records. The reconciler resets each field when it handles the change.
 #[derive(Debug, Default)]
 pub(super) struct RecordChanges {
-    /// Nodes whose announcement or addresses have changed.
+    /// Nodes whose announcement, plugins or addresses have changed.
     pub(super) nodes: BTreeSet<NodeAddr>,
     /// Addresses whose claims have changed.
     pub(super) claims: BTreeSet<Ipv4Addr>,
@@ -219,7 +219,7 @@ impl RecordIndex {
         } else if key.starts_with(record::RANGE_GRANTS_PREFIX) || key == record::RANGE_REQUESTS_KEY
         {
             self.changes.ranges = true;
-        } else if key == record::ANNOUNCEMENT_KEY {
+        } else if key == record::ANNOUNCEMENT_KEY || key == record::NODE_KEY {
             self.changes.nodes.insert(owner);
         }
     }

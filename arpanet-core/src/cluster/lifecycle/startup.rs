@@ -2,11 +2,13 @@
 //!
 //! [`run_startup_steps`] has the steps in order. If one fails, [`rollback`](super::rollback) undoes the earlier ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
 use super::rollback::{JoinParams, RollbackStep};
+use crate::addr::PluginBlock;
 use crate::admission::{Membership, NodeInfo, Password, Seed};
 use crate::cluster::record::{self, NodeRecord};
 use crate::cluster::{Cluster, NodeInner, SubsystemContext};
@@ -111,6 +113,20 @@ impl Cluster {
 impl NodeInner {
     fn node_info(&self, role: Role) -> NodeInfo {
         NodeInfo::new(self.addr, self.name.clone(), role).advertise(self.advertise)
+    }
+
+    /// Publishes this node's record, with the plugin subnets in which it has a container.
+    pub(crate) async fn publish_node_record(&self, plugins: BTreeSet<PluginBlock>) -> Result<()> {
+        let value = record::encode(&NodeRecord {
+            version: self.version.clone(),
+            discovery: Some(self.discovery.name().to_owned()),
+            overlay: Some(self.overlay.name().to_owned()),
+            plugins: Some(plugins),
+        })?;
+        self.discovery
+            .publish(record::NODE_KEY, value)
+            .await
+            .map(drop)
     }
 
     /// Waits until the seed is reachable: its records must have arrived, and its overlay must respond.
@@ -279,13 +295,7 @@ async fn run_startup_steps<'a>(
     // From now on, the node can remove itself from the cluster.
     rollback.retain(|step| !matches!(step, RollbackStep::WithdrawAdmission(_)));
     if node.discovery.capabilities().records {
-        let node_record = record::encode(&NodeRecord {
-            version: node.version.clone(),
-            discovery: Some(node.discovery.name().to_owned()),
-            overlay: Some(node.overlay.name().to_owned()),
-        })?;
-        node.discovery
-            .publish(record::NODE_KEY, node_record)
+        node.publish_node_record(BTreeSet::new())
             .await
             .step_context("publish the node's record")?;
         node.discovery

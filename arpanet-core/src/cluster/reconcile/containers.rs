@@ -50,6 +50,7 @@ impl NodeInner {
                     .insert(container.name.clone(), error);
             }
         }
+        report.add_result(self.publish_plugins(applied).await);
         self.update_monitored_containers(applied, &scope.names);
         self.report_health_changes(applied, &scope.names);
         if containers_known {
@@ -198,6 +199,8 @@ impl NodeInner {
         if let Some(block) = container.plugin {
             self.attach_address(applied, container, AttachAddr::Plugin(block))
                 .await?;
+            // Other hosts need their route before DNS returns the address.
+            self.publish_plugins(applied).await?;
         }
         // The error is returned at the end, because the services work without DNS.
         let resolver_result = self.update_resolver(applied, container);
@@ -214,6 +217,20 @@ impl NodeInner {
             }
         }
         resolver_result
+    }
+
+    /// Publishes the plugin subnets in which this node has a container, unless they are published already.
+    async fn publish_plugins(&self, applied: &mut AppliedState) -> Result<()> {
+        let plugins = applied.attached.keys().filter_map(|(_, addr)| match addr {
+            AttachAddr::Plugin(block) => Some(*block),
+            AttachAddr::Application(_) => None,
+        });
+        let plugins: BTreeSet<_> = plugins.collect();
+        if plugins != applied.plugins && self.discovery.capabilities().records {
+            self.publish_node_record(plugins.clone()).await?;
+            applied.plugins = plugins;
+        }
+        Ok(())
     }
 
     /// Registers an instance, unless it is registered already.

@@ -21,6 +21,7 @@ pub(super) use self::resolvers::ContainerResolvers;
 use self::scope::ContainerFootprint;
 use super::drain::drain_key;
 use super::{ClusterEvent, NodeInner};
+use crate::addr::PluginBlock;
 use crate::admission::{ClusterKeys, OwnedRanges};
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
@@ -55,6 +56,8 @@ pub(crate) struct AppliedState {
     /// Whether the overlay has returned the attachments of an earlier process.
     attachments_loaded: bool,
     pub(crate) attached: BTreeMap<(ContainerName, AttachAddr), Option<NetNamespace>>,
+    /// The plugin subnets in the published record of this node.
+    plugins: BTreeSet<PluginBlock>,
     pub(crate) claims: BTreeMap<String, Option<Bytes>>,
     pub(crate) instances: BTreeMap<InstanceId, Option<Instance>>,
     pub(crate) lost_addresses: BTreeSet<(ContainerName, AppAddr)>,
@@ -156,12 +159,16 @@ impl NodeInner {
     async fn reconcile_peers(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
         let pending: Vec<NodeAddr> = applied.pending_nodes.iter().copied().collect();
         let needs_announcement = self.overlay.capabilities().announcements;
+        let has_records = self.discovery.capabilities().records;
         let mut peers: Vec<(NodeAddr, Option<PeerSpec>)> = {
             let view = self.view();
             let others = pending.iter().filter(|node| **node != self.addr);
-            others
-                .map(|node| (*node, view.peer_spec(*node, needs_announcement)))
-                .collect()
+            let peer_spec = |node| {
+                let mut peer = view.peer_spec(node, needs_announcement)?;
+                peer.plugins = peer.plugins.filter(|_| has_records);
+                Some(peer)
+            };
+            others.map(|node| (*node, peer_spec(*node))).collect()
         };
         // Removals come last, so that an address which moves to another peer keeps a route.
         peers.sort_by_key(|(_, peer)| peer.is_none());

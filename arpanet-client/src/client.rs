@@ -169,6 +169,11 @@ impl NodeClient {
         self.get("/v1/networks").await
     }
 
+    /// Lists the conflicts of the host's network with the cluster, and its other problems.
+    pub async fn host_problems(&self) -> Result<Vec<ErrorReport>> {
+        self.get("/v1/host-problems").await
+    }
+
     /// Creates a network that all nodes know by its name.
     pub async fn create_network(&self, network: &NetworkRequest) -> Result<NamedNetwork> {
         self.post("/v1/networks", network).await

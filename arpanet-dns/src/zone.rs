@@ -6,9 +6,9 @@ use std::collections::HashSet;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arpanet_core::addr::OVERLAY;
+use arpanet_core::NodeAddr;
+use arpanet_core::addr::{OVERLAY, node_range};
 use arpanet_core::discovery::NameForm;
-use arpanet_core::{NodeAddr, SystemSubnet};
 use hickory_proto::op::{Message, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -414,7 +414,7 @@ impl ZoneQuery<'_> {
             question,
             client,
         } = *self;
-        let is_system_address = SystemSubnet::containing(ip).is_some();
+        let is_system_address = node_range().iter().any(|subnet| subnet.contains(&ip));
         let aliases = index.names_at(ip, NameForm::Bare, client);
         let mut names: Vec<Name> = aliases
             .filter_map(|alias| Name::from_ascii(format!("{alias}.")).ok())
@@ -433,7 +433,7 @@ impl ZoneQuery<'_> {
             |target| Record::from_rdata(question.name().clone(), TTL, RData::PTR(PTR(target)));
         match names.is_empty() {
             true if is_system_address => NO_SUCH_NAME,
-            // The host's own network can be in 10.0.0.0/8, but not in a system subnet.
+            // The host's own network can be in 10.0.0.0/8, even in an unused plugin subnet.
             true => self.external(NO_SUCH_NAME),
             false if self.asks_for(RecordType::PTR) => {
                 records(names.into_iter().map(record).collect())

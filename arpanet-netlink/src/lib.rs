@@ -27,7 +27,7 @@ pub use link::{Link, MacAddr, VethEnd};
 pub use monitor::ChangeMonitor;
 pub use namespace::Namespace;
 pub use port::{TransportProtocol, process_using_address, process_using_port};
-pub use preflight::{AddressConflict, ConflictingResource, find_conflicts};
+pub use preflight::{AddressConflict, ConflictingResource, HostDestination, find_conflicts};
 pub use route::{PROTOCOL_KERNEL, Route, RouteKind, RouteScope, TABLE_LOCAL, TABLE_MAIN};
 pub use rule::{Rule, RuleAction};
 pub use snapshot::HostSnapshot;

@@ -4,7 +4,8 @@ use std::fmt;
 
 use arpanet_core::Result;
 use rtnetlink::MulticastGroup;
-use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_ROUTE};
+use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
 use crate::Namespace;
 use crate::error::{IoContext, system_error};
@@ -17,14 +18,14 @@ const GROUPS: [MulticastGroup; 4] = [
     MulticastGroup::Ipv4Rule,
 ];
 
-/// A subscription to all changes of links, IPv4 addresses, IPv4 routes and IPv4 rules in one network namespace.
+/// A subscription to changes in one network namespace.
 pub struct ChangeMonitor {
     namespace: Namespace,
     socket: TokioSocket,
 }
 
 impl Namespace {
-    /// Subscribes to all later changes.
+    /// Subscribes to all later changes of links, IPv4 addresses, IPv4 routes and IPv4 rules.
     ///
     /// # Errors
     /// [`PermissionDenied`](arpanet_core::ErrorKind::PermissionDenied) without CAP_SYS_ADMIN in the namespace.
@@ -32,14 +33,29 @@ impl Namespace {
     /// # Panics
     /// Outside of a Tokio runtime.
     pub fn monitor(&self) -> Result<ChangeMonitor> {
+        self.subscribe(NETLINK_ROUTE, &GROUPS.map(|group| group as u32))
+    }
+
+    /// Subscribes to all later changes of nftables.
+    ///
+    /// # Errors
+    /// Same as [`monitor`](Self::monitor). Also fails if the kernel lacks netfilter.
+    ///
+    /// # Panics
+    /// Outside of a Tokio runtime.
+    pub fn monitor_nftables(&self) -> Result<ChangeMonitor> {
+        self.subscribe(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])
+    }
+
+    fn subscribe(&self, protocol: isize, groups: &[u32]) -> Result<ChangeMonitor> {
         let runtime = tokio::runtime::Handle::current();
         let subscribe = || -> std::io::Result<_> {
             let _context = runtime.enter();
-            let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+            let mut socket = TokioSocket::new(protocol)?;
             // The kernel sends notifications only to bound sockets.
             socket.socket_mut().bind_auto()?;
-            for group in GROUPS {
-                socket.socket_ref().add_membership(group as u32)?;
+            for group in groups {
+                socket.socket_ref().add_membership(*group)?;
             }
             Ok(socket)
         };

@@ -1,26 +1,28 @@
 //! Finds addresses, routes and DNS servers of the host that conflict with the overlay's addresses.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use arpanet_core::{AppNet, Error, ErrorKind, Result, SystemSubnet};
+use arpanet_core::addr::{OVERLAY, node_range};
+use arpanet_core::{AppNet, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use ipnet::{IpNet, Ipv4Net};
 
-use crate::{HostSnapshot, Netlink, PROTOCOL_KERNEL, RouteKind, TABLE_LOCAL};
+use crate::{HostSnapshot, Netlink, PROTOCOL_KERNEL, RouteKind, TABLE_MAIN};
 
-/// Routes with a shorter prefix, such as the default route, do not conflict.
-const MIN_PREFIX_LENGTH: u8 = 8;
+/// `RTN_THROW`: a route that passes its packets on to the next rule.
+const THROW: RouteKind = RouteKind::Other(9);
 
-/// A conflict between the host's network configuration and a system subnet or an application network. `Display` describes it in
-/// a sentence.
+/// A conflict between the host's network configuration and addresses that the cluster uses. `Display` describes it in a sentence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AddressConflict {
     /// The conflicting part of the host's configuration.
     pub resource: ConflictingResource,
-    /// The overlapping system subnet or application network.
+    /// The routing table, if `resource` is a route outside of the main table.
+    pub table: Option<u32>,
+    /// The overlapping system subnet, application network, or flat address with the prefix length 32.
     pub subnet: Ipv4Net,
-    /// Whether `subnet` is a system subnet. Otherwise it is a declared application network.
+    /// Whether `subnet` is a system subnet, including those of plugins.
     pub is_system_subnet: bool,
 }
 
@@ -44,6 +46,13 @@ pub enum ConflictingResource {
     },
     /// A DNS server that the host uses.
     Resolver(IpAddr),
+    /// The address of another node on the underlay.
+    Peer {
+        /// The node.
+        node: NodeAddr,
+        /// The address of its host.
+        ip: Ipv4Addr,
+    },
 }
 
 impl fmt::Display for AddressConflict {
@@ -61,26 +70,43 @@ impl fmt::Display for AddressConflict {
                 destination,
             } => write!(f, "this host's route to {destination}")?,
             ConflictingResource::Resolver(ip) => write!(f, "this host's DNS server {ip}")?,
+            ConflictingResource::Peer { node, ip } => {
+                write!(f, "the host address {ip} of node {node}")?
+            }
         }
-        let kind = if self.is_system_subnet {
-            "system subnet"
-        } else {
-            "application network"
-        };
-        write!(f, " conflicts with the {kind} {}", self.subnet)
+        if let Some(table) = self.table {
+            write!(f, " in table {table}")?;
+        }
+        let (subnet, ip) = (self.subnet, self.subnet.addr());
+        f.write_str(" conflicts with the ")?;
+        match SystemSubnet::containing(ip) {
+            Some(SystemSubnet::Plugin(_)) => write!(f, "plugin subnet {subnet}"),
+            Some(_) => write!(f, "system subnet {subnet}"),
+            None if subnet.prefix_len() == 32 => write!(f, "container address {ip}/8"),
+            None => write!(f, "application network {subnet}"),
+        }
     }
 }
 
 impl From<AddressConflict> for Error {
     fn from(conflict: AddressConflict) -> Self {
-        let hint = match (&conflict.resource, conflict.is_system_subnet) {
-            (ConflictingResource::Resolver(_), _) => {
+        let is_resolver = matches!(conflict.resource, ConflictingResource::Resolver(_));
+        let hint = match SystemSubnet::containing(conflict.subnet.addr()) {
+            Some(SystemSubnet::Plugin(_)) => {
+                "move the plugin's containers to another subnet from 241 to 252; nodes that are not upgraded yet use all of these subnets"
+            }
+            Some(_) if is_resolver => {
                 "configure another DNS server for the host, in /etc/resolv.conf"
             }
-            (_, true) => {
-                "arpanet2 uses 10.241.0.0 to 10.255.255.255 itself: change the addresses of this host's network"
+            Some(_) => {
+                "arpanet2 uses 10.253.0.0 to 10.255.255.255 itself: change the addresses of this host's network, or narrow the route"
             }
-            (_, false) => "choose another application network between 10.0.0.0 and 10.240.255.255",
+            None if conflict.subnet.prefix_len() == 32 => {
+                "give that container another address; arpanet2 why ADDRESS on a member names it"
+            }
+            None => {
+                "replace that network by one that no host uses, between 10.0.0.0 and 10.240.255.255; arpanet2 networks on a member lists the networks"
+            }
         };
         Self::new(ErrorKind::Conflict, conflict.to_string())
             .operation("preflight")
@@ -88,8 +114,113 @@ impl From<AddressConflict> for Error {
     }
 }
 
-/// Finds the conflicts of a host. `own_links` are links of arpanet2 itself, which may exist from an earlier start; their
-/// addresses and routes are ignored.
+/// A part of 10.0.0.0/8 that the host uses without arpanet2.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostDestination {
+    resource: ConflictingResource,
+    table: Option<u32>,
+    prefix: Ipv4Net,
+}
+
+impl HostDestination {
+    /// Returns `None` outside of 10.0.0.0/8, and for prefixes that contain all of it, such as that of a default route.
+    fn new(resource: ConflictingResource, table: Option<u32>, prefix: Ipv4Net) -> Option<Self> {
+        (OVERLAY.contains(&prefix) && prefix.prefix_len() > OVERLAY.prefix_len()).then_some(Self {
+            resource,
+            table,
+            prefix,
+        })
+    }
+
+    /// Returns the addresses of a host, and its routes in all tables. Ignores those on `own_links`, the links of arpanet2 itself.
+    #[must_use]
+    pub fn of_host(host: &HostSnapshot, own_links: &[&str]) -> Vec<Self> {
+        let is_own = |link: &String| own_links.contains(&link.as_str());
+        let addresses = host.addresses.iter().filter_map(|entry| {
+            let (link, address) = (entry.link.clone(), entry.address);
+            match address.addr() {
+                IpAddr::V4(ip) if !is_own(&link) => Self::new(
+                    ConflictingResource::Address { link, address },
+                    None,
+                    ip.into(),
+                ),
+                _ => None,
+            }
+        });
+        let routes = host.routes.iter().filter_map(|route| {
+            let is_ignored = match route.kind {
+                RouteKind::Broadcast | THROW => true,
+                // Only arpanet2 adds such routes.
+                RouteKind::Prohibit => route.protocol == PROTOCOL_KERNEL,
+                _ => route.link.as_ref().is_some_and(is_own),
+            };
+            let (link, destination) = (route.link.clone(), route.destination);
+            let table = Some(route.table).filter(|table| *table != TABLE_MAIN);
+            Self::new(
+                ConflictingResource::Route { link, destination },
+                table,
+                destination,
+            )
+            .filter(|_| !is_ignored)
+        });
+        addresses.chain(routes).collect()
+    }
+
+    /// Describes a DNS server of the host. Returns `None` outside of 10.0.0.0/8.
+    #[must_use]
+    pub fn resolver(ip: IpAddr) -> Option<Self> {
+        match ip.to_canonical() {
+            IpAddr::V4(v4) => Self::new(ConflictingResource::Resolver(ip), None, v4.into()),
+            IpAddr::V6(_) => None,
+        }
+    }
+
+    /// Describes the underlay address of another node. Returns `None` outside of 10.0.0.0/8.
+    #[must_use]
+    pub fn peer(node: NodeAddr, ip: Ipv4Addr) -> Option<Self> {
+        Self::new(ConflictingResource::Peer { node, ip }, None, ip.into())
+    }
+
+    /// Returns the addresses.
+    #[must_use]
+    pub const fn prefix(&self) -> Ipv4Net {
+        self.prefix
+    }
+
+    /// Returns the conflicts with the prefixes that the cluster uses, at most one for each destination. Omits the route to an
+    /// address that has a conflict itself.
+    #[must_use]
+    pub fn conflicts(destinations: &[Self], used: &[Ipv4Net]) -> Vec<AddressConflict> {
+        let mut addresses = Vec::new();
+        let conflicts = destinations.iter().filter_map(|destination| {
+            let prefix = destination.prefix;
+            let overlaps = |other: &&Ipv4Net| other.contains(&prefix) || prefix.contains(*other);
+            let subnet = *used.iter().find(overlaps)?;
+            match &destination.resource {
+                ConflictingResource::Address { link, .. } => addresses.push((link, prefix)),
+                ConflictingResource::Route {
+                    link: Some(link), ..
+                } if addresses
+                    .iter()
+                    .any(|(other, ip)| *other == link && prefix.contains(ip)) =>
+                {
+                    return None;
+                }
+                _ => {}
+            }
+            Some(AddressConflict {
+                resource: destination.resource.clone(),
+                table: destination.table,
+                subnet,
+                is_system_subnet: SystemSubnet::containing(subnet.addr()).is_some(),
+            })
+        });
+        conflicts.collect()
+    }
+}
+
+/// Finds the conflicts of a host with the subnets that every cluster uses, and with the `declared` networks. `own_links` are
+/// links of arpanet2 itself, which may exist from an earlier start; their addresses and routes are ignored.
 #[must_use]
 pub fn find_conflicts(
     host: &HostSnapshot,
@@ -97,66 +228,16 @@ pub fn find_conflicts(
     resolvers: &[IpAddr],
     own_links: &[&str],
 ) -> Vec<AddressConflict> {
-    let reserved: Vec<(Ipv4Net, bool)> = SystemSubnet::all()
-        .map(|subnet| (subnet.cidr(), true))
-        .chain(declared.iter().map(|network| (network.cidr(), false)))
-        .collect();
-    let find = |net: Ipv4Net| {
-        let overlaps =
-            |other: &Ipv4Net| other.contains(&net.network()) || net.contains(&other.network());
-        reserved.iter().find(|(other, _)| overlaps(other)).copied()
-    };
-    let mut conflicts = Vec::new();
-    let mut add = |resource, net| {
-        if let Some((subnet, is_system_subnet)) = find(net) {
-            conflicts.push(AddressConflict {
-                resource,
-                subnet,
-                is_system_subnet,
-            });
-        }
-    };
-    for address in host
-        .addresses
-        .iter()
-        .filter(|address| !own_links.contains(&address.link.as_str()))
-    {
-        if let IpNet::V4(net) = address.address {
-            let resource = ConflictingResource::Address {
-                link: address.link.clone(),
-                address: address.address,
-            };
-            add(resource, Ipv4Net::from(net.addr()));
-        }
-    }
-    for route in &host.routes {
-        let is_ours = route
-            .link
-            .as_deref()
-            .is_some_and(|link| own_links.contains(&link));
-        let is_forwarding = route.kind == RouteKind::Unicast && route.table != TABLE_LOCAL;
-        if is_ours || !is_forwarding || route.destination.prefix_len() < MIN_PREFIX_LENGTH {
-            continue;
-        }
-        // The conflict of the address that this route belongs to is already in the list.
-        let source_address = route.source.filter(|_| route.protocol == PROTOCOL_KERNEL);
-        if source_address.is_some_and(|source| find(Ipv4Net::from(source)).is_some()) {
-            continue;
-        }
-        add(
-            ConflictingResource::Route {
-                link: route.link.clone(),
-                destination: route.destination,
-            },
-            route.destination,
-        );
-    }
-    for resolver in resolvers {
-        if let IpAddr::V4(ip) = resolver {
-            add(ConflictingResource::Resolver(*resolver), Ipv4Net::from(*ip));
-        }
-    }
-    conflicts
+    let mut destinations = HostDestination::of_host(host, own_links);
+    destinations.extend(
+        resolvers
+            .iter()
+            .copied()
+            .filter_map(HostDestination::resolver),
+    );
+    let declared = declared.iter().map(|network| network.cidr());
+    let used: Vec<Ipv4Net> = node_range().into_iter().chain(declared).collect();
+    HostDestination::conflicts(&destinations, &used)
 }
 
 impl Netlink {
@@ -268,11 +349,28 @@ mod tests {
                 "this host's route to 10.254.3.0/24 via vpn0 conflicts with the system subnet 10.254.0.0/16"
             ]
         );
-        // Some clouds route all of 10.0.0.0/8 to a gateway. The overlay would replace that route.
+        // Some clouds route all of 10.0.0.0/8 to a gateway.
         routed
             .routes
             .insert(Route::new("10.0.0.0/8".parse().unwrap()).link("eth1"));
-        assert_eq!(conflict_messages(&routed, &[], &[]).len(), 2);
+        assert_eq!(conflict_messages(&routed, &[], &[]).len(), 1);
+    }
+
+    #[test]
+    fn reports_routes_of_other_tables_but_not_those_to_unused_plugin_subnets() {
+        let mut routed = host("10.244.0.5/24");
+        let route = |to: &str| Route::new(to.parse().unwrap()).table(52);
+        let mut throw = route("10.1.7.0/24");
+        throw.kind = THROW;
+        routed
+            .routes
+            .extend([route("10.0.0.0/12").link("vpn0"), throw]);
+        assert_eq!(
+            conflict_messages(&routed, &["10.1.0.0/16"], &[]),
+            [
+                "this host's route to 10.0.0.0/12 via vpn0 in table 52 conflicts with the application network 10.1.0.0/16"
+            ]
+        );
     }
 
     #[test]

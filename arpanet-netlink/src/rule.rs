@@ -50,6 +50,9 @@ pub struct Rule {
     pub fwmark: Option<(u32, u32)>,
     /// What the kernel does with matching packets.
     pub action: RuleAction,
+    /// The priority at which the evaluation continues, in place of `action`; see [`Rule::goto`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goto: Option<u32>,
     /// Ignores routes with a prefix of at most this length.
     pub suppress_prefixlength: Option<u32>,
     /// Whether the rule applies to packets that do *not* match.
@@ -75,6 +78,11 @@ pub enum RuleAction {
     Other(u8),
 }
 
+impl RuleAction {
+    /// Has no effect (`FR_ACT_NOP`). Such a rule can be the target of a [`Rule::goto`].
+    pub const NOP: Self = Self::Other(3);
+}
+
 impl Rule {
     /// Creates a rule that matches all packets.
     #[must_use]
@@ -91,10 +99,21 @@ impl Rule {
             destination_ports: None,
             fwmark: None,
             action,
+            goto: None,
             suppress_prefixlength: None,
             inverted: false,
             protocol: 0,
         }
+    }
+
+    /// Creates a rule that skips all rules up to the priority `target`. It has no effect while no rule has that priority.
+    ///
+    /// Its `action` is a lookup in table 0, so that versions which do not know the field `goto` can still undo their logs.
+    #[must_use]
+    pub const fn goto(priority: u32, target: u32) -> Self {
+        let mut rule = Self::new(priority, RuleAction::Lookup(0));
+        rule.goto = Some(target);
+        rule
     }
 
     /// Matches packets from this network only.
@@ -115,6 +134,13 @@ impl Rule {
     #[must_use]
     pub fn iif(mut self, link: impl Into<String>) -> Self {
         self.iif = Some(link.into());
+        self
+    }
+
+    /// Matches packets of sockets that are bound to this link only.
+    #[must_use]
+    pub fn oif(mut self, link: impl Into<String>) -> Self {
+        self.oif = Some(link.into());
         self
     }
 
@@ -167,6 +193,7 @@ impl Rule {
         header.src_len = self.from.map_or(0, |net| net.prefix_len());
         header.dst_len = self.to.map_or(0, |net| net.prefix_len());
         header.action = match self.action {
+            _ if self.goto.is_some() => KernelAction::Goto,
             RuleAction::Lookup(_) => KernelAction::ToTable,
             RuleAction::Prohibit => KernelAction::Prohibit,
             RuleAction::Unreachable => KernelAction::Unreachable,
@@ -187,6 +214,7 @@ impl Rule {
             self.to
                 .map(|net| RuleAttribute::Destination(IpAddr::V4(net.network()))),
         );
+        attributes.extend(self.goto.map(RuleAttribute::Goto));
         attributes.extend(self.iif.clone().map(RuleAttribute::Iifname));
         attributes.extend(self.oif.clone().map(RuleAttribute::Oifname));
         attributes.extend(
@@ -237,6 +265,7 @@ impl Rule {
                 RuleAttribute::Priority(priority) => rule.priority = priority,
                 RuleAttribute::Source(ip) => rule.from = net(ip, header.src_len),
                 RuleAttribute::Destination(ip) => rule.to = net(ip, header.dst_len),
+                RuleAttribute::Goto(target) => rule.goto = Some(target),
                 RuleAttribute::Iifname(name) => rule.iif = Some(name),
                 RuleAttribute::Oifname(name) => rule.oif = Some(name),
                 RuleAttribute::IpProtocol(protocol) => rule.ip_protocol = Some(protocol.into()),
@@ -260,7 +289,7 @@ impl Rule {
         }
         rule.fwmark = mark.map(|mark| (mark, mask));
         rule.action = match header.action {
-            KernelAction::ToTable => RuleAction::Lookup(table),
+            KernelAction::ToTable | KernelAction::Goto => RuleAction::Lookup(table),
             KernelAction::Prohibit => RuleAction::Prohibit,
             KernelAction::Unreachable => RuleAction::Unreachable,
             KernelAction::Blackhole => RuleAction::Blackhole,
@@ -305,7 +334,11 @@ impl std::fmt::Display for Rule {
         if let Some((first, last)) = self.uids {
             write!(f, " uidrange {first}-{last}")?;
         }
+        if let Some(target) = self.goto {
+            return write!(f, " goto {target}");
+        }
         match self.action {
+            RuleAction::NOP => f.write_str(" nop")?,
             RuleAction::Lookup(table) => write!(f, " lookup {table}")?,
             RuleAction::Prohibit => f.write_str(" prohibit")?,
             RuleAction::Unreachable => f.write_str(" unreachable")?,

@@ -30,6 +30,7 @@ pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>
     Router::new()
         .route("/v1/ping", get(async || Json(())))
         .route("/v1/status", get(status::read))
+        .route("/v1/host-problems", get(status::list_host_problems))
         .route("/v1/shutdown", post(cluster::shut_down))
         .route("/v1/nodes", get(cluster::list_nodes))
         .route("/v1/nodes/{node}", delete(cluster::remove_node))

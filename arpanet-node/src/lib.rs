@@ -23,6 +23,7 @@ pub mod fuzzing;
 mod handlers;
 pub mod host;
 mod host_dns;
+mod host_network;
 mod metrics;
 mod network_driver;
 mod node_builder;

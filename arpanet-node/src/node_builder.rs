@@ -24,6 +24,7 @@ use crate::consul::{ConsulBackend, ConsulInstallation, consul_image};
 use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
+use crate::host_network::HostNetworkSubsystem;
 use crate::network_driver::{NetworkDriverSubsystem, ensure_proxy};
 use crate::operator_state::OperatorState;
 use crate::overlay::OverlayParts;
@@ -41,6 +42,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct NodeParts {
     pub(crate) cluster: Cluster,
     pub(crate) dns: Arc<ClusterDns>,
+    pub(crate) host_network: Arc<HostNetworkSubsystem>,
     pub(crate) operator_state: Arc<OperatorState>,
     /// `None` in simulations.
     pub(crate) peer_search: Option<Arc<PeerSearch>>,
@@ -134,6 +136,12 @@ impl NodeParts {
                 )))
             }
         };
+        let host_network = Arc::new(HostNetworkSubsystem::new(
+            Arc::clone(&overlay.router),
+            Arc::clone(&built_cluster),
+            docker_networks.clone(),
+            is_new,
+        ));
         let gossip: Arc<dyn Discovery> = gossip;
         let consul = match settings.discovery {
             DiscoveryKind::Gossip => None,
@@ -172,7 +180,8 @@ impl NodeParts {
                     .unwrap_or_default(),
                 writes: SerialExecutor::default(),
             }))
-            .admission(admission);
+            .admission(admission)
+            .subsystem(Arc::clone(&host_network) as _);
         cluster = match consul {
             None => cluster.discovery(gossip),
             Some(consul) => cluster
@@ -210,6 +219,7 @@ impl NodeParts {
         Ok(Self {
             cluster,
             dns,
+            host_network,
             operator_state,
             peer_search: Some(peer_search),
             wireguard: overlay.wireguard,

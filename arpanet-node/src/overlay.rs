@@ -1,12 +1,12 @@
 //! Creates the overlay network of a node: WireGuard or weave.
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
 use arpanet_core::health::Prober;
 use arpanet_core::runtime::HostContainerRuntime;
-use arpanet_core::{DatagramTransport, Overlay, Result};
+use arpanet_core::{AppNet, DatagramTransport, Error, Overlay, Result};
 use arpanet_docker::DockerHostContainers;
 use arpanet_gossip::UdpTransport;
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
@@ -33,12 +33,34 @@ pub(crate) trait RouterHost: fmt::Debug + Send + Sync {
     /// # Errors
     /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) before the overlay has started.
     async fn router_namespace(&self) -> Result<Namespace>;
+
+    /// See [`RoutedOverlay::set_networks_and_resolvers`].
+    async fn set_networks_and_resolvers(&self, _: Vec<AppNet>, _: Vec<IpAddr>) -> Result<()> {
+        Ok(())
+    }
+
+    /// See [`RoutedOverlay::host_problems`].
+    async fn host_problems(&self) -> Result<Vec<Error>> {
+        Ok(Vec::new())
+    }
 }
 
 #[async_trait]
 impl<C: PacketTransport> RouterHost for RoutedOverlay<C> {
     async fn router_namespace(&self) -> Result<Namespace> {
         self.router_namespace().await
+    }
+
+    async fn set_networks_and_resolvers(
+        &self,
+        networks: Vec<AppNet>,
+        resolvers: Vec<IpAddr>,
+    ) -> Result<()> {
+        self.set_networks_and_resolvers(networks, resolvers).await
+    }
+
+    async fn host_problems(&self) -> Result<Vec<Error>> {
+        self.host_problems().await
     }
 }
 
@@ -126,6 +148,7 @@ fn router_config(config: &HostConfig, port: u16) -> RouterConfig {
         .port(port)
         .networks(config.networks.clone())
         .resolvers(host::host_resolvers())
+        .accepts_conflicts(paths.node_file().exists())
         .unprivileged_api_access(config.unprivileged_api_access)
 }
 
@@ -170,7 +193,7 @@ pub(crate) async fn undo_host_changes(config: &HostConfig) -> Result<()> {
     if !paths.undo_log().exists() {
         return Ok(());
     }
-    UndoLog::open(paths.undo_log(), Namespace::current()?.netlink()?)?
-        .undo_all()
-        .await
+    let host = Namespace::current()?.netlink()?;
+    let undo_log = UndoLog::open(paths.undo_log(), host.clone())?;
+    arpanet_router::undo_host_changes(&undo_log, &host).await
 }

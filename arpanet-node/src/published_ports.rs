@@ -12,8 +12,8 @@ use arpanet_core::{NodeAddr, Result};
 use arpanet_netlink::Namespace;
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{
-    Accept, ConnectionMark, Destination, DestinationPort, Discard, Dnat, InputLink, Masquerade,
-    NoTrack, SetConnectionMark, SetPacketMark, Snat, Source, WasRedirected,
+    Accept, ConnectionMark, Destination, DestinationPort, Dnat, InputLink, Masquerade, NoTrack,
+    SetConnectionMark, SetPacketMark, Snat, Source, WasRedirected,
 };
 use arpanet_netlink::nftables::{Hook, OwnedTable, Table};
 use arpanet_router::{HOST_LINK, PUBLISHED_PORT_MARK};
@@ -27,8 +27,6 @@ const DSTNAT: i32 = -100;
 const SRCNAT: i32 = 100;
 const SYSTEM_ADDRESSES: RangeInclusive<Ipv4Addr> =
     Ipv4Addr::new(10, 241, 0, 0)..=Ipv4Addr::new(10, 255, 255, 255);
-/// The links on which packets from system addresses can arrive.
-const OVERLAY_LINKS: [&str; 3] = ["lo", HOST_LINK, WEAVE_BRIDGE];
 
 /// Installs the tables of the host and the router. The kernel removes them when the result is dropped or the process ends.
 pub(crate) fn install(node: NodeAddr, router: &Namespace) -> Result<[OwnedTable; 2]> {
@@ -53,9 +51,6 @@ fn host_table(node: NodeAddr) -> Table {
     ];
     // A container with an overlay address would otherwise reply through the router, which rejects that.
     let hide_source = vec![ConnectionMark(mark), Masquerade];
-    // docker-proxy replies to any UDP source. With a forged one, a container could use it as a relay into the overlay.
-    let mut forged_sources = Vec::from(OVERLAY_LINKS.map(|link| vec![InputLink(link), Accept]));
-    forged_sources.push(vec![Source(SYSTEM_ADDRESSES), Discard]);
     // With br_netfilter, Docker would redirect packets on weave's bridge before they reach the router.
     let bridged = vec![
         InputLink(WEAVE_BRIDGE),
@@ -65,7 +60,6 @@ fn host_table(node: NodeAddr) -> Table {
     ];
     Table::new(TABLE_NAME)
         .chain(Hook::FilterPrerouting, RAW, vec![bridged])
-        .chain(Hook::FilterInput, RAW, forged_sources)
         .chain(Hook::FilterPrerouting, DSTNAT + 10, from_overlay)
         .chain(Hook::NatOutput, DSTNAT - 10, vec![from_host])
         .chain(Hook::NatPostrouting, SRCNAT - 10, vec![hide_source])

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arpanet_netlink::ChangeMonitor;
+use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
@@ -70,17 +72,21 @@ async fn delete_stale_routes<S: RunningTransport>(transport: Weak<S>) {
     }
 }
 
-/// Restores the node's links, addresses, routes and rules on the host when another program removes them.
+/// Adapts the node's parts of the host's network to changes of other programs, and restores those that they remove.
 async fn repair_host<S: RunningTransport>(transport: Weak<S>) {
-    let subscribe = |transport: Arc<S>| transport.router().host_net.namespace().monitor();
-    let mut changes = match transport.upgrade().map(subscribe) {
-        Some(Ok(changes)) => changes,
-        Some(Err(error)) => {
+    let host = |transport: Arc<S>| transport.router().host_net.namespace().clone();
+    let Some(host) = transport.upgrade().map(host) else {
+        return;
+    };
+    let mut changes = match host.monitor() {
+        Ok(changes) => changes,
+        Err(error) => {
             tracing::warn!(%error, "changes to the host's network can't be monitored; removed routes and rules are not restored");
             return;
         }
-        None => return,
     };
+    // The router reports a kernel without nftables.
+    let mut firewall = host.monitor_nftables().ok();
     loop {
         let start = Instant::now();
         let result = match transport.upgrade() {
@@ -90,7 +96,10 @@ async fn repair_host<S: RunningTransport>(transport: Weak<S>) {
         // A host can have a million routes. This limits the check to half of a processor core.
         sleep(MIN_REPAIR_INTERVAL.max(start.elapsed())).await;
         let next_change = match result {
-            Ok(()) => changes.changed().await,
+            Ok(()) => tokio::select! {
+                change = changes.changed() => change,
+                Some(change) = OptionFuture::from(firewall.as_mut().map(ChangeMonitor::changed)) => change,
+            },
             Err(error) => Err(error),
         };
         if let Err(error) = next_change {

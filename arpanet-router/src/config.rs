@@ -27,15 +27,18 @@ pub struct RouterConfig {
     /// Another UDP port whose packets never take the overlay, for a tunnel that cannot share `port`.
     #[serde(default)]
     pub tunnel_port: Option<u16>,
-    /// Application networks that must not overlap with the host's own links. Preflight checks them.
+    /// Application networks that must not overlap with the host's own addresses and routes. Preflight checks them.
     #[serde(default)]
     pub networks: Vec<AppNet>,
-    /// DNS servers of the host. Preflight checks that the overlay does not hide them.
+    /// DNS servers of the host. Preflight checks them, and the overlay never claims their addresses.
     #[serde(default)]
     pub resolvers: Vec<IpAddr>,
     /// Whether all users of the host can reach the cluster's Docker and Consul APIs. By default, only root can.
     #[serde(default)]
     pub unprivileged_api_access: bool,
+    /// Whether preflight accepts address conflicts, as it should for a node that resumes. The host's own routes win then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_conflicts: bool,
 }
 
 fn pin() -> PathBuf {
@@ -58,6 +61,7 @@ impl RouterConfig {
             networks: Vec::new(),
             resolvers: Vec::new(),
             unprivileged_api_access: false,
+            accepts_conflicts: false,
         }
     }
 
@@ -93,6 +97,13 @@ impl RouterConfig {
     #[must_use]
     pub const fn unprivileged_api_access(mut self, allowed: bool) -> Self {
         self.unprivileged_api_access = allowed;
+        self
+    }
+
+    /// Sets whether preflight accepts address conflicts.
+    #[must_use]
+    pub const fn accepts_conflicts(mut self, accepts: bool) -> Self {
+        self.accepts_conflicts = accepts;
         self
     }
 }

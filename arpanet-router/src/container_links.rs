@@ -6,20 +6,18 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use arpanet_core::addr::{OVERLAY, ROUTER_ADDRESS, system_range};
 use arpanet_core::overlay::{AttachAddr, Attachment, NetNamespace};
 use arpanet_core::{AppAddr, ContainerName, EndpointId, Error, ErrorKind, NodeAddr, Result};
-use arpanet_netlink::{Link, MacAddr, Namespace, Netlink, Route, VethEnd};
+use arpanet_netlink::{Link, MacAddr, Namespace, Netlink, VethEnd};
 use ipnet::Ipv4Net;
 
+use crate::container_routes::set_container_routes;
 use crate::link_alias::LinkAlias;
 use crate::router::{LINK_UP_TIMEOUT, Router};
 use crate::routing_policy;
 use crate::routing_state::RoutingState;
 
 const LINK_PREFIX: &str = "ap";
-/// Lowest metric of routes in a container. Routes of the image have lower metrics and win.
-const MIN_ROUTE_METRIC: u32 = 1000;
 
 /// Returns the name of an address's link. Both ends have the same name.
 pub(crate) fn link_name(ip: Ipv4Addr) -> String {
@@ -77,6 +75,18 @@ pub(crate) async fn delete_incomplete_links(router_net: &Netlink) -> Result<()> 
     Ok(())
 }
 
+/// Returns the container's network and its end of a link. Returns `None` if the container has ended, or is not attached yet.
+pub(crate) async fn find_container_end(router_end: &Link) -> Result<Option<(Netlink, Link)>> {
+    let path = LinkAlias::of_link(router_end).and_then(|alias| alias.namespace);
+    let Some(namespace) = path.and_then(|path| Namespace::open(path).ok()) else {
+        return Ok(None);
+    };
+    let container_net = namespace.netlink()?;
+    let mut links = container_net.links().await?.into_iter();
+    let container_end = links.find(|container_end| is_veth_pair(router_end, container_end));
+    Ok(container_end.map(|container_end| (container_net, container_end)))
+}
+
 /// Sets the MTU of all container links, in bytes, including those of a previous process. Skips links whose container end
 /// cannot be found; the router then reports packets that are too large with ICMP.
 pub(crate) async fn set_container_mtu(router_net: &Netlink, mtu: u16) -> Result<()> {
@@ -85,23 +95,14 @@ pub(crate) async fn set_container_mtu(router_net: &Netlink, mtu: u16) -> Result<
         if !is_container_link(&link.name) || link.mtu == mtu {
             continue;
         }
-        let path = LinkAlias::of_link(&link).and_then(|alias| alias.namespace);
-        let Some(container_net) = path.and_then(|path| Namespace::open(path).ok()) else {
-            continue;
-        };
-        let container_net = container_net.netlink()?;
-        let links = container_net.links().await?;
-        let Some(container_end) = links
-            .iter()
-            .find(|container_end| is_veth_pair(&link, container_end))
-        else {
+        let Some((container_net, container_end)) = find_container_end(&link).await? else {
             continue;
         };
         // When the MTU shrinks, the sending end has to shrink first.
         let order = if mtu < link.mtu {
-            [(&container_net, container_end), (router_net, &link)]
+            [(&container_net, &container_end), (router_net, &link)]
         } else {
-            [(router_net, &link), (&container_net, container_end)]
+            [(router_net, &link), (&container_net, &container_end)]
         };
         for (end, link) in order {
             match end.set_mtu(&link.name, mtu).await {
@@ -163,7 +164,7 @@ impl Router {
                 )));
             }
         }
-        self.configure_link(attachment, address, (&container_net, &links), state.mtu)
+        self.configure_link(attachment, address, (&container_net, &links), &state)
             .await?;
         state.links.attached.insert(*addr, container.clone());
         if let AttachAddr::Application(own) = addr {
@@ -198,9 +199,9 @@ impl Router {
         attachment: &Attachment,
         address: Ipv4Net,
         (container_net, container_links): (&Netlink, &[Link]),
-        mtu: u16,
+        state: &RoutingState,
     ) -> Result<()> {
-        let ip = address.addr();
+        let (ip, mtu) = (address.addr(), state.mtu);
         let name = link_name(ip);
         let mut alias = LinkAlias::for_attachment(attachment);
         let router_end = self.router_net.link(&name).await?;
@@ -272,26 +273,14 @@ impl Router {
         self.router_net
             .wait_for_carrier(&name, LINK_UP_TIMEOUT)
             .await?;
-        let index = container_net.require_link(&container_end).await?.index;
-        let metric = MIN_ROUTE_METRIC.saturating_add(index);
-        let route_to = |to: Ipv4Net| {
-            Route::new(to)
-                .link(&container_end)
-                .source(ip)
-                .metric(metric)
-        };
-        let mut container_routes = vec![route_to(Ipv4Net::from(ROUTER_ADDRESS))];
-        // A runtime can add further links to the container. It fails if one of their routes exists already.
-        let overlay = match alias.endpoint {
-            Some(_) => system_range().to_vec(),
-            None => vec![OVERLAY],
-        };
-        container_routes.extend(
-            overlay
-                .into_iter()
-                .map(|to| route_to(to).via(ROUTER_ADDRESS).onlink()),
-        );
-        container_net.set_routes(&container_routes).await?;
+        let container_end = container_net.require_link(&container_end).await?;
+        set_container_routes(
+            (container_net, &container_end),
+            attachment.addr,
+            ip,
+            &state.claims,
+        )
+        .await?;
         let mut routes = vec![routing_policy::route_to_container(&name, ip)];
         if matches!(attachment.addr, AttachAddr::Application(addr) if addr.net().is_none()) {
             routes.push(routing_policy::in_flat_table(routes[0].clone()));

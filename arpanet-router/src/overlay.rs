@@ -1,5 +1,6 @@
 //! The [`Overlay`] implementation that all packet transports share.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use arpanet_core::overlay::{
     OverlayCapabilities, PeerSpec, PeerStatus,
 };
 use arpanet_core::{
-    AppAddr, ContainerName, EndpointId, Error, ErrorKind, NodeAddr, Result, SystemSubnet,
+    AppAddr, AppNet, ContainerName, EndpointId, Error, ErrorKind, NodeAddr, Result, SystemSubnet,
 };
 use arpanet_netlink::{Namespace, UndoLog};
 use async_trait::async_trait;
@@ -18,7 +19,7 @@ use tokio::sync::Mutex;
 
 use crate::background_tasks::BackgroundTasks;
 use crate::transport::{LaunchContext, PacketTransport, RunningTransport};
-use crate::{HOST_LINK, RouterProber};
+use crate::{HOST_LINK, RouterProber, undo_host_changes};
 
 /// An overlay network that combines a [`PacketTransport`] with a [`Router`](crate::Router) on each host.
 ///
@@ -45,6 +46,7 @@ impl<S: RunningTransport> RunningOverlay<S> {
     async fn stop_transport(&mut self) -> Result<()> {
         self.is_stopping = true;
         self.tasks.stop().await;
+        self.transport.router().finish_guard_update().await;
         self.transport.stop().await
     }
 }
@@ -91,6 +93,42 @@ impl<P: PacketTransport> RoutedOverlay<P> {
             .running_transport("open the router's namespace")
             .await?;
         Ok(transport.router().namespace().clone())
+    }
+
+    /// Replaces the networks of the cluster and the DNS servers of the host.
+    ///
+    /// Without this call, the overlay knows the networks that have containers, and the DNS servers of its configuration.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] before the launch, and netlink errors.
+    pub async fn set_networks_and_resolvers(
+        &self,
+        networks: Vec<AppNet>,
+        resolvers: Vec<IpAddr>,
+    ) -> Result<()> {
+        self.run_operation("claim networks", async |transport| {
+            transport
+                .router()
+                .set_networks_and_resolvers(networks, resolvers)
+                .await
+        })
+        .await
+    }
+
+    /// Returns the problems of the host's network, each with a hint. Their kinds are:
+    ///
+    /// - [`ErrorKind::Conflict`]: an address, route or DNS server of the host overlaps addresses that the cluster uses. The
+    ///   host's own routes win.
+    /// - [`ErrorKind::Unavailable`]: a routing rule of another program precedes those of the overlay.
+    /// - [`ErrorKind::Unsupported`]: packets for the overlay cannot be dropped on other links.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] before the launch, and netlink errors.
+    pub async fn host_problems(&self) -> Result<Vec<Error>> {
+        self.run_operation("check the host", async |transport| {
+            transport.router().host_problems().await
+        })
+        .await
     }
 
     /// Returns the prober for health checks of attached containers.
@@ -144,18 +182,23 @@ impl<P: PacketTransport> RoutedOverlay<P> {
         let mtu = self.transport.mtu(&host, membership).await?;
         let undo_log = self.open_undo_log().await?;
         let savepoint = undo_log.savepoint().await;
+        let is_first_launch = undo_log.active_changes().await.is_empty();
         let context = LaunchContext {
             membership: membership.clone(),
-            host,
+            host: host.clone(),
             undo_log: Arc::clone(&undo_log),
             mtu,
             router_config: self.transport.router_config().clone(),
         };
         let result = self.transport.launch(context).await;
-        if result.is_err()
-            && let Err(undo_error) = undo_log.roll_back(savepoint).await
-        {
-            tracing::error!(error = %undo_error, "changes to the host could not be undone");
+        if result.is_err() {
+            let undone = match is_first_launch {
+                true => undo_host_changes(&undo_log, &host).await,
+                false => undo_log.roll_back(savepoint).await,
+            };
+            if let Err(error) = undone {
+                tracing::error!(%error, "changes to the host could not be undone");
+            }
         }
         result
     }
@@ -196,8 +239,9 @@ impl<P: PacketTransport> RoutedOverlay<P> {
             Some(transport) => transport.remove_external_state().await,
             None => Ok(()),
         };
-        let undone = self.open_undo_log().await?.undo_all().await;
-        let removed = self.transport.remove(&self.host.netlink()?).await;
+        let (undo_log, host) = (self.open_undo_log().await?, self.host.netlink()?);
+        let undone = undo_host_changes(&undo_log, &host).await;
+        let removed = self.transport.remove(&host).await;
         stopped.and(undone).and(removed).and(external)
     }
 }
@@ -217,18 +261,20 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
         self.transport.capabilities()
     }
 
-    async fn preflight(&self, _: NodeAddr) -> Result<()> {
+    async fn preflight(&self, node: NodeAddr) -> Result<()> {
         let add_context = with_operation::<P>("preflight");
         let is_running = self.running.lock().await.is_some();
         let config = self.transport.router_config();
         let mut own_links = self.transport.host_links();
         own_links.push(HOST_LINK);
         let host = self.host.netlink().map_err(&add_context)?;
+        let mut resolvers = config.resolvers.clone();
+        resolvers.retain(|ip| *ip != node.discovery());
         let conflicts = host
-            .preflight(&config.networks, &config.resolvers, &own_links)
+            .preflight(&config.networks, &resolvers, &own_links)
             .await
             .map_err(&add_context)?;
-        if let Some(conflict) = conflicts.into_iter().next() {
+        if let Some(conflict) = conflicts.into_iter().find(|_| !config.accepts_conflicts) {
             return Err(add_context(Error::from(conflict)));
         }
         let result = self.transport.preflight(&self.host, is_running).await;
@@ -242,8 +288,11 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     }
 
     async fn connect(&self, peer: PeerSpec) -> Result<()> {
-        self.run_operation("connect", async |transport| transport.connect(peer).await)
-            .await
+        self.run_operation("connect", async |transport| {
+            transport.router().describe_peer(&peer).await;
+            transport.connect(peer).await
+        })
+        .await
     }
 
     async fn reconnect(&self, node: NodeAddr) -> Result<()> {

@@ -1,22 +1,22 @@
 //! The router's network namespace and its connection to the host.
 //!
 //! [`Router`] compares the desired [`RoutingState`] with the kernel's state and applies the differences. The rules and
-//! routes are defined in [`routing_policy`], and links of containers in [`container_links`].
+//! routes are defined in [`routing_policy`], links of containers in [`container_links`], and the host's side in [`host_routing`].
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::{AppAddr, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
-use arpanet_netlink::{Namespace, Netlink, RecordedChange, Route, UndoLog};
+use arpanet_netlink::{HostSnapshot, Namespace, Netlink, RecordedChange, Route, UndoLog};
 use tokio::sync::Mutex;
 
 use crate::config::RouterConfig;
 use crate::routing_state::RoutingState;
 use crate::uplink::{Uplink, UplinkKind, uplink_mac_address};
-use crate::{container_links, routing_policy};
+use crate::{claims, container_links, host_policy, host_routing, routing_policy};
 
 /// Name of the host's link to the router. It has the address 10.255.A.B.
 pub const HOST_LINK: &str = "arpanet0";
@@ -29,12 +29,14 @@ pub(crate) const LINK_UP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Router {
     pub(crate) node: NodeAddr,
-    config: RouterConfig,
+    pub(crate) config: RouterConfig,
     uplink: Uplink,
     pub(crate) host_net: Netlink,
     pub(crate) router_net: Netlink,
-    undo_log: Arc<UndoLog>,
+    pub(crate) undo_log: Arc<UndoLog>,
     pub(crate) state: Mutex<RoutingState>,
+    /// Orders the changes of the nftables table, which continue after a cancellation.
+    pub(crate) guard_updates: SerialExecutor,
 }
 
 impl Router {
@@ -52,10 +54,16 @@ impl Router {
     ) -> Result<Self> {
         let router_net = setup_interfaces(config, &host, &undo_log, node, mtu).await?;
         container_links::delete_incomplete_links(&router_net).await?;
-        let state = RoutingState {
-            mtu,
-            ..Self::read_kernel_state(&uplink, &router_net, &host).await?
-        };
+        let snapshot = host.snapshot().await?;
+        let mut state = Self::read_kernel_state(&uplink, &router_net).await?;
+        state.mtu = mtu;
+        state.claim_inputs.resolvers.clone_from(&config.resolvers);
+        let claim_routes = snapshot
+            .routes
+            .iter()
+            .filter(|route| host_policy::is_claim_route(route));
+        state.claim_inputs.adopted =
+            claims::adopted_prefixes(claim_routes.map(|route| route.destination));
         container_links::set_container_mtu(&router_net, mtu).await?;
         let router = Self {
             node,
@@ -65,8 +73,11 @@ impl Router {
             router_net,
             undo_log,
             state: Mutex::new(state),
+            guard_updates: SerialExecutor::default(),
         };
-        router.sync_kernel(&mut *router.state.lock().await).await?;
+        router
+            .sync_host(&mut *router.state.lock().await, &snapshot)
+            .await?;
         Ok(router)
     }
 
@@ -79,14 +90,16 @@ impl Router {
         self.reconcile_locked(&mut state, mtu).await
     }
 
-    /// Restores the parts of the host's network that other programs removed. Returns whether any were missing.
+    /// Adapts to the host's routes and rules, and restores the parts that other programs removed. Returns whether any were missing.
     ///
     /// # Errors
     /// See [`launch`](Self::launch).
     pub async fn repair(&self) -> Result<bool> {
         let mut state = self.state.lock().await;
-        let missing = self.missing_changes(&state).await?;
+        let host = self.host_net.snapshot().await?;
+        let missing = self.missing_changes(&state, &host).await;
         let Some(first) = missing.first() else {
+            self.sync_host(&mut state, &host).await?;
             return Ok(false);
         };
         tracing::warn!(%first, "part of the node's network configuration was removed by another program; restoring it");
@@ -96,13 +109,22 @@ impl Router {
     }
 
     /// Returns the changes to the host that were made by this node and are not in effect any more.
-    async fn missing_changes(&self, state: &RoutingState) -> Result<Vec<RecordedChange>> {
+    async fn missing_changes(
+        &self,
+        state: &RoutingState,
+        host: &HostSnapshot,
+    ) -> Vec<RecordedChange> {
         let mut changes = self.undo_log.active_changes().await;
-        changes.extend(host_route_changes(&self.config, self.node));
-        changes.extend(state.prohibit_changes());
-        let host = self.host_net.snapshot().await?;
+        changes.extend(host_policy::address_changes(self.node));
+        changes.extend(
+            state
+                .installed_claim_routes
+                .iter()
+                .cloned()
+                .map(RecordedChange::AddRoute),
+        );
         changes.retain(|change| host.lacks(change));
-        Ok(changes)
+        changes
     }
 
     async fn reconcile_locked(&self, state: &mut RoutingState, mtu: u16) -> Result<()> {
@@ -112,8 +134,7 @@ impl Router {
             .set_mtu(&self.uplink.link, mtu.into())
             .await?;
         container_links::set_container_mtu(&self.router_net, mtu).await?;
-        let current =
-            Self::read_kernel_state(&self.uplink, &self.router_net, &self.host_net).await?;
+        let current = Self::read_kernel_state(&self.uplink, &self.router_net).await?;
         state.installed_rules = current.installed_rules;
         state.installed_flat_routes = current.installed_flat_routes;
         let routes: Vec<Route> = state
@@ -129,16 +150,12 @@ impl Router {
         self.set_neighbours(state.peer_allowed_ips.keys().copied())
             .await?;
         self.router_net.set_routes(&routes).await?;
-        self.undo_log.apply_all(state.prohibit_changes()).await?;
-        self.sync_kernel(state).await
+        self.sync_host(state, &self.host_net.snapshot().await?)
+            .await
     }
 
     /// Reads the state that a previous process left in the kernel.
-    async fn read_kernel_state(
-        uplink: &Uplink,
-        router_net: &Netlink,
-        host: &Netlink,
-    ) -> Result<RoutingState> {
+    async fn read_kernel_state(uplink: &Uplink, router_net: &Netlink) -> Result<RoutingState> {
         let routes = router_net.routes().await?;
         let flat_routes = routes
             .iter()
@@ -157,17 +174,12 @@ impl Router {
             .filter(|rule| rule.priority == routing_policy::PRIORITY_FLAT)
             .filter_map(|rule| Some(rule.from?.addr()))
             .collect();
-        let host_rules = host.rules().await?;
         Ok(RoutingState {
             links: container_links::read_attached_links(&router_net.links().await?),
             flat_addresses,
             stale_routes,
             installed_rules: rules,
             installed_flat_routes: flat_routes,
-            prohibited_nets: host_rules
-                .iter()
-                .filter_map(routing_policy::prohibited_net)
-                .collect(),
             ..RoutingState::default()
         })
     }
@@ -269,6 +281,7 @@ impl Router {
     pub async fn remove_peer(&self, peer: NodeAddr) -> Result<()> {
         let mut state = self.state.lock().await;
         state.path_mtus.remove(&peer);
+        state.claim_inputs.peers.remove(&peer);
         let Some(allowed_ips) = state.peer_allowed_ips.remove(&peer) else {
             return Ok(());
         };
@@ -316,7 +329,8 @@ impl Router {
         let mut state = self.state.lock().await;
         let stale_routes = std::mem::take(&mut state.stale_routes);
         let removed: Vec<Route> = stale_routes.into_values().collect();
-        self.router_net.delete_routes(&removed).await
+        self.router_net.delete_routes(&removed).await?;
+        self.sync_kernel(&mut state).await
     }
 
     /// Enables or disables the node's address in a system subnet.
@@ -364,11 +378,13 @@ impl Router {
     pub(crate) async fn sync_kernel(&self, state: &mut RoutingState) -> Result<()> {
         if state.is_syncing {
             // A cancelled or failed call has applied some of the changes.
-            let current =
-                Self::read_kernel_state(&self.uplink, &self.router_net, &self.host_net).await?;
+            let current = Self::read_kernel_state(&self.uplink, &self.router_net).await?;
             state.installed_rules = current.installed_rules;
             state.installed_flat_routes = current.installed_flat_routes;
-            state.prohibited_nets = current.prohibited_nets;
+            state.installed_claim_routes = self.host_net.routes().await?;
+            state
+                .installed_claim_routes
+                .retain(host_policy::is_claim_route);
         }
         state.is_syncing = true;
         let routes = state.flat_routes(&self.uplink, self.node);
@@ -399,32 +415,13 @@ impl Router {
         state.installed_rules = rules;
         self.router_net.delete_routes(&old_routes).await?;
         state.installed_flat_routes = routes;
-        let nets_in_use = state.nets_in_use();
-        let new: Vec<RecordedChange> = nets_in_use
-            .difference(&state.prohibited_nets)
-            .map(|net| routing_policy::prohibit_forwarding(*net))
-            .collect();
-        self.undo_log.apply_all(new).await?;
-        for net in state.prohibited_nets.difference(&nets_in_use) {
-            self.undo_log
-                .undo(&routing_policy::prohibit_forwarding(*net))
-                .await?;
-        }
-        state.prohibited_nets = nets_in_use;
+        self.sync_claims(state).await?;
         state.is_syncing = false;
         Ok(())
     }
 }
 
-fn host_route_changes(config: &RouterConfig, node: NodeAddr) -> Vec<RecordedChange> {
-    let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    let mut changes =
-        routing_policy::host_route_changes(config, node, routing_policy::max_user_id(&uid_map));
-    changes.push(routing_policy::allow_prohibit_changes());
-    changes
-}
-
-/// Creates the permanent parts: the namespace, its link to the host, and the rules of both.
+/// Creates the permanent parts: the namespace, its rules, and its link to the host with the host's address.
 async fn setup_interfaces(
     config: &RouterConfig,
     host: &Netlink,
@@ -435,12 +432,13 @@ async fn setup_interfaces(
     let pin = RecordedChange::PinNamespace {
         path: config.pin.clone(),
     };
-    let links = routing_policy::host_link_changes(config, node, mtu);
-    let routes = host_route_changes(config, node);
-    // Undoes changes of a previous launch with another node address or MTU.
+    let link = host_policy::link_change(config, node, mtu);
+    let routes = host_policy::address_changes(node);
+    // Undoes changes of a previous launch with another node address or MTU. Its rules stay until the new ones exist.
     for active_change in undo_log.active_changes().await.into_iter().rev() {
         let is_current = active_change == pin
-            || links.contains(&active_change)
+            || active_change == link
+            || host_routing::is_rule(&active_change)
             || routes.contains(&active_change);
         if !is_current {
             undo_log.undo(&active_change).await?;
@@ -458,7 +456,7 @@ async fn setup_interfaces(
     for address in routing_policy::router_addresses(node) {
         router_net.add_address("lo", address).await?;
     }
-    undo_log.apply_all(links).await?;
+    undo_log.apply(link).await?;
     // A reverse path filter finds the return route of a published port only by its mark.
     host.namespace()
         .set_sysctl(&format!("net.ipv4.conf.{HOST_LINK}.src_valid_mark"), "1")?;

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use arpanet_core::overlay::AttachAddr;
-use arpanet_core::{AppAddr, AppNet, NodeAddr, SystemSubnet};
-use arpanet_netlink::{RecordedChange, Route, Rule};
+use arpanet_core::{AppAddr, NodeAddr, SystemSubnet};
+use arpanet_netlink::{Route, Rule};
 use ipnet::Ipv4Net;
 
+use crate::claims::{ClaimInputs, Claims};
 use crate::container_links::AttachedLinks;
 use crate::uplink::Uplink;
 use crate::{container_links, routing_policy};
@@ -28,8 +29,14 @@ pub(crate) struct RoutingState {
     pub(crate) stale_routes: BTreeMap<Ipv4Addr, Route>,
     pub(crate) installed_rules: Vec<Rule>,
     pub(crate) installed_flat_routes: Vec<Route>,
-    /// Networks and flat addresses to which the host does not forward packets.
-    pub(crate) prohibited_nets: BTreeSet<Ipv4Net>,
+    pub(crate) claim_inputs: ClaimInputs,
+    /// The claims that the routes of the host and its containers have.
+    pub(crate) claims: Claims,
+    pub(crate) installed_claim_routes: Vec<Route>,
+    /// The prefixes in the host's nftables table. `None` if they are unknown.
+    pub(crate) guarded: Option<Vec<Ipv4Net>>,
+    /// The reason why that table could not be installed.
+    pub(crate) guard_error: Option<String>,
     /// Whether changes to the kernel have begun and not been completed.
     pub(crate) is_syncing: bool,
 }
@@ -100,21 +107,5 @@ impl RoutingState {
             })
             .map(routing_policy::in_flat_table)
             .collect()
-    }
-
-    /// Returns the host's rules for `prohibited_nets`.
-    pub(crate) fn prohibit_changes(&self) -> Vec<RecordedChange> {
-        let nets = self.prohibited_nets.iter().copied();
-        nets.map(routing_policy::prohibit_forwarding).collect()
-    }
-
-    /// Returns the networks and flat addresses that are in use, as far as this node knows.
-    pub(crate) fn nets_in_use(&self) -> BTreeSet<Ipv4Net> {
-        let networks = routing_policy::networks_of(
-            self.local_app_addrs()
-                .chain(self.peer_allowed_ips.values().flatten()),
-        );
-        let flat = self.all_flat_addresses().into_iter().map(Ipv4Net::from);
-        networks.into_iter().map(AppNet::cidr).chain(flat).collect()
     }
 }

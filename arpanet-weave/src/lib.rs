@@ -4,7 +4,6 @@
 mod announcement;
 mod backend;
 mod bridge_port;
-mod bypass_routes;
 mod cleanup;
 mod client;
 mod config;

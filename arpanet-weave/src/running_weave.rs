@@ -9,7 +9,7 @@ use std::time::Duration;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
-use arpanet_netlink::{Netlink, RecordedChange, UndoLog};
+use arpanet_netlink::Netlink;
 use arpanet_router::{LaunchContext, PeerMonitor, PingStatus, Router, RunningTransport, Uplink};
 use async_trait::async_trait;
 use tokio::time::Instant;
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use crate::PeerName;
 use crate::announcement::RouterAnnouncement;
 use crate::bridge_port::{self, UPLINK};
-use crate::bypass_routes::{bypass_routes, may_need_bypass};
 use crate::config::WeaveConfig;
 use crate::diagnosis::{ConnectionHistory, diagnose, diff_targets};
 use crate::error::backend_error;
@@ -42,8 +41,6 @@ pub struct RunningWeave {
     peers: PeerMonitor<WeavePeer>,
     /// Whether a request to update weave's targets has failed.
     needs_sync: AtomicBool,
-    undo_log: Arc<UndoLog>,
-    bypass_routes: tokio::sync::Mutex<Vec<RecordedChange>>,
 }
 
 #[derive(Debug, Clone)]
@@ -70,10 +67,8 @@ impl RunningWeave {
             peers: PeerMonitor::new(context.host.namespace())?,
             membership: context.membership,
             host: context.host,
-            undo_log: context.undo_log,
             mtu: AtomicU16::new(context.mtu),
             needs_sync: AtomicBool::new(false),
-            bypass_routes: tokio::sync::Mutex::default(),
         };
         running.attach_namespace().await?;
         Ok(running)
@@ -81,30 +76,12 @@ impl RunningWeave {
 
     /// Adds and removes targets of weave. If this fails, it is repeated later.
     async fn update_targets(&self, new: Option<SocketAddr>, old: Option<SocketAddr>) -> Result<()> {
-        self.sync_bypass_routes().await?;
         let client = self.launcher.client();
         let old = old.filter(|endpoint| !self.desired_targets().contains(endpoint));
         let removed = client.forget(old.as_slice()).await;
         let result = removed.and(client.connect(new.as_slice()).await);
         self.needs_sync.fetch_or(result.is_err(), Ordering::Relaxed);
         result
-    }
-
-    /// Adds routes for the peers that need a bypass, and deletes unused ones.
-    async fn sync_bypass_routes(&self) -> Result<()> {
-        let mut current = self.bypass_routes.lock().await;
-        let endpoints = self.desired_targets();
-        // Reading the host's routes can be slow, and most clusters do not need a bypass.
-        if current.is_empty() && !endpoints.iter().any(may_need_bypass) {
-            return Ok(());
-        }
-        let desired = bypass_routes(&self.host.routes().await?, &endpoints);
-        self.undo_log.apply_all(desired.iter().cloned()).await?;
-        for old in current.iter().filter(|old| !desired.contains(old)) {
-            self.undo_log.undo(old).await?;
-        }
-        *current = desired;
-        Ok(())
     }
 
     /// Connects the router namespace to weave's bridge, or repairs the connection.
@@ -223,16 +200,7 @@ impl RunningTransport for RunningWeave {
         self.mtu.store(mtu, Ordering::Relaxed);
         self.attach_namespace().await?;
         self.router.reconcile(mtu).await?;
-        self.sync_bypass_routes().await?;
         self.sync_targets().await
-    }
-
-    async fn repair(&self) -> Result<()> {
-        if self.router.repair().await? {
-            // The router namespace deletes the bypass routes when it repairs its own routes.
-            self.sync_bypass_routes().await?;
-        }
-        Ok(())
     }
 
     async fn connect(&self, spec: PeerSpec) -> Result<()> {

@@ -72,6 +72,7 @@ mod engine_restart;
 mod fake;
 mod footprint;
 mod health_checks;
+mod host_routes;
 mod ipv6;
 mod isolation;
 mod kernel_wireguard;

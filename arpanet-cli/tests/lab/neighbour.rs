@@ -106,8 +106,8 @@ fn restores_removed_rules_and_links() {
     lab.kill_agent("node1");
     let findings = lab.try_arpanet2("node1", "doctor").out;
     assert_contains(&findings, &["ok   network: "]);
-    lab.run("node1", "ip rule del pref 1010");
-    let finding = "FAIL network: this host lacks the rule \"1010: ";
+    lab.run("node1", "ip rule del pref 1006");
+    let finding = "FAIL network: this host lacks the rule \"1006: ";
     lab.expect_findings("node1", 1, &[finding]);
     lab.arpanet2("node1", "start");
     wait_for_eq(complete, rules);

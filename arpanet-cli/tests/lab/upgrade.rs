@@ -3,7 +3,9 @@
 use arpanet_testkit::prerequisites;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, check_error, wait_for_success};
+use crate::test_lab::{
+    BINARY, SEED, TestLab, assert_contains, check_error, wait_for_success, wait_for_text,
+};
 
 /// Each host has its own copy.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
@@ -45,16 +47,21 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
                 ip.parse().unwrap(),
             )
         });
-    // The previous release has no command `upgrade`.
-    let upgrade = format!(
-        "install -s {BINARY} {PROGRAM} && kill $(cat /run/arpanet2/agent.lock) && flock /run/arpanet2/agent.lock true && {PROGRAM} start"
-    );
-    for (step, script) in [
-        ("new", upgrade),
-        ("old", format!("{PROGRAM} upgrade {previous}")),
-    ] {
+    let [first, second] = ["node1", "node2"].map(|host| lab.namespace(host));
+    let mut between_hosts = EchoStream::connect(&first, &second, [10, 255, 0, 2].into());
+    lab.docker_run_idle("node1", "label", "--label arpanet.net=10.2.0.0/16");
+    lab.docker_run_idle("node3", "plugin", "--label arpanet.plugin=241");
+    lab.wait_for_container_address("node1", "label", "10.2.");
+    let old_rules = lab.run("node1", "ip rule");
+    for host in hosts {
+        lab.run(host, &format!("install -s {BINARY} /var/lib/new"));
+    }
+    for (step, program) in [("new", "/var/lib/new"), ("old", &previous)] {
         for host in hosts {
-            check_stalls(streams.each_mut(), || drop(lab.shell(host, &script)));
+            let [a, b, c] = streams.each_mut();
+            check_stalls([a, b, c, &mut between_hosts], || {
+                lab.run(host, &format!("{PROGRAM} upgrade {program}"));
+            });
             let agent = lab.shell(host, &format!("cmp -s /proc/$(cat /run/arpanet2/agent.lock)/exe {previous} && echo old || echo new"));
             assert_eq!(agent, step);
             // Both releases exchange keys, addresses and names.
@@ -65,6 +72,31 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
                     lab.try_docker(other, &format!("exec app ping -c1 -W1 {step}-{host}"))
                 });
             }
+            lab.wait_for_ping("node1", "10.241.0.3");
+        }
+        if step == "new" {
+            assert_old_routes_are_gone(&lab, &old_rules);
+        }
+    }
+}
+
+/// The previous release has routed all of 10.0.0.0/8 to the overlay.
+fn assert_old_routes_are_gone(lab: &TestLab, old_rules: &str) {
+    let rules = lab.run("node1", "ip rule");
+    let remaining = old_rules
+        .lines()
+        .filter(|rule| rules.lines().any(|other| other == *rule));
+    let priorities: Vec<&str> = remaining
+        .map(|rule| rule.split(':').next().unwrap())
+        .collect();
+    assert_eq!(priorities, ["0", "32766", "32767"], "{rules}");
+    for ip in ["10.0.2.9", "10.244.0.9"] {
+        wait_for_text("dev eth0", || {
+            lab.run("node1", &format!("ip route get {ip}"))
+        });
+        for container in ["app", "label"] {
+            let route = || lab.docker("node1", &format!("exec {container} ip route get {ip}"));
+            wait_for_text("via 172.", route);
         }
     }
 }

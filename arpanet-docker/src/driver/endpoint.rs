@@ -1,8 +1,9 @@
 //! Handles requests for endpoints.
 
-use arpanet_core::addr::{ROUTER_ADDRESS, system_range};
+use arpanet_core::addr::{ROUTER_ADDRESS, node_range};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, EndpointId, Error, ErrorKind, Result};
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 
 use super::protocol::{
@@ -115,7 +116,7 @@ impl NetworkDriver {
         if !has_routes {
             let router = format!("{ROUTER_ADDRESS}/32");
             routes.push(json!({"Destination": router, "RouteType": ROUTE_ON_LINK, "NextHop": ""}));
-            for range in system_range() {
+            for range in Ipv4Net::aggregate(&node_range().to_vec()) {
                 routes.push(json!({
                     "Destination": range,
                     "RouteType": ROUTE_VIA_NEXT_HOP,

@@ -52,7 +52,7 @@ pub use self::backend::NetworkBackend;
 pub use self::engine_repair::EngineRepair;
 pub use self::gateway_bridge::{GATEWAY_BRIDGE, GATEWAY_BRIDGE_OPTIONS, remove_gateway_bridge};
 use self::hosts_file::HostsFiles;
-pub use self::network_sync::{NetworkSync, remove_networks};
+pub use self::network_sync::{NetworkSync, published_networks, remove_networks};
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{
     PROXY_VERSION, PluginProxyConfig, proxy_version, run_proxy, stop_proxy,

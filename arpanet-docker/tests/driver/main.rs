@@ -26,7 +26,7 @@ async fn containers_have_an_address_of_their_network_at_the_start() {
     );
     for expected in [
         "10.1.0.5/16",
-        "10.248.0.0/13 via 169.254.1.1",
+        "10.254.0.0/15 via 169.254.1.1",
         "default via 172.",
         "1 packets received",
     ] {

@@ -5,14 +5,21 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
-use rtnetlink::packet_core::{NLA_F_NESTED, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
+use ipnet::Ipv4Net;
+use rtnetlink::packet_core::{NLA_F_NESTED, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 
-use super::{Hook, Statement, Table};
+use super::{Statement, Table};
 use crate::TransportProtocol;
 
 /// Size of `struct nlmsghdr` and `struct nfgenmsg`.
 const HEADER_BYTES: usize = 20;
 const NFT_TABLE_F_OWNER: i32 = 2;
+const NFT_META_OIFKIND: i32 = 27;
+const SET_NAME: &str = "addresses";
+/// The number by which nft(8) recognizes the keys of a set as IPv4 addresses.
+const TYPE_IPADDR: i32 = 7;
+/// Keeps a list of set elements below the 64 KiB of an attribute.
+const PREFIXES_PER_MESSAGE: usize = 1000;
 const IPS_DST_NAT: u32 = 1 << 5;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 /// The register through which an expression passes a value to the next one.
@@ -63,19 +70,16 @@ impl Expressions {
         match statement {
             Statement::Source(range) => self.address_in(12, range),
             Statement::Destination(range) => self.address_in(16, range),
-            Statement::DestinationPort(protocol, ports) => {
-                let protocol = match protocol {
-                    TransportProtocol::Tcp => libc::IPPROTO_TCP,
-                    TransportProtocol::Udp => libc::IPPROTO_UDP,
-                };
-                self.load("meta", libc::NFT_META_L4PROTO)
-                    .equals(&[protocol as u8])
-                    .load_payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2)
-                    .between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes())
-            }
-            Statement::InputLink(name) => self
-                .load("meta", libc::NFT_META_IIFNAME)
-                .equals(format!("{name}\0").as_bytes()),
+            Statement::SourceInSet => self.address_in_set(12),
+            Statement::DestinationInSet => self.address_in_set(16),
+            Statement::SourcePort(protocol, port) => self.port_in(*protocol, 0, &(*port..=*port)),
+            Statement::DestinationPort(protocol, ports) => self.port_in(*protocol, 2, ports),
+            Statement::InputLink(name) => self.has_text(libc::NFT_META_IIFNAME, name),
+            Statement::OutputLink(name) => self.has_text(libc::NFT_META_OIFNAME, name),
+            Statement::OutputLinkKind(kind) => self.has_text(NFT_META_OIFKIND, kind),
+            Statement::PacketMark(mark) => self
+                .load("meta", libc::NFT_META_MARK)
+                .equals(&mark.to_ne_bytes()),
             Statement::WasRedirected => self
                 .load("ct", libc::NFT_CT_DIRECTION)
                 .equals(&[IP_CT_DIR_ORIGINAL])
@@ -168,6 +172,38 @@ impl Expressions {
             .between(&range.start().octets(), &range.end().octets())
     }
 
+    /// Looks up the address at this offset of the IP header: `NFTA_LOOKUP_{SET,SREG}`
+    fn address_in_set(self, offset: i32) -> Self {
+        self.load_payload(libc::NFT_PAYLOAD_NETWORK_HEADER, offset, 4)
+            .push(
+                "lookup",
+                &attributes().text(1, SET_NAME).number(2, REGISTER),
+            )
+    }
+
+    /// Compares the port at this offset of the transport header.
+    fn port_in(
+        self,
+        protocol: TransportProtocol,
+        offset: i32,
+        ports: &RangeInclusive<u16>,
+    ) -> Self {
+        let protocol = match protocol {
+            TransportProtocol::Tcp => libc::IPPROTO_TCP,
+            TransportProtocol::Udp => libc::IPPROTO_UDP,
+        };
+        self.load("meta", libc::NFT_META_L4PROTO)
+            .equals(&[protocol as u8])
+            .load_payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset, 2)
+            .between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes())
+    }
+
+    /// Compares the name or kind of a link.
+    fn has_text(self, key: i32, text: &str) -> Self {
+        self.load("meta", key)
+            .equals(format!("{text}\0").as_bytes())
+    }
+
     /// `NFTA_BITWISE_{SREG,DREG,LEN,MASK,XOR}`
     fn has_bits(self, bits: u32) -> Self {
         let bits = bits.to_ne_bytes();
@@ -205,6 +241,31 @@ impl Transaction {
         transaction
     }
 
+    /// Creates the table's set from prefixes that are sorted and do not overlap.
+    fn add_set(&mut self, table: &Table, prefixes: &[Ipv4Net]) {
+        // `NFTA_SET_{NAME,FLAGS,KEY_TYPE,KEY_LEN,ID}`
+        let set = in_table(table)
+            .text(2, SET_NAME)
+            .number(3, libc::NFT_SET_INTERVAL);
+        let set = set.number(4, TYPE_IPADDR).number(5, 4).number(10, 1);
+        self.command(libc::NFT_MSG_NEWSET, NLM_F_CREATE, &set);
+        for chunk in prefixes.chunks(PREFIXES_PER_MESSAGE) {
+            let mut elements = attributes();
+            for prefix in chunk {
+                // `NFTA_LIST_ELEM` with `NFTA_SET_ELEM_{KEY,FLAGS}`. An interval ends before its second element.
+                let key = |ip: u32| attributes().data(1, &ip.to_be_bytes());
+                elements = elements.nested(1, &key(prefix.network().into()));
+                if let Some(end) = u32::from(prefix.broadcast()).checked_add(1) {
+                    let end = key(end).number(3, libc::NFT_SET_ELEM_INTERVAL_END);
+                    elements = elements.nested(1, &end);
+                }
+            }
+            // `NFTA_SET_ELEM_LIST_{SET,ELEMENTS}`
+            let body = in_table(table).text(2, SET_NAME).nested(3, &elements);
+            self.command(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, &body);
+        }
+    }
+
     fn command(&mut self, command: i32, flags: u16, body: &Attributes) {
         self.message(libc::NFNL_SUBSYS_NFTABLES << 8 | command, flags, body);
     }
@@ -229,9 +290,15 @@ impl Transaction {
     }
 }
 
-/// `NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE` or `NFTA_RULE_TABLE`
+/// `NFTA_TABLE_NAME`, or the attribute `…_TABLE` of a chain, rule or set
 fn in_table(table: &Table) -> Attributes {
     attributes().text(1, table.name)
+}
+
+pub(super) fn list_rules(table: &Table) -> Vec<u8> {
+    let mut request = Transaction(Vec::new());
+    request.command(libc::NFT_MSG_GETRULE, NLM_F_DUMP, &in_table(table));
+    request.0
 }
 
 pub(super) fn delete_table(table: &Table) -> Vec<u8> {
@@ -243,15 +310,11 @@ pub(super) fn replace_table(table: &Table, is_owned: bool) -> Vec<u8> {
     // `NFTA_TABLE_FLAGS`
     let body = in_table(table).number(2, if is_owned { NFT_TABLE_F_OWNER } else { 0 });
     transaction.command(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, &body);
+    if let Some(prefixes) = &table.address_set {
+        transaction.add_set(table, prefixes);
+    }
     for (index, chain) in table.chains.iter().enumerate() {
-        let (kind, hook_name, hook) = match chain.hook {
-            Hook::FilterPrerouting => ("filter", "prerouting", libc::NF_INET_PRE_ROUTING),
-            Hook::FilterInput => ("filter", "input", libc::NF_INET_LOCAL_IN),
-            Hook::FilterOutput => ("filter", "output", libc::NF_INET_LOCAL_OUT),
-            Hook::NatPrerouting => ("nat", "prerouting", libc::NF_INET_PRE_ROUTING),
-            Hook::NatOutput => ("nat", "output", libc::NF_INET_LOCAL_OUT),
-            Hook::NatPostrouting => ("nat", "postrouting", libc::NF_INET_POST_ROUTING),
-        };
+        let (kind, hook_name, hook) = chain.chain_type;
         let name = format!("{kind}-{hook_name}-{index}");
         // `NFTA_HOOK_{HOOKNUM,PRIORITY}`, and `NFTA_CHAIN_{NAME,HOOK,TYPE}`
         let hook = attributes().number(1, hook).number(2, chain.priority);

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::api;
 use crate::dns::ClusterDns;
+use crate::host_network::HostNetworkSubsystem;
 use crate::node_builder::NodeParts;
 use crate::operator_state::OperatorState;
 use crate::overlay::RouterHost;
@@ -85,6 +86,12 @@ impl SimulatedNode {
         let state = NodeParts {
             cluster,
             dns: Arc::new(dns),
+            host_network: Arc::new(HostNetworkSubsystem::new(
+                Arc::new(NoRouter),
+                Arc::default(),
+                None,
+                false,
+            )),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),
             wireguard: None,
             weave: None,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arpanet_client::{NodeSummary, StackInfo, Status};
+use arpanet_client::{ErrorReport, NodeSummary, StackInfo, Status};
 use arpanet_consul::agent::AgentState;
 use arpanet_core::{Error, ErrorKind};
 use arpanet_wireguard::TunnelKind;
@@ -49,15 +49,13 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         }
     }
     advice.extend(state.dns.advice());
-    if let Some(mismatch) = state
-        .family_table()
-        .await
-        .and_then(|table| table.local_mismatch())
-    {
-        advice.push(format!(
-            "{mismatch}; {}",
-            mismatch.hint().unwrap_or_default()
-        ));
+    let families = state.family_table().await;
+    let mut problems = Vec::from_iter(families.and_then(|table| table.local_mismatch()));
+    if let Ok(Ok(of_host)) = timeout(BACKEND_TIMEOUT, state.host_network.problems()).await {
+        problems.extend(of_host);
+    }
+    for problem in problems {
+        advice.push(format!("{problem}; {}", problem.hint().unwrap_or_default()));
     }
     let mut connections = Vec::new();
     if let Some(weave) = &state.weave {
@@ -100,6 +98,13 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         advice,
         connections,
     }))
+}
+
+pub(crate) async fn list_host_problems(
+    State(state): State<NodeParts>,
+) -> ApiResult<Vec<ErrorReport>> {
+    let problems = state.host_network.problems().await?;
+    Ok(Json(problems.iter().map(ErrorReport::from).collect()))
 }
 
 /// Recommends a number of Consul servers. Consul needs a majority of them.

@@ -1,6 +1,6 @@
 //! Endpoints that a container runtime moves into its containers. Here, the test moves them.
 
-use arpanet_core::addr::system_range;
+use arpanet_core::addr::node_range;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{EndpointId, ErrorKind, Overlay, Result};
 use arpanet_netlink::Route;
@@ -38,7 +38,7 @@ async fn move_into_container(
     container_net.add_address("eth0", address).await.unwrap();
     container_net.set_link_up("eth0", true).await.unwrap();
     let router = Route::new(Ipv4Net::from(ip("169.254.1.1"))).link("eth0");
-    let system = system_range().map(|range| Route::new(range).via(ip("169.254.1.1")).link("eth0"));
+    let system = node_range().map(|range| Route::new(range).via(ip("169.254.1.1")).link("eth0"));
     container_net.set_routes(&[router]).await.unwrap();
     container_net.set_routes(&system).await.unwrap();
 }

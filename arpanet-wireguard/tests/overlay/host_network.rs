@@ -139,7 +139,7 @@ async fn restores_removed_parts_while_running() {
         return;
     };
     let before = one.net.snapshot().await.unwrap();
-    // Adds a rule for the container's network to the host.
+    // Adds routes for the container's network to the host.
     one.allowed_ips.push("10.1.0.5/16".parse().unwrap());
     connect(&two, &one).await;
     let after = two.net.snapshot().await.unwrap();
@@ -157,12 +157,13 @@ async fn restores_removed_parts_while_running() {
         is_complete(&one, &complete).await
     })
     .await;
-    let prohibit_rule = after
-        .rules
+    let network = "10.1.0.0/16".parse().unwrap();
+    let route = after
+        .routes
         .iter()
-        .find(|rule| rule.to == "10.1.0.0/16".parse().ok());
-    two.net.delete_rule(prohibit_rule.unwrap()).await.unwrap();
-    wait_until("the rule is restored", async || {
+        .find(|route| route.destination == network);
+    two.net.delete_route(route.unwrap()).await.unwrap();
+    wait_until("the route is restored", async || {
         is_complete(&two, &after).await
     })
     .await;

@@ -344,14 +344,17 @@ async fn router_has_no_ipv6() {
     }
 }
 
-/// Whether the kernel routes packets of this user to `ADDRESS/PORT` into the overlay. Prohibited packets are delivered to
-/// the host itself.
+/// Whether the kernel routes packets of this user to `ADDRESS/PORT` into the overlay.
 fn is_routed_to_overlay(from: &Namespace, user: u32, to: &str) -> bool {
     let (address, port) = to.split_once('/').unwrap();
     let arguments = format!("route get {address} uid {user} ipproto tcp dport {port}");
     let route = from.run(|| Command::new("ip").args(arguments.split(' ')).output());
-    let route = String::from_utf8(route.unwrap().unwrap().stdout).unwrap();
-    assert!(route.contains(address), "{arguments}: {route:?}");
+    let output = route.unwrap().unwrap();
+    let route = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(
+        route.contains(address) || route.contains("Permission denied"),
+        "{arguments}: {route:?}"
+    );
     !route.starts_with("local") && route.contains("dev arpanet0")
 }
 

@@ -1,12 +1,10 @@
 //! Peers whose underlay addresses are in 10/8, behind the default route.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 
 use arpanet_core::Overlay;
 use arpanet_router::testing::ProbeResult::{Reached, Rejected};
 use arpanet_router::testing::{TEST_TIMEOUT, ip, probe};
-use arpanet_wireguard::UNDERLAY_MARK;
-use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use crate::hosts::{OverlayHost, PORT, connect, tunnel_endpoint};
@@ -14,7 +12,7 @@ use crate::hosts::{OverlayHost, PORT, connect, tunnel_endpoint};
 #[tokio::test(flavor = "multi_thread")]
 async fn reaches_peers_whose_underlay_address_is_in_10_8() {
     for filter in ["0", "1", "2"] {
-        let Some([one, two]) = OverlayHost::behind_gateway(filter).await else {
+        let Some([mut one, two]) = OverlayHost::behind_gateway(filter).await else {
             return;
         };
         assert_eq!(probe(one.namespace(), two.underlay), Reached);
@@ -25,22 +23,28 @@ async fn reaches_peers_whose_underlay_address_is_in_10_8() {
         assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
         let peers = one.overlay.peers().await.unwrap();
         assert_eq!(peers[0].endpoint, Some(tunnel_endpoint(&two)));
-        // Other connections with the mark use the underlay too, unless a strict filter looks up the return route without it.
+        assert_eq!(probe(one.namespace(), two.underlay), Reached);
+        // The tunnel and the host's own packets keep their path if a network of the cluster covers the peer's address.
+        let _container = one.add_container("a", "10.130.9.9/16").await;
+        assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
+        assert_eq!(probe(one.namespace(), two.underlay), Reached);
+        assert_eq!(probe(one.namespace(), ip("10.130.0.1")), Rejected);
+        let problems = one.overlay.host_problems().await.unwrap();
+        assert_eq!(
+            problems[0].to_string(),
+            "the host address 10.130.0.5 of node 0.2 conflicts with the application network 10.130.0.0/16"
+        );
+        // Connections of the join port also reach a host that is no peer yet.
+        one.overlay.remove_peer(two.node).await.unwrap();
         let listener = two.run(|| TcpListener::bind((two.underlay, PORT))).unwrap();
         let socket = one
             .run(|| Socket::new(Domain::IPV4, Type::STREAM, None))
             .unwrap();
-        setsockopt(&socket, sockopt::Mark, &UNDERLAY_MARK).unwrap();
         let to = listener.local_addr().unwrap();
-        if filter != "1" {
-            socket.connect_timeout(&to.into(), TEST_TIMEOUT).unwrap();
-        }
-        // Other packets to this address take the overlay, where it does not exist.
-        assert_eq!(probe(one.namespace(), two.underlay), Rejected);
+        let join_port = (one.underlay, PORT);
+        socket.bind(&SocketAddr::from(join_port).into()).unwrap();
+        socket.connect_timeout(&to.into(), TEST_TIMEOUT).unwrap();
         one.reset_and_verify().await;
-        // Join connections also use the underlay.
-        let connect_to_join_port = || TcpStream::connect_timeout(&to, TEST_TIMEOUT);
-        one.namespace().run(connect_to_join_port).unwrap().unwrap();
         two.reset_and_verify().await;
     }
 }

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use arpanet_core::addr::SystemSubnet;
+use arpanet_core::addr::node_range;
 use arpanet_core::{AppNet, Result, Runtime};
 use arpanet_docker::driver::DRIVER_NAME;
 use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork, EngineSettings, local_path};
@@ -155,9 +155,7 @@ fn check_networks(networks: &[EngineNetwork], app_networks: &[AppNet]) -> Vec<Fi
         {
             let name = &network.name;
             let hint = "create the network again with a --subnet outside of 10.0.0.0/8; for automatic addresses, change default-address-pools in daemon.json";
-            let system_subnet = SystemSubnet::all()
-                .map(SystemSubnet::cidr)
-                .find(|net| overlap(*net, *subnet));
+            let system_subnet = node_range().into_iter().find(|net| overlap(*net, *subnet));
             let net = app_networks.iter().find(|net| overlap(net.cidr(), *subnet));
             let subject = format!("the Docker network {name}, {subnet},");
             let conflict = system_subnet.map(|net| format!("the system subnet {net}"));

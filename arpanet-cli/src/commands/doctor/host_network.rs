@@ -18,24 +18,32 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
 }
 
 async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
-    let netlink = Namespace::current()?.netlink()?;
-    let conflicts = netlink
-        .preflight(
-            &context.config.networks,
-            &host::host_resolvers(),
-            ARPANET_LINKS,
-        )
-        .await?;
-    if conflicts.is_empty() {
-        return Ok(vec![Finding::pass(
-            "addresses",
-            "no address, route or resolver of this host conflicts with arpanet2",
-        )]);
+    // Only a running agent knows which addresses the cluster uses.
+    let problems: Vec<Error> = match context.client()?.host_problems().await {
+        Ok(reports) => reports.into_iter().map(Error::from).collect(),
+        Err(_) => {
+            let netlink = Namespace::current()?.netlink()?;
+            let (networks, resolvers) = (&context.config.networks, host::host_resolvers());
+            let conflicts = netlink
+                .preflight(networks, &resolvers, ARPANET_LINKS)
+                .await?;
+            conflicts.into_iter().map(Error::from).collect()
+        }
+    };
+    let to_finding = |problem: &Error| match problem.kind() {
+        ErrorKind::Conflict => Finding::from_error("addresses", problem),
+        _ => Finding::note(
+            "routing",
+            problem.to_string(),
+            problem.hint().unwrap_or_default(),
+        ),
+    };
+    let mut findings: Vec<Finding> = problems.iter().map(to_finding).collect();
+    if findings.iter().all(|finding| finding.ok) {
+        let message = "no address, route or resolver of this host conflicts with arpanet2";
+        findings.insert(0, Finding::pass("addresses", message));
     }
-    let findings = conflicts
-        .into_iter()
-        .map(|conflict| Finding::from_error("addresses", &Error::from(conflict)));
-    Ok(findings.collect())
+    Ok(findings)
 }
 
 /// Checks whether the links, addresses, routes and rules of the node still exist. Returns `None` if there is no node.

@@ -90,7 +90,7 @@ fn keeps_a_lan_within_10_0_0_0_8_and_rejects_a_second_node() {
     for (ip, link) in [
         ("10.128.0.9", "dev lan0"),
         ("10.255.0.2", "dev arpanet0"),
-        ("10.128.16.1", "dev arpanet0"),
+        ("10.128.16.1", "dev eth0"),
     ] {
         let route = lab.run("node1", &format!("ip route get {ip}"));
         assert!(route.contains(link), "{route}");

@@ -28,7 +28,7 @@ fn connections_and_names_survive_network_managers() {
         (&first, "ip link set arpanet0 address 02:00:00:00:00:01"),
         (
             &first,
-            "ip route flush table 1010; ip rule delete priority 1010; ip address flush arpanet0",
+            "ip route flush table 41601; ip rule delete priority 1005; nft delete table ip arpanet2-guard; ip address flush arpanet0",
         ),
         (
             &second,

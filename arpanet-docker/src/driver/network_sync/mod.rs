@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(super) use self::engine_networks::EngineNetworks;
 pub use self::engine_networks::remove_networks;
 use self::engine_networks::{ExistingNetwork, NetworkSpec};
+pub use self::revision::published_networks;
 use self::revision::{DockerNetworkRecord, NetworkRevision, RECORD_PREFIX};
 use super::NetworkDriver;
 use super::state::write_json;

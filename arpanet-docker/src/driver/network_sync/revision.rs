@@ -1,4 +1,4 @@
-//! Selects the latest revision of each network. Without I/O.
+//! Selects the latest revision of each network.
 //!
 //! A network is identified by its subnet. Each change creates a revision with the next number. Every node publishes the latest
 //! one, so that it survives the node that created it. If two revisions have the same number, a removal has precedence, and then
@@ -7,7 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use arpanet_core::{AppNet, NodeAddr};
+use arpanet_core::watch::Change;
+use arpanet_core::{AppNet, Discovery, NodeAddr, Result};
 use serde::{Deserialize, Serialize};
 
 use super::engine_networks::NetworkSpec;
@@ -48,6 +49,30 @@ pub(super) fn record_key(net: AppNet) -> String {
 
 pub(super) fn parse_record_key(key: &str) -> Option<AppNet> {
     key.strip_prefix(RECORD_PREFIX)?.parse().ok()
+}
+
+/// Returns the subnets of the cluster's Docker networks, as far as their records have arrived. Needs no engine.
+///
+/// # Errors
+/// Errors of [`Discovery::watch_records`].
+pub async fn published_networks(discovery: &dyn Discovery) -> Result<Vec<AppNet>> {
+    let Some(Change::Snapshot(records)) =
+        discovery.watch_records(RECORD_PREFIX).await?.next().await
+    else {
+        return Ok(Vec::new());
+    };
+    let decoded = records.iter().filter_map(|((node, key), record)| {
+        let record: DockerNetworkRecord = serde_json::from_slice(&record.value).ok()?;
+        Some((parse_record_key(key)?, *node, record.revision))
+    });
+    let decoded: Vec<_> = decoded.collect();
+    let mut latest = latest_revisions(
+        decoded
+            .iter()
+            .map(|(net, node, revision)| (*net, *node, revision)),
+    );
+    latest.retain(|_, revision| revision.spec.is_some());
+    Ok(latest.into_keys().collect())
 }
 
 /// Returns the latest revision of each network.

@@ -1,0 +1,89 @@
+//! The routes from containers to the router.
+//!
+//! The kernel adds the route to a container's own network, which is all of 10.0.0.0/8 for a flat address. Destinations without a
+//! route of their own take the container's default route, and the host rejects those that the cluster uses.
+
+use std::net::Ipv4Addr;
+
+use arpanet_core::Result;
+use arpanet_core::addr::{OVERLAY, ROUTER_ADDRESS};
+use arpanet_core::overlay::AttachAddr;
+use arpanet_netlink::{Link, Netlink, Route, TABLE_MAIN};
+use ipnet::Ipv4Net;
+
+use crate::claims::Claims;
+use crate::container_links::{find_container_end, link_name};
+use crate::router::Router;
+use crate::routing_state::RoutingState;
+
+/// Lowest metric of routes in a container. Routes of the image have lower metrics and win.
+const MIN_METRIC: u32 = 1000;
+/// Added to the metric of routes that lead to a rejection, so that a flat or plugin address of the same container wins.
+const REJECTED_METRIC: u32 = 1_000_000;
+
+/// Returns the prefixes that a link routes through the router, and what it adds to their metric.
+fn routed_prefixes(addr: AttachAddr, claims: &Claims) -> (Vec<Ipv4Net>, u32) {
+    let (further, extra_metric) = match addr {
+        // Over the default route, datagrams would reach the host's own 10.255.A.B.
+        AttachAddr::Application(addr) if addr.net().is_some() => (&[][..], REJECTED_METRIC),
+        AttachAddr::Application(_) => (&[OVERLAY][..], 0),
+        _ => (&claims.privileged[..], 0),
+    };
+    ([&claims.nodes, further].concat(), extra_metric)
+}
+
+/// Sets the routes of a container's link, and deletes its other routes through the router.
+pub(crate) async fn set_container_routes(
+    (container_net, link): (&Netlink, &Link),
+    addr: AttachAddr,
+    ip: Ipv4Addr,
+    claims: &Claims,
+) -> Result<()> {
+    let (prefixes, extra_metric) = routed_prefixes(addr, claims);
+    let metric = MIN_METRIC.saturating_add(link.index);
+    let route_to = |to: Ipv4Net| Route::new(to).link(&link.name).source(ip);
+    let mut routes = vec![route_to(ROUTER_ADDRESS.into()).metric(metric)];
+    let metric = metric.saturating_add(extra_metric);
+    routes.extend(
+        prefixes
+            .iter()
+            .map(|to| route_to(*to).metric(metric).via(ROUTER_ADDRESS).onlink()),
+    );
+    container_net.set_routes(&routes).await?;
+    // This also replaces the routes that a container engine has added to an endpoint, whose metric 0 would precede a flat address.
+    let is_current =
+        |route: &Route| prefixes.contains(&route.destination) && route.metric == metric;
+    let mut stale = container_net.routes().await?;
+    stale.retain(|route| {
+        (route.table, route.via, route.link.as_ref())
+            == (TABLE_MAIN, Some(ROUTER_ADDRESS), Some(&link.name))
+            && !is_current(route)
+    });
+    container_net.delete_routes(&stale).await
+}
+
+impl Router {
+    /// Updates the routes of the attached containers for which `claims` differ from the applied ones.
+    pub(crate) async fn update_container_routes(
+        &self,
+        state: &RoutingState,
+        claims: &Claims,
+    ) -> Result<()> {
+        let applied = &state.claims;
+        if (&applied.nodes, &applied.privileged) == (&claims.nodes, &claims.privileged) {
+            return Ok(());
+        }
+        for (addr, container) in &state.links.attached {
+            let ip = addr.ip(self.node);
+            if routed_prefixes(*addr, applied) != routed_prefixes(*addr, claims)
+                && let Some(router_end) = self.router_net.link(&link_name(ip)).await?
+                && let Some((container_net, link)) = find_container_end(&router_end).await?
+                // A container can end at any time, and can change its own network. That must not fail changes of others.
+                && let Err(error) = set_container_routes((&container_net, &link), *addr, ip, claims).await
+            {
+                tracing::warn!(%container, %error, "the routes of a container could not be updated");
+            }
+        }
+        Ok(())
+    }
+}

@@ -24,7 +24,7 @@ pub(crate) fn link_name(ip: Ipv4Addr) -> String {
     format!("{LINK_PREFIX}{:08x}", u32::from(ip))
 }
 
-fn is_container_link(link: &str) -> bool {
+pub(crate) fn is_container_link(link: &str) -> bool {
     let digits = link.strip_prefix(LINK_PREFIX).unwrap_or_default();
     digits.len() == 8 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
 }

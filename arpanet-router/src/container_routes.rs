@@ -12,7 +12,7 @@ use arpanet_netlink::{Link, Netlink, Route, TABLE_MAIN};
 use ipnet::Ipv4Net;
 
 use crate::claims::Claims;
-use crate::container_links::{find_container_end, link_name};
+use crate::container_links::{find_container_end, is_container_link, link_name};
 use crate::router::Router;
 use crate::routing_state::RoutingState;
 
@@ -39,7 +39,17 @@ pub(crate) async fn set_container_routes(
     ip: Ipv4Addr,
     claims: &Claims,
 ) -> Result<()> {
-    let (prefixes, extra_metric) = routed_prefixes(addr, claims);
+    let (mut prefixes, extra_metric) = routed_prefixes(addr, claims);
+    let mut existing = container_net.routes().await?;
+    existing.retain(|route| route.table == TABLE_MAIN);
+    // A container without another network has no path to lose, and the router's rejection explains more than a missing route.
+    let is_to_router = |route: &Route| route.link.as_deref().is_some_and(is_container_link);
+    if is_container_link(&link.name)
+        && existing.iter().all(is_to_router)
+        && !prefixes.contains(&OVERLAY)
+    {
+        prefixes.push(OVERLAY);
+    }
     let metric = MIN_METRIC.saturating_add(link.index);
     let route_to = |to: Ipv4Net| Route::new(to).link(&link.name).source(ip);
     let mut routes = vec![route_to(ROUTER_ADDRESS.into()).metric(metric)];
@@ -53,13 +63,11 @@ pub(crate) async fn set_container_routes(
     // This also replaces the routes that a container engine has added to an endpoint, whose metric 0 would precede a flat address.
     let is_current =
         |route: &Route| prefixes.contains(&route.destination) && route.metric == metric;
-    let mut stale = container_net.routes().await?;
-    stale.retain(|route| {
-        (route.table, route.via, route.link.as_ref())
-            == (TABLE_MAIN, Some(ROUTER_ADDRESS), Some(&link.name))
+    existing.retain(|route| {
+        (route.via, route.link.as_ref()) == (Some(ROUTER_ADDRESS), Some(&link.name))
             && !is_current(route)
     });
-    container_net.delete_routes(&stale).await
+    container_net.delete_routes(&existing).await
 }
 
 impl Router {

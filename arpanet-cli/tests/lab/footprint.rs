@@ -7,7 +7,7 @@ use arpanet_netlink::HostSnapshot;
 use crate::test_lab::{TestLab, block_on};
 
 /// Commands that list the host's resources, one per line. Excludes Docker's own files, and its bridge for networks without a
-/// gateway, which remains after they are removed. Mounts below /tmp belong to other tests on this machine.
+/// gateway, which remains after they are removed. Docker 28 also leaves an empty table `raw`. Mounts below /tmp belong to other tests on this machine.
 const LISTINGS: [(&str, &str); 6] = [
     (
         "file",
@@ -23,7 +23,7 @@ const LISTINGS: [(&str, &str); 6] = [
     ),
     (
         "firewall",
-        "iptables-save | grep -v -e '^#' -e '^:' -e docker_gwbridge",
+        "iptables-save | grep -v -e '^#' -e '^:' -e '^[*]' -e '^COMMIT' -e docker_gwbridge",
     ),
     (
         "docker network",

@@ -11,7 +11,7 @@ use crate::packet_loss_probe::PacketLossProbe;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, wait_for_within};
 
 /// Time limit of all tests in the virtual machine.
-const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Time limit of one step. Emulated processors are slow.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -83,20 +83,20 @@ fn restarts_without_a_delay_for_each_network() {
     let disk = SlowDisk::install(&lab, "node2");
     lab.create_cluster();
     let networks: String = (1..=NETWORKS)
-        .map(|number| format!("--net 10.{number}.0.0/16 "))
+        .map(|number| format!("--net 10.{number}.0.0/17 "))
         .collect();
     lab.arpanet2("node1", &format!("run {networks}--name w1 -- sleep 600"));
-    // The router has a rule for each network.
-    let wait_for_rules = || {
-        let rules = || lab.run("node2", "ip rule");
-        wait_for_eq(NETWORKS, || rules().matches("\n1016:").count());
+    // The host has a route for each network, because they are not adjacent.
+    let wait_for_routes = || {
+        let routes = || lab.run("node2", "ip route show table 41601");
+        wait_for_eq(NETWORKS, || routes().matches("/17 ").count());
     };
-    wait_for_rules();
+    wait_for_routes();
     disk.set_delay(Duration::from_millis(700));
     lab.kill_agent("node2");
     let started = Instant::now();
     lab.arpanet2("node2", "start");
-    wait_for_rules();
+    wait_for_routes();
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
 }

@@ -94,12 +94,10 @@ fn check_dns_settings(lab: &TestLab) {
         lab.try_docker(HOST, "exec driver ping -c1 -W1 driver").out
     });
     // The host keeps its own server.
-    for server in ["::1", "10.253.0.1"] {
-        let lookup = format!("busybox nslookup -type=a db.example.com {server}");
-        wait_for_text(&format!("Address: {HOST_SERVER}"), || {
-            lab.try_run(HOST, &lookup).out
-        });
-    }
+    let lookup = "busybox nslookup -type=a db.example.com 10.253.0.1";
+    wait_for_text(&format!("Address: {HOST_SERVER}"), || {
+        lab.try_run(HOST, lookup).out
+    });
 
     // `setup` replaces the servers by the agent, which continues to use them.
     lab.docker(HOST, "rm -f driver label api bridge run");

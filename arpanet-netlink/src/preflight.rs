@@ -105,7 +105,7 @@ impl From<AddressConflict> for Error {
                 "give that container another address; arpanet2 why ADDRESS on a member names it"
             }
             None => {
-                "replace that network by one that no host uses, between 10.0.0.0 and 10.240.255.255; arpanet2 networks on a member lists the networks"
+                "remove that network's containers on all hosts, then the network, and create it with a subnet that no host uses; arpanet2 networks on a member shows its name"
             }
         };
         Self::new(ErrorKind::Conflict, conflict.to_string())

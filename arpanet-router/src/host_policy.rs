@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use arpanet_core::addr::OVERLAY;
 use arpanet_core::{NodeAddr, SystemSubnet};
 use arpanet_netlink::{
-    PROTOCOL_KERNEL, RecordedChange, Route, RouteKind, RouteScope, Rule, RuleAction, TABLE_LOCAL,
-    VethPair,
+    HostSnapshot, PROTOCOL_KERNEL, RecordedChange, Route, RouteKind, RouteScope, Rule, RuleAction,
+    TABLE_LOCAL, VethPair,
 };
 use ipnet::Ipv4Net;
 
@@ -213,11 +213,23 @@ pub(crate) fn first_priority(rules: &BTreeSet<Rule>) -> u32 {
         .unwrap_or(DEFAULT_FIRST_PRIORITY)
 }
 
-/// Returns a rule of another program that could divert packets for the overlay, and that the host's rules cannot precede.
-pub(crate) fn preceding_rule(rules: &BTreeSet<Rule>) -> Option<&Rule> {
-    let first = first_priority(rules);
-    let mut earlier = rules.iter().take_while(|rule| rule.priority < first);
-    earlier.find(|rule| rule.protocol != PROTOCOL_KERNEL && can_divert(rule))
+/// Returns a rule of another program that diverts the host's packets to other nodes, and that the host's rules cannot precede.
+pub(crate) fn diverting_rule(host: &HostSnapshot) -> Option<&Rule> {
+    let first = first_priority(&host.rules);
+    let has_route = |rule: &Rule| match rule.action {
+        RuleAction::Lookup(table) => host.routes.iter().any(|route| {
+            let length = u32::from(route.destination.prefix_len());
+            route.table == table
+                && route.destination.contains(&OVERLAY)
+                && rule.suppress_prefixlength.is_none_or(|max| length > max)
+        }),
+        _ => true,
+    };
+    let earlier = host.rules.iter().take_while(|rule| rule.priority < first);
+    earlier
+        .filter(|rule| rule.protocol != PROTOCOL_KERNEL && can_divert(rule))
+        .filter(|rule| rule.from.is_none() && rule.to.is_none_or(|to| to.contains(&OVERLAY)))
+        .find(|rule| rule.iif.as_deref().is_none_or(|link| link == "lo") && has_route(rule))
 }
 
 /// Whether a rule can match packets for the overlay, and route them elsewhere.
@@ -294,10 +306,12 @@ mod tests {
 
     #[test]
     fn reports_a_rule_without_room_before_it() {
-        let mut rules = BTreeSet::from(wg_quick(500));
-        assert_eq!(preceding_rule(&rules), None);
-        rules.insert(lookup(5, 7));
-        assert_eq!(first_priority(&rules), 493);
-        assert_eq!(preceding_rule(&rules), Some(&lookup(5, 7)));
+        let mut host = HostSnapshot::default();
+        host.rules.extend(wg_quick(500));
+        host.rules.insert(lookup(5, 7));
+        assert_eq!(first_priority(&host.rules), 493);
+        assert_eq!(diverting_rule(&host), None);
+        host.routes.insert(Route::new(Ipv4Net::default()).table(7));
+        assert_eq!(diverting_rule(&host), Some(&lookup(5, 7)));
     }
 }

@@ -89,9 +89,9 @@ impl Router {
         state.claim_inputs.destinations = HostDestination::of_host(&host, &[HOST_LINK]);
         let conflicts = state.conflicts(self.node, &self.config.networks);
         let mut problems: Vec<Error> = conflicts.into_iter().map(Error::from).collect();
-        problems.extend(host_policy::preceding_rule(&host.rules).map(|rule| {
+        problems.extend(host_policy::diverting_rule(&host).map(|rule| {
             let message = format!(
-                "the rule \"{rule}\" precedes those of arpanet2, and packets for the overlay are dropped if it diverts them"
+                "the rule \"{rule}\" precedes those of arpanet2 and diverts packets for the overlay, so they are dropped"
             );
             Error::new(ErrorKind::Unavailable, message)
                 .with_hint("give that rule a priority of 20 or more")

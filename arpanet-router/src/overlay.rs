@@ -119,7 +119,7 @@ impl<P: PacketTransport> RoutedOverlay<P> {
     ///
     /// - [`ErrorKind::Conflict`]: an address, route or DNS server of the host overlaps addresses that the cluster uses. The
     ///   host's own routes win.
-    /// - [`ErrorKind::Unavailable`]: a routing rule of another program precedes those of the overlay.
+    /// - [`ErrorKind::Unavailable`]: a routing rule of another program precedes those of the overlay, and diverts its packets.
     /// - [`ErrorKind::Unsupported`]: packets for the overlay cannot be dropped on other links.
     ///
     /// # Errors

@@ -32,6 +32,7 @@ async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
     };
     let to_finding = |problem: &Error| match problem.kind() {
         ErrorKind::Conflict => Finding::from_error("addresses", problem),
+        ErrorKind::Unavailable => Finding::from_error("routing", problem),
         _ => Finding::note(
             "routing",
             problem.to_string(),

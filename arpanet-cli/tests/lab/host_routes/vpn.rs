@@ -49,9 +49,12 @@ fn the_overlay_works_beside_wg_quick_in_either_order() {
         check_both();
     }
 
-    lab.run("node1", "ip rule add priority 4 lookup 7");
-    let findings = lab.try_arpanet2("node1", "doctor").out;
-    assert_contains(&findings, &["the rule \"4: from all lookup 7\" precedes"]);
+    lab.run("node1", "ip rule add priority 4 lookup 51820");
+    lab.expect_findings(
+        "node1",
+        1,
+        &["the rule \"4: from all lookup 51820\" precedes"],
+    );
     lab.shell("node1", &format!("ip rule del priority 4 && {VPN_DOWN}"));
     lab.arpanet2("node1", "reset --yes");
     assert_eq!(priorities(), "0 32766 32767");
@@ -85,7 +88,7 @@ fn packets_for_the_overlay_do_not_enter_a_vpn_while_no_agent_runs() {
     wait_for_eq(true, is_guarded);
     lab.run("node1", "nft flush ruleset");
     wait_for_eq(true, is_guarded);
-    vpn.shell("nft 'add table ip t; add chain ip t c { type filter hook prerouting priority 0; }; add rule ip t c ip daddr != 10.0.2.9 counter'");
+    vpn.shell("nft 'add table ip t; add chain ip t c { type filter hook prerouting priority 0; }; add rule ip t c ip daddr 10.0.0.0/8 ip daddr != 10.0.2.9 counter'");
 
     lab.kill_agent("node1");
     lab.shell("node1", VPN_UP);

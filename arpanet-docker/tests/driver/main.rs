@@ -103,7 +103,7 @@ async fn a_container_in_several_networks_has_one_route_into_the_overlay() {
     fixture.docker("run -d --name c1 --network shop -p 8080:80 $IMAGE httpd -f -h /etc");
     fixture.docker("network connect --ip 10.2.0.9 back c1");
     let routes = fixture.docker("exec c1 ip route");
-    assert_eq!(routes.matches("10.248.0.0/13").count(), 1, "{routes}");
+    assert_eq!(routes.matches("10.254.0.0/15").count(), 1, "{routes}");
     let addresses = fixture.docker("exec c1 ip -4 -o addr");
     assert!(addresses.contains("10.2.0.9/16"), "{addresses}");
     assert_eq!(fixture.cluster.link_count().await, 2);

@@ -34,6 +34,8 @@ const META_ROLE: &str = "arpanet-role";
 const META_NET: &str = "arpanet-net";
 /// Present while an instance is [starting](Health::Starting). Its check is critical, because Consul has no such status.
 const META_STARTING: &str = "arpanet-starting";
+/// Present if the aliases have their [exact spelling](Instance::exact_aliases).
+const META_EXACT_ALIASES: &str = "arpanet-exact-aliases";
 /// Prefix of the tags that carry aliases. Unlike metadata, tags are not limited in number and length.
 const ALIAS_TAG_PREFIX: &str = "alias=";
 
@@ -70,14 +72,16 @@ pub(crate) fn to_service(instance: &Instance, checks: &[ServiceCheck]) -> NewSer
     if instance.health == Health::Starting {
         meta.insert(META_STARTING.to_owned(), true.to_string());
     }
+    if !instance.exact_aliases.is_empty() {
+        meta.insert(META_EXACT_ALIASES.to_owned(), true.to_string());
+    }
     let instance_check = health_check(&id, to_status(instance.health));
     let others = checks
         .iter()
         .enumerate()
         .map(|(number, check)| check.to_wire(&id, number));
     let aliases = instance
-        .aliases
-        .iter()
+        .spelled_aliases()
         .map(|alias| format!("{ALIAS_TAG_PREFIX}{alias}"));
     NewService {
         name: instance.service.to_string(),
@@ -149,14 +153,13 @@ pub(crate) fn to_instance(entry: &ServiceEntry) -> Option<Instance> {
         .tags
         .iter()
         .filter(|_| service.id.starts_with(INSTANCE_ID_PREFIX));
-    let aliases = own_tags.filter_map(|tag| tag.strip_prefix(ALIAS_TAG_PREFIX)?.parse().ok());
-    Some(
-        Instance::new(id, service.service.parse().ok()?, ip, service.port, node)
-            .in_net(net)
-            .aliases(aliases.collect())
-            .tagged(tags)
-            .health(health(entry)),
-    )
+    let aliases = own_tags.filter_map(|tag| tag.strip_prefix(ALIAS_TAG_PREFIX));
+    let instance = Instance::new(id, service.service.parse().ok()?, ip, service.port, node);
+    let instance = match service.meta.contains_key(META_EXACT_ALIASES) {
+        true => instance.with_exact_aliases(aliases.flat_map(str::parse).collect()),
+        false => instance.aliases(aliases.flat_map(str::parse).collect()),
+    };
+    Some(instance.in_net(net).tagged(tags).health(health(entry)))
 }
 
 fn discovery_node(ip: Ipv4Addr) -> Option<NodeAddr> {

@@ -49,6 +49,9 @@ fn converts_instances_both_ways() {
             .clone()
             .aliases(["w1.shop", "w1"].map(|name| name.parse().unwrap()).into());
         assert_eq!(to_instance(&catalog_entry(&alias, json!([]))), Some(alias));
+        let names = ["my_db", "my-db", "my-app"].map(|name| name.parse().unwrap());
+        let exact = web.clone().with_exact_aliases(names.into());
+        assert_eq!(to_instance(&catalog_entry(&exact, json!([]))), Some(exact));
         let entry = catalog_entry(&web, json!([]));
         assert_eq!(to_instance(&entry), Some(web.clone()));
         let entries = [entry];

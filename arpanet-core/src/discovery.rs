@@ -5,6 +5,7 @@
 mod layered;
 mod merged_instances;
 mod name_scope;
+mod spelling;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,10 +21,13 @@ use serde::{Deserialize, Serialize};
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
 use crate::roster::{Role, Roster, RosterEntry};
 use crate::watch::Watch;
-use crate::{AppNet, Error, HostName, InstanceId, NodeAddr, NodeName, Result, ServiceName, Tag};
+use crate::{
+    AppNet, Error, ExactName, HostName, InstanceId, NodeAddr, NodeName, Result, ServiceName, Tag,
+};
 
 pub use self::layered::LayeredDiscovery;
 pub use self::name_scope::{NameForm, NameRank, NameScope};
+pub use self::spelling::spelling_distance;
 
 /// The optional features of a discovery backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -115,6 +119,11 @@ pub struct Instance {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[setters(generate)]
     pub aliases: Vec<HostName>,
+    /// The aliases with their underscores; see [`with_exact_aliases`](Self::with_exact_aliases).
+    ///
+    /// Empty if no alias has a second spelling, or if the instance's node does not publish spellings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exact_aliases: Vec<ExactName>,
     /// Whether the instance should receive traffic.
     #[setters(generate)]
     pub health: Health,
@@ -139,6 +148,7 @@ impl Instance {
             net: None,
             tags: BTreeSet::new(),
             aliases: Vec::new(),
+            exact_aliases: Vec::new(),
             health: Health::Passing,
         }
     }

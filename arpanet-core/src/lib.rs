@@ -40,7 +40,9 @@ pub use self::health::Prober;
 #[doc(inline)]
 pub use self::kv::KeyValue;
 #[doc(inline)]
-pub use self::name::{ContainerName, EndpointId, HostName, InstanceId, NodeName, ServiceName, Tag};
+pub use self::name::{
+    ContainerName, EndpointId, ExactName, HostName, InstanceId, NodeName, ServiceName, Tag,
+};
 #[doc(inline)]
 pub use self::overlay::Overlay;
 #[doc(inline)]

@@ -101,6 +101,39 @@ impl From<ServiceName> for HostName {
 }
 
 validated_string!(
+    /// A [`HostName`] that keeps its underscores, so that `my_db` and `my-db` differ.
+    ///
+    /// ```
+    /// use arpanet_core::{ExactName, HostName};
+    /// let name: ExactName = "Shop_db.internal".parse()?;
+    /// assert_eq!(name.as_str(), "shop_db.internal");
+    /// assert_eq!(HostName::from(&name).as_str(), "shop-db.internal");
+    /// # Ok::<(), arpanet_core::Error>(())
+    /// ```
+    ExactName, check_exact_name
+);
+
+fn check_exact_name(text: &str) -> Result<String> {
+    check_host_name(text)?;
+    Ok(text.trim_end_matches('.').to_ascii_lowercase())
+}
+
+impl From<&ExactName> for HostName {
+    fn from(name: &ExactName) -> Self {
+        match name.0.contains('_') {
+            true => Self(name.0.replace('_', "-").into()),
+            false => Self(name.0.clone()),
+        }
+    }
+}
+
+impl From<HostName> for ExactName {
+    fn from(name: HostName) -> Self {
+        Self(name.0)
+    }
+}
+
+validated_string!(
     /// A tag of an instance: a DNS label, because `TAG.SERVICE` is also a DNS name.
     ///
     /// ```

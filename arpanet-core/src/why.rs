@@ -197,10 +197,20 @@ pub fn trace_name(
     from: Option<AppNet>,
     all: &[Instance],
 ) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
-    let instances: Vec<&Instance> = all
-        .iter()
-        .filter(|instance| instance.names().any(|other| other == name))
-        .collect();
+    let scope = NameScope {
+        networks: from.as_ref().map(std::slice::from_ref),
+        form: NameForm::Bare,
+    };
+    let rank =
+        |instance: &Instance| scope.rank(instance.net, instance.is_service(), instance.health);
+    let mut instances: Vec<&Instance> = all.iter().filter(|one| one.has_name(name)).collect();
+    if instances.iter().any(|one| rank(one).is_some()) {
+        let ranked = instances.iter().filter(|one| rank(one).is_some());
+        let closest = scope.closest_spelling(
+            ranked.filter_map(|one| Some((one.net, one.spelling_distance(name)?))),
+        );
+        instances.retain(|one| one.spelling_distance(name).unwrap_or(closest) == closest);
+    }
     if instances.is_empty() {
         let step = TraceStep::stops(
             TraceStage::Name,
@@ -221,12 +231,6 @@ pub fn trace_name(
         TraceStage::Name,
         format!("{name} is registered at {}", list(&instances)),
     )];
-    let scope = NameScope {
-        networks: from.as_ref().map(std::slice::from_ref),
-        form: NameForm::Bare,
-    };
-    let rank =
-        |instance: &Instance| scope.rank(instance.net, instance.is_service(), instance.health);
     let Some(best) = instances.iter().filter_map(|instance| rank(instance)).min() else {
         steps.push(TraceStep::stops(
             TraceStage::Name,

@@ -1,5 +1,5 @@
-//! Answers the most common queries, for A and AAAA records of services, directly from the bytes of the query and without
-//! allocations. Responses are the same as those of the full path in `zone.rs`.
+//! Answers the most common queries, for A and AAAA records of services, directly from the bytes of the query. Only names with
+//! underscores need an allocation. Responses are the same as those of the full path in `zone.rs`.
 
 use std::net::Ipv4Addr;
 
@@ -9,8 +9,8 @@ use hickory_proto::serialize::binary::BinEncodable;
 
 use crate::client::DnsClient;
 use crate::encoding::{DnsTransport, HEADER_BYTES, ResponseLimit, TRUNCATED};
-use crate::index::Index;
-use crate::query_name::{QueryName, normalize_label};
+use crate::index::{Index, MatchingInstances};
+use crate::query_name::QueryName;
 use crate::zone::Zone;
 
 const RESPONSE: u8 = 0x80;
@@ -94,8 +94,9 @@ pub(crate) fn try_respond(
     let mut is_truncated = false;
     let instances = match zone.domain().parse_name(&labels[..label_count]) {
         QueryName::Service { name, tag } => index.service(name, tag, client),
-        // The container engine can have the name in another network of the client.
+        // The container engine can have the name in another network of the client. A node can have a closer spelling.
         QueryName::SingleLabel(name) => Some(index.bare_name(name, client))
+            .filter(MatchingInstances::is_exact)
             .filter(|instances| instances.is_own_network() || client.engine_names().is_none())?,
         _ => return None,
     };
@@ -133,7 +134,7 @@ pub(crate) fn try_respond(
 }
 
 impl<'a> PlainQuery<'a> {
-    /// Parses a message. Also returns its normalized labels and their number.
+    /// Parses a message. Also returns its lower-case labels and their number.
     fn parse<'b>(
         message: &'a [u8],
         name_buffer: &'b mut [u8; MAX_NAME_BYTES],
@@ -169,7 +170,7 @@ impl<'a> PlainQuery<'a> {
             }
             let normalized = &mut name_buffer[filled..filled + length];
             normalized.copy_from_slice(label);
-            normalize_label(normalized);
+            normalized.make_ascii_lowercase();
             filled += length;
             ends[count] = filled;
             count += 1;

@@ -5,12 +5,13 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use arpanet_core::discovery::{
-    Health, Instance, Member, MemberState, NameForm, NameRank, NameScope,
+    Health, Instance, Member, MemberState, NameForm, NameRank, NameScope, spelling_distance,
 };
 use arpanet_core::watch::Change;
-use arpanet_core::{AppNet, InstanceId, NodeAddr, SystemSubnet};
+use arpanet_core::{AppNet, ExactName, InstanceId, NodeAddr, SystemSubnet};
 
 use crate::client::DnsClient;
+use crate::query_name::with_hyphens;
 use crate::search_list::SearchList;
 
 /// The number of SRV records that fit into the smallest datagram.
@@ -28,6 +29,8 @@ pub(crate) struct IndexedInstance {
     is_service: bool,
     /// Whether reverse lookups return this name.
     is_first_name: bool,
+    /// The spellings of a container's name. Empty if they are unknown, or if the name has only one.
+    spellings: Box<[ExactName]>,
     /// `Suspended` while its node is unreachable.
     health: Health,
     tags: BTreeSet<Box<str>>,
@@ -40,6 +43,8 @@ struct NameEntry {
     targets: Vec<IndexedInstance>,
     /// The number of instances whose address an earlier one has, too.
     duplicate_ips: usize,
+    /// The number of instances with spellings.
+    spelled: usize,
     /// The round-robin counter, which selects the first instance of the next response.
     next_start: AtomicU32,
 }
@@ -48,6 +53,12 @@ struct NameEntry {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MatchingInstances<'a> {
     entry: Option<&'a NameEntry>,
+    /// The name as the client has spelled it.
+    name: &'a str,
+    /// The spelling distance of services, whose names have no underscores.
+    service_distance: usize,
+    /// The spelling distance of the selected instances.
+    distance: usize,
     tag: Option<&'a str>,
     scope: NameScope<'a>,
     /// The best rank of all instances that the client can see.
@@ -62,7 +73,7 @@ pub(crate) struct Index {
     /// All instances, including unhealthy ones.
     instances: HashMap<InstanceId, Instance>,
     members: BTreeMap<NodeAddr, Member>,
-    /// The names of services and containers, including unavailable ones.
+    /// The names of services and containers with hyphens for underscores, including unavailable ones.
     names: HashMap<Box<str>, NameEntry>,
     /// Reachable nodes by name.
     nodes_by_name: HashMap<Box<str>, NodeAddr>,
@@ -179,7 +190,11 @@ impl Index {
             let Err(position) = entry.position(&instance.id) else {
                 continue;
             };
+            let spellings = instance.exact_aliases.iter().filter(|exact| {
+                spelling_distance(exact.as_str(), name).is_some() && name.contains('-')
+            });
             let target = IndexedInstance {
+                spellings: spellings.cloned().collect(),
                 ip: instance.ip,
                 port: instance.port,
                 id: instance.id.clone(),
@@ -193,6 +208,7 @@ impl Index {
                     .map(|tag| tag.as_str().into())
                     .collect(),
             };
+            entry.spelled += usize::from(!target.spellings.is_empty());
             entry.targets.insert(position, target);
             let names = self.names_by_ip.entry(instance.ip).or_default();
             let count = names.entry(name.into()).or_default();
@@ -210,7 +226,8 @@ impl Index {
             let Ok(position) = entry.position(&instance.id) else {
                 continue;
             };
-            entry.targets.remove(position);
+            let target = entry.targets.remove(position);
+            entry.spelled -= usize::from(!target.spellings.is_empty());
             if let Some(names) = self.names_by_ip.get_mut(&instance.ip)
                 && let Some(count) = names.get_mut(name)
             {
@@ -232,7 +249,7 @@ impl Index {
     /// Looks up a name without the domain, such as `web` or `db.internal`.
     pub(crate) fn bare_name<'a>(
         &'a self,
-        name: &str,
+        name: &'a str,
         client: DnsClient<'a>,
     ) -> MatchingInstances<'a> {
         self.matching(name, None, NameForm::Bare, client)
@@ -241,7 +258,7 @@ impl Index {
     /// Looks up `[TAG.]NAME.service.DOMAIN`.
     pub(crate) fn service<'a>(
         &'a self,
-        name: &str,
+        name: &'a str,
         tag: Option<&'a str>,
         client: DnsClient<'a>,
     ) -> MatchingInstances<'a> {
@@ -254,13 +271,16 @@ impl Index {
 
     fn matching<'a>(
         &'a self,
-        name: &str,
+        name: &'a str,
         tag: Option<&'a str>,
         form: NameForm,
         client: DnsClient<'a>,
     ) -> MatchingInstances<'a> {
         let mut matching = MatchingInstances {
-            entry: self.names.get(name),
+            entry: self.names.get(&*with_hyphens(name)),
+            name,
+            service_distance: name.bytes().filter(|byte| *byte == b'_').count(),
+            distance: 0,
             tag,
             scope: NameScope {
                 networks: self.networks_of_client(client),
@@ -269,6 +289,12 @@ impl Index {
             rank: None,
             count: 0,
         };
+        if matching.service_distance > 0 || matching.entry.is_some_and(|entry| entry.spelled > 0) {
+            let visible = matching.visible();
+            matching.distance = matching.scope.closest_spelling(
+                visible.filter_map(|(_, target)| Some((target.net, matching.distance_to(target)?))),
+            );
+        }
         for (rank, _) in matching.ranked() {
             if matching.rank.is_none_or(|best| rank < best) {
                 (matching.rank, matching.count) = (Some(rank), 0);
@@ -296,12 +322,12 @@ impl Index {
     pub(crate) fn is_member(&self, name: &str) -> bool {
         self.members
             .values()
-            .any(|member| member.name.as_str() == name)
+            .any(|member| spelling_distance(member.name.as_str(), name).is_some())
     }
 
     /// Returns the reachable node with this name.
     pub(crate) fn node(&self, name: &str) -> Option<NodeAddr> {
-        self.nodes_by_name.get(name).copied()
+        self.nodes_by_name.get(&*with_hyphens(name)).copied()
     }
 
     /// Returns the name of a node if it is reachable.
@@ -319,18 +345,24 @@ impl Index {
         form: NameForm,
         client: DnsClient<'a>,
     ) -> impl Iterator<Item = &'a str> {
+        let is_returned = move |target: &&IndexedInstance| {
+            target.ip == ip
+                && target.is_first_name
+                && target.is_service == (form == NameForm::Service)
+        };
         let names = self
             .names_by_ip
             .get(&ip)
             .into_iter()
             .flat_map(BTreeMap::keys);
-        names.map(|name| &**name).filter(move |name| {
+        let names = names.filter_map(move |name| {
+            let mut targets = self.names.get(name)?.targets.iter();
+            let target = targets.find(is_returned)?;
+            Some(target.spellings.first().map_or(&**name, ExactName::as_str))
+        });
+        names.filter(move |name| {
             let mut targets = self.matching(name, None, form, client).targets();
-            targets.any(|target| {
-                target.ip == ip
-                    && target.is_first_name
-                    && target.is_service == (form == NameForm::Service)
-            })
+            targets.any(|target| is_returned(&target))
         })
     }
 
@@ -362,6 +394,11 @@ impl<'a> MatchingInstances<'a> {
     /// Whether the name belongs to the client's networks.
     pub(crate) fn is_own_network(&self) -> bool {
         self.rank.is_some_and(NameRank::is_own_network)
+    }
+
+    /// Whether the instances have the name as the client has spelled it. Also true without instances.
+    pub(crate) const fn is_exact(&self) -> bool {
+        self.distance == 0
     }
 
     /// Whether Consul's DNS would miss instances. It knows neither aliases nor starting instances.
@@ -399,12 +436,31 @@ impl<'a> MatchingInstances<'a> {
             .filter_map(move |(rank, target)| (Some(rank) == best).then_some(target))
     }
 
+    /// Returns the spelling distance of an instance's name, if it is known.
+    fn distance_to(&self, target: &IndexedInstance) -> Option<usize> {
+        if target.is_service {
+            return Some(self.service_distance);
+        }
+        let distance = |exact: &ExactName| spelling_distance(exact.as_str(), self.name);
+        target.spellings.iter().filter_map(distance).min()
+    }
+
+    /// Iterates over the visible instances with the selected spelling.
     fn ranked(&self) -> impl Iterator<Item = (NameRank, &'a IndexedInstance)> + use<'a> {
+        let query = *self;
+        self.visible().filter(move |(_, target)| {
+            let distance = query.distance_to(target);
+            distance.is_none_or(|distance| distance == query.distance)
+        })
+    }
+
+    fn visible(&self) -> impl Iterator<Item = (NameRank, &'a IndexedInstance)> + use<'a> {
         let Self { tag, scope, .. } = *self;
+        let tag = tag.map(with_hyphens);
         let targets = self.entry.map_or(&[][..], |entry| &entry.targets);
         targets
             .iter()
-            .filter(move |target| tag.is_none_or(|tag| target.tags.contains(tag)))
+            .filter(move |target| tag.as_deref().is_none_or(|tag| target.tags.contains(tag)))
             .filter_map(move |target| {
                 Some((
                     scope.rank(target.net, target.is_service, target.health)?,

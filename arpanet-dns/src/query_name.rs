@@ -1,8 +1,10 @@
 //! Parses the names of queries.
 
+use std::borrow::Cow;
 use std::net::Ipv4Addr;
 
 use arpanet_core::addr::OVERLAY;
+use arpanet_core::discovery::spelling_distance;
 use arpanet_core::{Error, ErrorKind, Result, ServiceName};
 use hickory_proto::rr::Name;
 
@@ -77,7 +79,7 @@ impl Domain {
         Some(name)
     }
 
-    /// Parses the [normalized labels](normalized_labels) of a name.
+    /// Parses the [lower-case labels](lowercase_labels) of a name.
     pub(crate) fn parse_name<'a>(&self, labels: &[&'a str]) -> QueryName<'a> {
         if let Some(below) = strip_domain(labels, &self.labels) {
             return parse_name_in_domain(below);
@@ -90,25 +92,18 @@ impl Domain {
     }
 }
 
-/// Returns the normalized labels of a name. Labels of the domain are always ASCII.
-pub(crate) fn normalized_labels(name: &Name) -> Vec<String> {
+/// Returns the labels of a name in lower case. Labels of the domain are always ASCII.
+pub(crate) fn lowercase_labels(name: &Name) -> Vec<String> {
     name.iter()
-        .map(|label| {
-            let mut label = label.to_vec();
-            normalize_label(&mut label);
-            String::from_utf8_lossy(&label).into_owned()
-        })
+        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
         .collect()
 }
 
-/// Converts a label to lower case, and underscores to hyphens: container names such as `shop_web_1` become valid DNS labels.
-/// Keeps a leading underscore, which has a special meaning (RFC 2782).
-pub(crate) fn normalize_label(label: &mut [u8]) {
-    label.make_ascii_lowercase();
-    for letter in label.iter_mut().skip(1) {
-        if *letter == b'_' {
-            *letter = b'-';
-        }
+/// Replaces underscores with hyphens, as in the names that discovery stores.
+pub(crate) fn with_hyphens(name: &str) -> Cow<'_, str> {
+    match name.contains('_') {
+        true => name.replace('_', "-").into(),
+        false => name.into(),
     }
 }
 
@@ -121,7 +116,7 @@ pub(crate) fn strip_domain<'a, 'b>(
     suffix
         .iter()
         .zip(domain)
-        .all(|(label, expected)| label == expected)
+        .all(|(label, expected)| spelling_distance(label, expected).is_some())
         .then_some(below)
 }
 
@@ -175,7 +170,7 @@ mod tests {
     use super::*;
 
     fn parse(domain: &str, name: &str) -> QueryName<'static> {
-        let labels = normalized_labels(&Name::from_ascii(name).unwrap());
+        let labels = lowercase_labels(&Name::from_ascii(name).unwrap());
         let labels: Vec<&'static str> = labels.into_iter().map(|label| &*label.leak()).collect();
         Domain::new(domain).unwrap().parse_name(&labels)
     }
@@ -206,11 +201,11 @@ mod tests {
         assert_eq!(parse("consul", "Web"), QueryName::SingleLabel("web"));
         assert_eq!(
             parse("consul", "shop_web_1"),
-            QueryName::SingleLabel("shop-web-1")
+            QueryName::SingleLabel("shop_web_1")
         );
         assert_eq!(
             parse("consul", "shop_web_1.service.consul."),
-            service("shop-web-1", None)
+            service("shop_web_1", None)
         );
         assert_eq!(
             parse("consul", "0a010005.addr.consul."),

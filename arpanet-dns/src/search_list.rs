@@ -2,7 +2,7 @@
 
 use hickory_proto::rr::Name;
 
-use crate::query_name::{normalized_labels, strip_domain};
+use crate::query_name::{lowercase_labels, strip_domain};
 
 /// The search domains that containers inherit from their host, see resolv.conf(5).
 ///
@@ -18,7 +18,7 @@ pub struct SearchList {
 impl SearchList {
     /// Adds a domain. Ignores duplicates and invalid names.
     pub fn add(&mut self, domain: &str) {
-        let labels = normalized_labels(&Name::from_ascii(domain).unwrap_or_default());
+        let labels = lowercase_labels(&Name::from_ascii(domain).unwrap_or_default());
         if !labels.is_empty() && !self.domains.contains(&labels) {
             self.domains.push(labels);
         }

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use arpanet_core::discovery::{Health, Instance, Member};
+use arpanet_core::roster::Role;
+use arpanet_core::watch::Change;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use proptest::prelude::{
@@ -98,6 +101,89 @@ fn prefers_instances_in_the_networks_of_the_client() {
         assert_eq!(tagged("10.1.0.99"), set(["10.2.0.2"]));
         assert_eq!(tagged("10.2.0.99"), set(["10.2.0.2"]));
         assert_eq!(ips_from("web.", kind, "10.2.0.99"), web("10.2.0.99"));
+    }
+}
+
+/// Creates a handler with names that differ only in underscores and hyphens.
+fn handler_with_similar_names() -> QueryHandler {
+    let handler = test_handler(DnsConfig::default());
+    let instance = |service: &str, ip: &str| {
+        let (id, service) = (ip.parse().unwrap(), service.parse().unwrap());
+        let net = format!("{}.0.0/16", &ip[..4]).parse().unwrap();
+        Instance::new(id, service, ip.parse().unwrap(), 80, "0.1".parse().unwrap())
+            .in_net(Some(net))
+    };
+    let container = |names: &str, ip| {
+        let names = names.split(' ').map(|name| name.parse().unwrap());
+        instance("aliases", ip).with_exact_aliases(names.collect())
+    };
+    let mut index = handler.index().write().unwrap();
+    for instance in [
+        container("my_db.a_b my_db", "10.1.2.1"),
+        container("my-db.a_b my-db", "10.1.2.2"),
+        container("my_db", "10.2.2.1"),
+        instance("my-db", "10.3.2.1"),
+        container("is_down", "10.1.2.3").health(Health::Suspended),
+        container("is-down", "10.1.2.4"),
+        container("both_ways both-ways", "10.1.2.5"),
+        container("both-ways", "10.1.2.6"),
+        container("is_old", "10.1.2.7"),
+        instance("aliases", "10.1.2.8").aliases(vec!["is_old".parse().unwrap()]),
+        container("my_node", "10.1.2.9"),
+    ] {
+        index.apply_instances(Change::Upsert(instance.id.clone(), instance));
+    }
+    let name = "my-node".parse().unwrap();
+    let member = Member::new("0.2".parse().unwrap(), name, Role::Server);
+    index.apply_members(Change::Upsert(member.node, member));
+    drop(index);
+    handler
+}
+
+#[test]
+fn prefers_the_exact_spelling_of_a_name() {
+    let handler = handler_with_similar_names();
+    let (red, blue, host) = ("10.1.0.99", "10.2.0.99", "10.255.0.1");
+    for (from, name, expected) in [
+        (red, "My_db.", "10.1.2.1"),
+        (red, "my-db.", "10.1.2.2"),
+        (red, "my_db.a_b.", "10.1.2.1"),
+        (red, "my-db.a_b.", "10.1.2.2"),
+        (red, "my_db.a-b.", "10.1.2.1"),
+        (red, "my_db.service.consul.", "10.1.2.1"),
+        // Other networks do not disturb the fallback.
+        (blue, "my-db.", "10.2.2.1"),
+        (red, "is_down.", ""),
+        (red, "both_ways.", "10.1.2.5"),
+        (red, "both-ways.", "10.1.2.5 10.1.2.6"),
+        // An older node has published the second container without its spelling.
+        (red, "is_old.", "10.1.2.7 10.1.2.8"),
+        (red, "is-old.", "10.1.2.7 10.1.2.8"),
+        (host, "my_db.", "10.1.2.1 10.2.2.1"),
+        (host, "my-db.", "10.3.2.1"),
+        (host, "my_db.service.consul.", "10.3.2.1"),
+        (host, "my_node.", "10.1.2.9"),
+    ] {
+        // A queries use the fast path, SRV queries the full path.
+        for kind in [RecordType::A, RecordType::SRV] {
+            let actual = Vec::from_iter(ips(&query_from(&handler, name, kind, from)));
+            assert_eq!(actual.join(" "), expected, "{name} {kind} from {from}");
+        }
+    }
+    for name in ["my-node.", "my_node.node.consul."] {
+        let answer = query_from(&handler, name, RecordType::A, host);
+        assert_eq!(ips(&answer), set(["10.255.0.2"]), "{name}");
+    }
+}
+
+#[test]
+fn reverse_lookups_return_the_exact_spelling() {
+    let handler = handler_with_similar_names();
+    for (host, expected) in [(1, "my_db.a_b."), (2, "my-db.a_b.")] {
+        let name = format!("{host}.2.1.10.in-addr.arpa.");
+        let response = query_from(&handler, &name, RecordType::PTR, "10.1.0.99");
+        let names = response.answers.iter().map(|name| name.data.to_string());
+        assert_eq!(Vec::from_iter(names), [expected]);
     }
 }
 

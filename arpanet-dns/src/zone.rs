@@ -17,7 +17,7 @@ use crate::client::{DnsClient, EngineNames};
 use crate::encoding::response_edns;
 use crate::fast_path::NegativeAnswer;
 use crate::index::{Index, MatchingInstances};
-use crate::query_name::{Domain, QueryName, normalized_labels};
+use crate::query_name::{Domain, QueryName, lowercase_labels, with_hyphens};
 
 /// Responses must not be cached, because instances can change at any time.
 const TTL: u32 = 0;
@@ -212,7 +212,7 @@ impl ZoneQuery<'_> {
             question,
             client,
         } = *self;
-        let labels = normalized_labels(question.name());
+        let labels = lowercase_labels(question.name());
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let delegate = |name| ZoneLookup::Delegate {
             name,
@@ -268,7 +268,9 @@ impl ZoneQuery<'_> {
         if !self.zone.is_delegated || instances.needs_local_answer() {
             return None;
         }
-        self.zone.domain.subdomain(&[service, "service"])
+        self.zone
+            .domain
+            .subdomain(&[&with_hyphens(service), "service"])
     }
 
     /// Tries the client's networks, its container engine, services, nodes and the upstream resolvers, in this order.
@@ -282,7 +284,11 @@ impl ZoneQuery<'_> {
             _ if self.client.engine_names() == Some(EngineNames::All) => NO_SUCH_NAME,
             _ => ZoneLookup::Upstream,
         };
+        let is_exact_node = || !label.contains('_') && self.index.is_member(label);
         let in_cluster = match self.delegated_name(label, instances) {
+            _ if !instances.is_exact() && !instances.is_own_network() && is_exact_node() => {
+                without_instances
+            }
             Some(name) => ZoneLookup::Delegate {
                 name,
                 fallback: Some(without_instances.into()),
@@ -292,7 +298,7 @@ impl ZoneQuery<'_> {
         };
         match self.client.engine_names() {
             Some(EngineNames::Unregistered) if is_known => in_cluster,
-            Some(_) if !instances.is_own_network() => ZoneLookup::Engine {
+            Some(_) if !instances.is_own_network() || !instances.is_exact() => ZoneLookup::Engine {
                 fallback: Some(in_cluster.into()),
             },
             _ => in_cluster,
@@ -301,7 +307,8 @@ impl ZoneQuery<'_> {
 
     /// Resolves a name with several labels outside of the domain. An alias can override it only in its own network.
     fn dotted_name(&self, labels: &[&str]) -> ZoneLookup {
-        let instances = self.index.bare_name(&labels.join("."), self.client);
+        let name = labels.join(".");
+        let instances = self.index.bare_name(&name, self.client);
         if instances.is_own_network() {
             return self.instance_records(instances);
         }
@@ -317,7 +324,8 @@ impl ZoneQuery<'_> {
     fn block_search_expansion(&self, original: &[&str]) -> Option<ZoneLookup> {
         let Self { index, client, .. } = *self;
         let networks = index.networks_of_client(client)?;
-        let bare = index.bare_name(&original.join("."), client);
+        let name = original.join(".");
+        let bare = index.bare_name(&name, client);
         let original_resolves_first = match self.zone.domain.parse_name(original) {
             QueryName::SingleLabel(name) if bare.is_known() => match client {
                 DnsClient::Container(_) => !bare.is_empty() && !index.search_list.is_searched_first,

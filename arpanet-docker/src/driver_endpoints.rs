@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use arpanet_core::runtime::{Container, NetRequest};
-use arpanet_core::{AppAddr, HostName, Result};
+use arpanet_core::{AppAddr, ExactName, HostName, Result};
 use bollard::models::{
     ContainerInspectResponse, EndpointSettings, EventMessage, EventMessageTypeEnum,
 };
@@ -19,7 +19,7 @@ use crate::spec::SHORT_ID_LENGTH;
 pub(crate) struct DriverEndpoint {
     addr: AppAddr,
     /// DNS names of the container in this network.
-    dns_names: Vec<HostName>,
+    dns_names: Vec<ExactName>,
 }
 
 /// Networks in which engines do not resolve container names.
@@ -164,7 +164,7 @@ fn parse_endpoint<'a>(
         .chain(short_id)
         .flat_map(|name| [format!("{name}.{network_name}").parse(), name.parse()])
         .flatten()
-        .filter(|name: &HostName| seen.insert(name.clone()))
+        .filter(|name: &ExactName| seen.insert(name.clone()))
         .collect();
     Some((network, DriverEndpoint { addr, dns_names }))
 }
@@ -176,9 +176,12 @@ pub(crate) fn add_to_container(container: &mut Container, endpoints: Vec<DriverE
         if !container.spec.nets.contains(&request) {
             container.spec.nets.push(request);
         }
-        container
-            .names_by_ip
-            .insert(endpoint.addr.ip(), endpoint.dns_names);
+        let ip = endpoint.addr.ip();
+        let mut seen = HashSet::new();
+        let names = endpoint.dns_names.iter().map(HostName::from);
+        let names = names.filter(|name| seen.insert(name.clone()));
+        container.names_by_ip.insert(ip, names.collect());
+        container.exact_names_by_ip.insert(ip, endpoint.dns_names);
     }
 }
 
@@ -261,6 +264,7 @@ mod tests {
                 "db.internal"
             ]
         );
+        assert_eq!(shop.exact_names_by_ip[&ip][1].as_str(), "proj_web_1");
         for (ip, prefix) in [("", 0), ("172.17.0.2", 16), ("10.254.0.1", 16)] {
             assert_eq!(
                 parse_endpoint(&container("x"), "shop", &settings(ip, prefix)),

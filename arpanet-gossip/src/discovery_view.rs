@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use arpanet_core::discovery::{Health, Instance, Member, Record, RecordKey};
 use arpanet_core::watch::WatchHub;
 use arpanet_core::{
-    AppNet, Error, ErrorKind, HostName, InstanceId, NodeAddr, Result, ServiceName, Tag,
+    AppNet, Error, ErrorKind, ExactName, HostName, InstanceId, NodeAddr, Result, ServiceName, Tag,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,8 @@ struct EncodedInstance {
     port: u16,
     net: Option<AppNet>,
     tags: Vec<Tag>,
-    aliases: Vec<HostName>,
+    /// Releases without [`Instance::exact_aliases`] replace the underscores when they decode the names.
+    aliases: Vec<ExactName>,
     health: Health,
 }
 
@@ -61,31 +62,37 @@ fn is_valid_segment(part: &str) -> bool {
 }
 
 pub(crate) fn encode_instance(instance: &Instance) -> Bytes {
-    encode(&EncodedInstance {
+    let has_exact_aliases = !instance.exact_aliases.is_empty();
+    let aliases = instance.spelled_aliases();
+    let encoded = EncodedInstance {
         service: instance.service.clone(),
         ip: instance.ip,
         port: instance.port,
         net: instance.net,
         tags: instance.tags.iter().cloned().collect(),
-        aliases: instance.aliases.clone(),
+        aliases: aliases.filter_map(|alias| alias.parse().ok()).collect(),
         health: instance.health,
-    })
-    .into()
+    };
+    encode(&(encoded, has_exact_aliases)).into()
 }
 
 /// Ignores fields that newer releases have appended. Returns `None` for malformed values.
 fn decode_instance(node: NodeAddr, id: &InstanceId, record: &Record) -> Option<Instance> {
-    let encoded: EncodedInstance = postcard::from_bytes(&record.value).ok()?;
+    let (encoded, appended) = postcard::take_from_bytes::<EncodedInstance>(&record.value).ok()?;
+    let has_exact_aliases = postcard::from_bytes(appended).unwrap_or(false);
     let health = if record.suspended {
         Health::Suspended
     } else {
         encoded.health
     };
     let instance = Instance::new(id.clone(), encoded.service, encoded.ip, encoded.port, node);
+    let instance = match has_exact_aliases {
+        true => instance.with_exact_aliases(encoded.aliases),
+        false => instance.aliases(encoded.aliases.iter().map(HostName::from).collect()),
+    };
     Some(
         instance
             .in_net(encoded.net)
-            .aliases(encoded.aliases)
             .tagged(encoded.tags)
             .health(health),
     )
@@ -240,5 +247,21 @@ mod tests {
         );
         let record = Record::new([&encode_instance(&instance)[..], b"new"].concat().into());
         assert_eq!(decode_instance(node, &instance.id, &record), Some(instance));
+    }
+
+    #[test]
+    fn distinguishes_exact_aliases_from_those_of_older_releases() {
+        let node = "0.1".parse().unwrap();
+        let (id, service) = ("db".parse().unwrap(), "aliases".parse().unwrap());
+        let plain = Instance::new(id, service, Ipv4Addr::new(10, 1, 0, 2), 0, node);
+        let decode = |value: Bytes| decode_instance(node, &plain.id, &Record::new(value));
+        for name in ["my_db", "my-db"] {
+            let names = vec![name.parse().unwrap()];
+            let exact = plain.clone().with_exact_aliases(names);
+            assert_eq!(decode(encode_instance(&exact)), Some(exact));
+        }
+        let inexact = plain.clone().aliases(vec!["my-db".parse().unwrap()]);
+        let value = encode_instance(&inexact);
+        assert_eq!(decode(value.slice(..value.len() - 1)), Some(inexact));
     }
 }

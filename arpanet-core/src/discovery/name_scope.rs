@@ -76,13 +76,18 @@ pub struct NameScope<'a> {
 }
 
 impl NameScope<'_> {
+    /// Whether `net` is one of the client's networks.
+    #[inline]
+    pub(super) fn contains(&self, net: Option<AppNet>) -> bool {
+        self.networks
+            .zip(net)
+            .is_some_and(|(own, net)| own.contains(&net))
+    }
+
     /// Ranks an instance in the network `net`, see [`is_service`](super::Instance::is_service). `None` if the client cannot see it.
     #[must_use]
     pub fn rank(&self, net: Option<AppNet>, is_service: bool, health: Health) -> Option<NameRank> {
-        let is_own = self
-            .networks
-            .zip(net)
-            .is_some_and(|(own, net)| own.contains(&net));
+        let is_own = self.contains(net);
         if is_service {
             return Some(match (health, is_own) {
                 (Health::Passing, true) => NameRank::OwnPassing,

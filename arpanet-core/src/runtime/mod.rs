@@ -30,7 +30,7 @@ pub use self::spec::{ContainerSpec, Environment, NetRequest, RestartPolicy, Serv
 
 use crate::overlay::NetNamespace;
 use crate::watch::Watch;
-use crate::{ContainerName, Error, HostName, Result};
+use crate::{ContainerName, Error, ExactName, HostName, Result};
 
 /// The optional features of a runtime backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -173,6 +173,9 @@ pub struct Container {
     /// in contrast, apply to all addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names_by_ip: BTreeMap<Ipv4Addr, Vec<HostName>>,
+    /// The same names with their underscores. Runtimes can omit them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub exact_names_by_ip: BTreeMap<Ipv4Addr, Vec<ExactName>>,
     /// Whether only the container engine can resolve all names for the container. This applies to containers with their own DNS
     /// servers, and in the engine's own networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -198,6 +201,7 @@ impl Container {
             health: None,
             problems: Vec::new(),
             names_by_ip: BTreeMap::new(),
+            exact_names_by_ip: BTreeMap::new(),
             needs_engine_dns: false,
         }
     }

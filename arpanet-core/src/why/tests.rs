@@ -154,6 +154,27 @@ fn resolves_names_to_healthy_instances_nearby() {
     assert_eq!(chosen("db", None), Some(ip("10.2.0.4")));
 }
 
+#[test]
+fn resolves_the_closest_spelling() {
+    let (red, blue) = (Some("10.1.0.0/16"), Some("10.2.0.0/16"));
+    let container = |name: &str, ip, net, health| {
+        instance("aliases", ip, net, health).with_exact_aliases(vec![name.parse().unwrap()])
+    };
+    let all = [
+        container("my-db", "10.1.0.1", red, Health::Passing),
+        container("my_db", "10.1.0.2", red, Health::Passing),
+        container("my_db", "10.2.0.1", blue, Health::Passing),
+        container("a-b", "10.1.0.3", red, Health::Passing),
+        container("a_b", "10.1.0.4", red, Health::Suspended),
+    ];
+    let chosen =
+        |name, from: Option<&str>| trace_name(name, from.map(|net| net.parse().unwrap()), &all).1;
+    assert_eq!(chosen("my-db", red), Some(ip("10.1.0.1")));
+    assert_eq!(chosen("My_DB", red), Some(ip("10.1.0.2")));
+    assert_eq!(chosen("my-db", blue), Some(ip("10.2.0.1")));
+    assert_eq!(chosen("a_b", red), None);
+}
+
 proptest! {
     /// Isolation must be symmetric, because a connection needs both directions.
     #[test]

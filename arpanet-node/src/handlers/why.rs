@@ -52,7 +52,7 @@ async fn diagnose(
     let Some(to) = to else {
         // DNS excludes the instances of unreachable nodes.
         let mut instances = cluster.instances().await?;
-        instances.retain(|instance| instance.names().any(|name| name == without_port(&query.to)));
+        instances.retain(|instance| instance.has_name(without_port(&query.to)));
         let mut receivers: Vec<_> = instances.iter().map(|instance| instance.node).collect();
         receivers.sort_unstable();
         receivers.dedup();
@@ -152,7 +152,8 @@ async fn resolve_sender(
     let instances = cluster.instances().await?;
     let instance = instances
         .into_iter()
-        .find(|instance| instance.names().any(|name| name == text));
+        .filter(|instance| instance.has_name(text))
+        .min_by_key(|instance| instance.spelling_distance(text).unwrap_or(0));
     instance.map(|instance| instance.ip).ok_or_else(|| {
         Error::new(
             ErrorKind::NotFound,
@@ -171,9 +172,9 @@ async fn resolve_receiver(
 ) -> Result<(Vec<TraceStep>, Option<Ipv4Addr>)> {
     let text = without_port(text);
     let instances = cluster.instances().await?;
-    let is_service = instances
-        .iter()
-        .any(|instance| instance.names().any(|name| name == text));
+    let is_service = instances.iter().any(|instance| {
+        instance.has_name(text) && instance.spelling_distance(text).unwrap_or(0) == 0
+    });
     if !is_service && let Some(ip) = resolve_address(cluster, snapshot, text).await? {
         return Ok((Vec::new(), Some(ip)));
     }

@@ -102,6 +102,30 @@ fn containers_and_services_do_not_mix_in_the_dns_of_consul() {
     }
 }
 
+/// `my_db` and `my-db` are different names. Each one is the fallback for the other.
+fn check_spellings(lab: &TestLab) {
+    lab.docker_run_idle("node2", "my_db", "--network shop --ip 10.1.0.11");
+    wait_for_eq(["10.1.0.11"], || dig(lab, "in-shop", "my-db"));
+    let options = "--network shop --ip 10.1.0.12 --network-alias my-db";
+    lab.docker_run_idle("node2", "second", options);
+    for (name, ip) in [("my-db", "10.1.0.12"), ("my_db", "10.1.0.11")] {
+        wait_for_eq([ip], || dig(lab, "in-shop", name));
+        assert_eq!(dig(lab, "in-shop", &format!("{name}.shop")), [ip]);
+        let why = lab.arpanet2("node1", &format!("why in-shop {name}"));
+        assert_contains(&why, &[&format!("DNS returns {ip}\n")]);
+    }
+    assert_eq!(dig(lab, "in-shop", "-x 10.1.0.11"), ["my_db.shop."]);
+
+    // An exact name in one of Docker's own networks also precedes the fallback.
+    lab.docker("node2", "rm -f second");
+    lab.docker("node1", "network create --subnet 172.30.0.0/24 mine");
+    lab.docker_run_idle("node1", "my-db", "--network mine --ip 172.30.0.9");
+    run_client(lab, "both", "--network mine");
+    lab.docker("node1", "network connect shop both");
+    wait_for_eq(["10.1.0.11"], || dig(lab, "both", "my_db"));
+    wait_for_eq(["172.30.0.9"], || dig(lab, "both", "my-db"));
+}
+
 fn check_scopes(lab: &TestLab) {
     lab.create_cluster();
     for (network, subnet) in [("shop", "10.1.0.0/16"), ("blog", "10.2.0.0/16")] {
@@ -125,6 +149,8 @@ fn check_scopes(lab: &TestLab) {
     assert_eq!(dig(lab, "in-shop", "consul"), ["10.1.0.5"]);
     let foreign = lab.docker("node1", &format!("exec in-blog {DIG} in-shop"));
     assert_contains(&foreign, &["NXDOMAIN"]);
+
+    check_spellings(lab);
 
     // Starting instances are returned only while none passes. Names of containers do not depend on health.
     let api = "--network shop --network-alias api --label arpanet.service=api";

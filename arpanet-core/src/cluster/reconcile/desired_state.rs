@@ -13,7 +13,7 @@ use crate::overlay::{AttachAddr, NetNamespace};
 use crate::runtime::{
     Container, ContainerSpec, ContainerState, EngineHealth, NetRequest, PullPolicy,
 };
-use crate::{Claim, ContainerName, HostName, InstanceId, NodeAddr};
+use crate::{Claim, ContainerName, ExactName, HostName, InstanceId, NodeAddr};
 
 /// The label that stores the logical time of a container's claims.
 pub(crate) const LOGICAL_TIME_LABEL: &str = "arpanet.logical-time";
@@ -57,22 +57,15 @@ impl DesiredContainer {
                 .ok()?;
             Some(Instance::new(id, service, ip, port, local_node).in_net(net))
         };
-        let with_aliases = |suffix, aliases: Vec<HostName>, health| {
+        let with_aliases = |suffix, aliases: Vec<ExactName>, health| {
             let placeholder = format!("arpanet-aliases-{local_node}").replace('.', "-");
             let instance = instance(suffix, placeholder.parse().ok()?, 0)?;
-            (!aliases.is_empty()).then(|| instance.aliases(aliases).health(health))
+            (!aliases.is_empty()).then(|| instance.with_exact_aliases(aliases).health(health))
         };
         let service = container.spec.service.as_ref();
-        let engine_names = container
-            .names_by_ip
-            .get(&ip)
-            .into_iter()
-            .flatten()
-            .cloned();
-        let names = engine_names.chain(container.spec.aliases.iter().cloned().map(HostName::from));
         // An alias that equals the service's name has the service's health. Otherwise it would defeat the health checks.
-        let (service_alias, aliases) = names.partition(|name| {
-            service.is_some_and(|service| service.name.as_str() == name.as_str())
+        let (service_alias, aliases) = names_at(container, ip).partition(|name| {
+            service.is_some_and(|service| service.name.as_str() == HostName::from(name).as_str())
         });
         let instances = [
             service.and_then(|service| {
@@ -90,6 +83,16 @@ impl DesiredContainer {
             self.instances.insert(instance.id.clone(), instance);
         }
     }
+}
+
+/// Iterates over the DNS names of a container at one of its addresses.
+fn names_at(container: &Container, ip: Ipv4Addr) -> impl Iterator<Item = ExactName> {
+    let exact = container.exact_names_by_ip.get(&ip);
+    let inexact = container.names_by_ip.get(&ip).filter(|_| exact.is_none());
+    let aliases = container.spec.aliases.iter().cloned().map(HostName::from);
+    let others = inexact.into_iter().flatten().cloned().chain(aliases);
+    let exact = exact.into_iter().flatten().cloned();
+    exact.chain(others.map(ExactName::from))
 }
 
 /// The health of the instances of a container.

@@ -1,14 +1,13 @@
 //! Labels that were changed after the container was created. Docker does not support this, so the changes are stored in a file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::{ErrorKind, Result};
-use arpanet_util::file::replace_file_durably;
+use arpanet_util::file::{create_dir_durably, replace_file_durably};
 
 use crate::error::{backend_error, file_error};
 
@@ -90,10 +89,7 @@ impl LabelStore {
 
 /// Replaces the file atomically. The new content is on disk when this function returns.
 fn write(path: &Path, changes: &ChangesByContainer) -> io::Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path.parent().unwrap_or(path))?;
+    create_dir_durably(path.parent().unwrap_or(path), 0o700)?;
     replace_file_durably(path, &serde_json::to_vec(changes)?, 0o600)
 }
 

@@ -1,14 +1,13 @@
 //! Stores the [`GossipState`] in a file between starts.
 
 use std::io::ErrorKind as IoKind;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_util::file::replace_file_durably;
+use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use serde::{Deserialize, Serialize};
 
@@ -104,10 +103,7 @@ impl StateFile {
             state,
         };
         let write = || {
-            std::fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(self.path.parent().unwrap_or(&self.path))?;
+            create_dir_durably(self.path.parent().unwrap_or(&self.path), 0o700)?;
             let unknown_fields = self.unknown_fields.get_or_init(UnknownFields::default);
             replace_file_durably(&self.path, &unknown_fields.encode(&stored)?, 0o600)
         };
@@ -119,12 +115,8 @@ impl StateFile {
     /// # Errors
     /// Returns the error of the system.
     pub(crate) fn remove(&self) -> Result<()> {
-        match std::fs::remove_file(&self.path) {
-            Err(error) if error.kind() != IoKind::NotFound => {
-                Err(io_error(&self.path, "can't be removed", error))
-            }
-            _ => Ok(()),
-        }
+        remove_file_durably(&self.path)
+            .map_err(|error| io_error(&self.path, "can't be removed", error))
     }
 }
 

@@ -1,12 +1,13 @@
-//! File operations whose errors name the path. All of them fail as [`file_error`] describes.
+//! File operations that survive a power failure, and whose errors name the path. All of them fail as [`file_error`] describes.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_util::file::replace_file_durably;
+use arpanet_util::file::{
+    create_dir_durably, remove_file_durably, replace_file_durably, sync_parent,
+};
 
 /// Returns a function that converts an I/O error to "could not VERB PATH".
 ///
@@ -32,8 +33,7 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Creates a directory and its missing parents. The umask reduces the mode.
 pub fn create_dir(path: &Path, mode: u32) -> Result<()> {
-    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
-    created.map_err(file_error("create", path))
+    create_dir_durably(path, mode).map_err(file_error("create", path))
 }
 
 /// Writes a file that all users can read. It is durable when this returns, and unchanged after an error.
@@ -44,15 +44,19 @@ pub fn write_public(path: &Path, text: &str) -> Result<()> {
 
 /// Removes a file if it exists.
 pub fn remove_file(path: &Path) -> Result<()> {
-    if_exists(fs::remove_file(path)).map_err(file_error("remove", path))?;
-    Ok(())
+    remove_file_durably(path).map_err(file_error("remove", path))
 }
 
 /// Removes a directory with its content if it exists. A mount point remains, without content.
 pub fn remove_dir(path: &Path) -> Result<()> {
     let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    match if_exists(fs::remove_dir_all(path)) {
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy && is_empty() => Ok(()),
-        result => result.map(drop).map_err(file_error("remove", path)),
-    }
+    let removed = match fs::remove_dir_all(path) {
+        Ok(()) => sync_parent(path),
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy && is_empty() => {
+            fs::File::open(path).and_then(|directory| directory.sync_all())
+        }
+        error => error,
+    };
+    if_exists(removed).map_err(file_error("remove", path))?;
+    Ok(())
 }

@@ -4,7 +4,8 @@
 //! the files of containers in [`StateDir`].
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -171,12 +172,16 @@ impl ContainerManager {
         };
         let hub = self.hub.clone();
         run_blocking(move || {
-            let created = StateDir::create(&temporary)
-                .and_then(|()| StateDir::new(temporary.clone()).write_initial_files(&spec_file))
-                .and_then(|()| {
-                    fs::rename(&temporary, &path)
-                        .map_err(|error| file_error("cannot be created", &path, error))
-                });
+            let failed = |error| file_error("cannot be created", &path, error);
+            let incomplete = StateDir::new(temporary.clone());
+            // The temporary name needs no sync.
+            let created = DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&temporary)
+                .map_err(failed)
+                .and_then(|()| incomplete.write_initial_files(&spec_file))
+                .and_then(|()| incomplete.rename(&path).map_err(failed));
             if let Err(error) = created {
                 let _ = fs::remove_dir_all(&temporary);
                 return Err(error);
@@ -281,7 +286,7 @@ impl ContainerManager {
         let target = removed_dir.clone();
         let renamed = container.state_dir.run_blocking(move |state_dir| {
             // The directory may have been removed manually.
-            ignore_missing(fs::rename(state_dir.path(), target))
+            ignore_missing(state_dir.rename(&target))
                 .map_err(|error| file_error("cannot be removed", state_dir.path(), error))
         });
         renamed.await?;

@@ -1,10 +1,10 @@
 //! The state directory of one container, and the files in it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{ErrorKind, Result};
-use arpanet_util::file::replace_file;
+use arpanet_util::file::{create_dir_durably, replace_file_durably, sync_parent};
 use arpanet_util::process::ProcessIdentity;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
@@ -66,11 +66,14 @@ impl StateDir {
 
     /// Creates a directory that only its owner can access, unless it exists.
     pub(crate) fn create(path: &Path) -> Result<()> {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path)
+        create_dir_durably(path, 0o700)
             .map_err(|error| file_error("cannot be created", path, error))
+    }
+
+    /// Renames the directory. The new name survives a power failure.
+    pub(crate) fn rename(&self, target: &Path) -> io::Result<()> {
+        fs::rename(&self.0, target)?;
+        sync_parent(target)
     }
 
     /// Opens the directory. The returned path through the descriptor stays valid when something is mounted over the directory.
@@ -121,7 +124,7 @@ impl StateDir {
         if let Some(text) = etc_files::resolv_conf(spec) {
             files.push((self.resolv_conf_path(), 0o644, text.into()));
         }
-        create_files(&files)
+        create_files(&self.0, &files)
     }
 
     pub(crate) fn read_spec_file(&self) -> Result<SpecFile> {
@@ -310,17 +313,18 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
     })
 }
 
-/// Creates files with these permissions, and syncs them to the disk.
-fn create_files(files: &[(PathBuf, u32, Vec<u8>)]) -> Result<()> {
+/// Creates files with these permissions, and syncs them and their directory to the disk.
+fn create_files(directory: &Path, files: &[(PathBuf, u32, Vec<u8>)]) -> Result<()> {
     let write = |(path, mode, bytes): &(PathBuf, u32, Vec<u8>)| {
         let mut file = private_file().create_new(true).mode(*mode).open(path)?;
         file.write_all(bytes).map(|()| file)
     };
     let failed = |path: &Path, error| file_error("cannot be written", path, error);
-    let mut written = Vec::new();
+    let opened = File::open(directory).map_err(|error| failed(directory, error))?;
+    let mut written = vec![(directory, opened)];
     for file in files {
         written.push((
-            &file.0,
+            file.0.as_path(),
             write(file).map_err(|error| failed(&file.0, error))?,
         ));
     }
@@ -339,9 +343,9 @@ fn create_files(files: &[(PathBuf, u32, Vec<u8>)]) -> Result<()> {
     })
 }
 
-/// Replaces a file atomically, also if the power fails.
+/// Replaces a file atomically. The new content survives a power failure.
 fn replace_json(path: &Path, value: &impl Serialize) -> Result<()> {
-    replace_file(path, &to_json(value)?, 0o600)
+    replace_file_durably(path, &to_json(value)?, 0o600)
         .map_err(|error| file_error("cannot be written", path, error))
 }
 

@@ -1,8 +1,8 @@
-//! Atomic replacement of files. After an error, the file is unchanged.
+//! Atomic replacement of files, and changes of directories that survive a power failure.
 
-use std::fs::{File, Permissions};
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use tempfile::NamedTempFile;
@@ -26,7 +26,38 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
 /// The error of the system.
 pub fn replace_file_durably(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     replace_file(path, contents, mode)?;
+    sync_parent(path)
+}
+
+/// Syncs the directory that contains `path`. An earlier creation, renaming or removal of `path` then survives a power failure.
+///
+/// # Errors
+/// The error of the system.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(directory(path))?.sync_all()
+}
+
+/// Creates a directory and its missing parents. They survive a power failure. The umask reduces the mode.
+///
+/// # Errors
+/// The error of the system.
+pub fn create_dir_durably(path: &Path, mode: u32) -> io::Result<()> {
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    DirBuilder::new().recursive(true).mode(mode).create(path)?;
+    missing.into_iter().try_for_each(sync_parent)
+}
+
+/// Removes a file if it exists. The removal survives a power failure.
+///
+/// # Errors
+/// The error of the system.
+pub fn remove_file_durably(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Ok(()) => sync_parent(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Replaces a file atomically, without waiting for the disk. A power failure can damage the file.

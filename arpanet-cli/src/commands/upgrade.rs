@@ -9,7 +9,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_node::files::{file_error, remove_file};
 use arpanet_node::host;
 use arpanet_node::systemd::run_program;
-use arpanet_util::file::replace_file;
+use arpanet_util::file::{replace_file, sync_parent};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::stop::shut_down;
@@ -44,13 +44,13 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     let _ignored = [SignalKind::hangup(), SignalKind::interrupt()].map(signal);
     remove_file(&previous)?;
     fs::hard_link(&program, &previous).map_err(file_error("create", &previous))?;
-    fs::rename(&staged, &program).map_err(file_error("replace", &program))?;
+    rename_durably(&staged, &program).map_err(file_error("replace", &program))?;
     if !context.client()?.is_running().await {
         print_message(format!("{version} is installed; no agent was running"));
         return Ok(());
     }
     if let Err(error) = restart(context, &program).await {
-        fs::rename(&previous, &program).map_err(file_error("restore", &program))?;
+        rename_durably(&previous, &program).map_err(file_error("restore", &program))?;
         restart(context, &program).await?;
         return Err(error.context(format!(
             "the node did not resume with {version}, and runs the previous version again"
@@ -61,6 +61,11 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
         previous.display()
     ));
     Ok(())
+}
+
+fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::rename(from, to)?;
+    sync_parent(to)
 }
 
 /// Waits for other upgrades. Only root can open the file, so other users cannot block them.

@@ -65,6 +65,7 @@ mod demo;
 mod docker;
 mod docker_services;
 mod docker_tls;
+mod durability;
 mod encryption;
 mod engine_restart;
 /// The simulated weave router of arpanet-weave's tests. It is this program, started again.

@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
-use arpanet_util::file::replace_file;
+use arpanet_util::file::{create_dir_durably, replace_file_durably};
 use serde_json::Value;
 
 use super::config::{ConsulAgentConfig, data_dir};
@@ -23,11 +22,7 @@ fn file_error(path: &Path, action: &str, source: io::Error) -> arpanet_core::Err
 
 /// Creates a directory that only root can access.
 pub(super) fn create_private_dir(path: &Path) -> Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(|source| file_error(path, "created", source))
+    create_dir_durably(path, 0o700).map_err(|source| file_error(path, "created", source))
 }
 
 pub(super) fn touch(path: &Path) -> Result<()> {
@@ -68,11 +63,13 @@ pub(super) fn has_content(path: &Path, value: &Value) -> bool {
     fs::read_to_string(path).is_ok_and(|current| current == text)
 }
 
-/// Writes a configuration that only root can read. A write that has started completes even if the future is dropped.
+/// Writes a configuration that only root can read. It survives a power failure, like the markers beside it.
+///
+/// A write that has started completes even if the future is dropped.
 pub(super) async fn write_config(path: &Path, value: &Value) -> Result<()> {
     let (path, text) = (path.to_owned(), value.to_string());
     let write = move || {
-        replace_file(&path, text.as_bytes(), 0o600)
+        replace_file_durably(&path, text.as_bytes(), 0o600)
             .map_err(|source| file_error(&path, "written", source))
     };
     run_blocking(write).await

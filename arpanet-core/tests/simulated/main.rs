@@ -21,3 +21,4 @@ mod registrations;
 mod reserve;
 mod resolvers;
 mod runtime_unavailable;
+mod stored_roster;

@@ -43,10 +43,9 @@ pub(crate) async fn remove_node(
                 .into(),
         );
     }
-    let discovery = cluster.discovery();
-    discovery.remove_member(node).await?;
+    cluster.remove_node(node).await?;
     Ok(Json(NodeRemoval {
-        key_rotated: discovery.capabilities().key_rotation,
+        key_rotated: cluster.discovery().capabilities().key_rotation,
     }))
 }
 

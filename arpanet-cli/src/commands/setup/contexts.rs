@@ -10,6 +10,7 @@ use arpanet_core::{NodeAddr, Result};
 use arpanet_node::Paths;
 use arpanet_node::files::{create_dir, file_error, remove_dir, remove_file, write_public};
 use arpanet_node::state_files::{read_json, write_json};
+use arpanet_util::file::sync_parent;
 use serde::Serialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -62,7 +63,9 @@ pub(super) fn write(contexts: &[DockerContext], paths: &Paths) -> Result<()> {
         for (link, target) in context.certificate_links(paths) {
             create_dir(link.parent().unwrap_or(&link), 0o700)?;
             remove_file(&link)?;
-            symlink(target, &link).map_err(file_error("create", &link))?;
+            symlink(target, &link)
+                .and_then(|()| sync_parent(&link))
+                .map_err(file_error("create", &link))?;
         }
         write_public(&context.metadata_file(), &context.metadata())?;
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::membership_writer::MembershipWriter;
 use crate::admission::{AdmissionPolicy, Membership};
 use crate::cluster::{NodeInner, record};
 use crate::discovery::MemberState;
@@ -17,6 +18,7 @@ struct RosterAdmissionPolicy {
     role: Role,
     local_node: NodeAddr,
     discovery: Arc<dyn Discovery>,
+    membership: MembershipWriter,
 }
 
 impl RosterAdmissionPolicy {
@@ -41,6 +43,18 @@ impl RosterAdmissionPolicy {
         let RosterEntry { node, name, .. } = holder;
         let message = format!("the address {node} is held by {name}, which is {state}");
         Err(Error::new(ErrorKind::AlreadyExists, message).with_hint(hint))
+    }
+
+    /// Stores and returns the roster. Without that, the cluster could reject an admitted node after a power failure.
+    async fn store_roster(&self) -> Result<Roster> {
+        let roster = self.discovery.roster().await?;
+        if !matches!(self.membership.save_roster(&roster), Ok(true)) {
+            let seed = self.local_node;
+            let context =
+                |error: Error| error.context(format!("node {seed} could not record the admission"));
+            self.membership.flush().await.map_err(context)?;
+        }
+        Ok(roster)
     }
 
     /// Whether a record of the node has arrived here.
@@ -80,7 +94,7 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
             if holder.public_key != joining_node.public_key {
                 self.check_replaceable(holder, replace).await?;
             } else if holder.name == joining_node.name && holder.role == joining_node.role {
-                return Ok(roster);
+                return self.store_roster().await;
             }
         }
         let previous = roster.entry(joining_node.node);
@@ -91,8 +105,15 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
             removed: false,
             ..joining_node
         };
+        let node = entry.node;
         self.discovery.admit(entry).await?;
-        self.discovery.roster().await
+        let roster = self.store_roster().await;
+        if roster.is_err()
+            && let Err(error) = self.discovery.remove_member(node).await
+        {
+            tracing::warn!(%node, %error, "could not undo an admission that was not stored");
+        }
+        roster
     }
 
     async fn withdraw(&self, node: NodeAddr, identity: NodePublicKey) -> Result<bool> {
@@ -122,6 +143,7 @@ impl NodeInner {
             role: membership.local_node.role,
             local_node: self.addr,
             discovery: Arc::clone(&self.discovery),
+            membership: self.membership.clone(),
         };
         self.admission.serve(membership, Arc::new(policy)).await
     }

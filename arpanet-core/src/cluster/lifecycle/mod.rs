@@ -3,6 +3,7 @@
 mod admission_policy;
 mod key_rotation;
 mod membership_writer;
+mod node_removal;
 mod rollback;
 mod shutdown;
 mod startup;

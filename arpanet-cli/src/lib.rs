@@ -29,11 +29,15 @@ use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, Result};
 
 use crate::args::{Cli, Command};
+use crate::commands::upgrade::volatile_records;
 use crate::context::CommandContext;
 
 /// Runs the command in the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    if let Err(error) = volatile_records::save_during_version_check() {
+        return error_output::print_error(&error, false);
+    }
     let code = match help::parse() {
         Err(error) => {
             let is_json = std::env::args_os().any(|argument| argument == "--json");
@@ -94,6 +98,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Stop => commands::stop::stop(context).await,
         Command::Reset { yes } => commands::stop::reset(context, yes).await,
         Command::Upgrade { file } => commands::upgrade::run(context, &file).await,
+        Command::SaveRecords => volatile_records::save(context).await,
         Command::Status => commands::status::run(context).await,
         Command::Doctor => return commands::doctor::run(context).await,
         Command::Nodes => commands::nodes::list(context).await,

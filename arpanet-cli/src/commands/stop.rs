@@ -12,12 +12,20 @@ use arpanet_node::{agent_lock, consul_container};
 use console::Term;
 
 use super::setup;
+use super::upgrade::volatile_records;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
 use crate::service::AgentService;
 
 pub(crate) async fn stop(context: &CommandContext) -> Result<()> {
+    // The program may have been replaced while its agent was running.
+    if let Err(error) = volatile_records::save(context).await {
+        let cause = error.message_with_causes();
+        print_message(format!(
+            "warning: networks and drains were not saved: {cause}"
+        ));
+    }
     let result = shut_down(context, Shutdown::Leave).await;
     // Also ends the attempts of systemd to start a failing agent.
     let stopped = AgentService::find(context).map_or(Ok(()), AgentService::stop);

@@ -1,5 +1,7 @@
 //! `arpanet2 upgrade`: replaces this program, and restarts the agent with it.
 
+pub(crate) mod volatile_records;
+
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -17,6 +19,9 @@ use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::print_message;
 use crate::service::AgentService;
+
+/// Marks the copy of the new program until it replaces this one.
+const STAGED_EXTENSION: &str = "new";
 
 /// Restores the current version if the node does not resume with the new one.
 pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
@@ -37,8 +42,9 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
         ));
     }
     let _lock = lock_upgrades(context)?;
+    volatile_records::save(context).await?;
     let [staged, previous] =
-        ["new", "previous"].map(|extension| program.with_added_extension(extension));
+        [STAGED_EXTENSION, "previous"].map(|extension| program.with_added_extension(extension));
     let version = stage(file, &staged).inspect_err(|_| drop(remove_file(&staged)))?;
     // A lost SSH connection or Ctrl-C must not leave the node stopped.
     let _ignored = [SignalKind::hangup(), SignalKind::interrupt()].map(signal);

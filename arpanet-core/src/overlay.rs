@@ -338,6 +338,9 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
 
     /// Detaches an address from a container. The container's namespace need not exist any more. A second call does
     /// nothing.
+    ///
+    /// The link of an adopted endpoint stays in the container, because the container engine still uses it. It carries no traffic until
+    /// the address is attached again.
     async fn detach(&self, container: &ContainerName, addr: AttachAddr) -> Result<()> {
         let _ = (container, addr);
         Err(Error::unsupported(self.name(), "detach containers"))

@@ -290,7 +290,7 @@ impl Router {
         self.router_net.set_alias(&name, &alias.encode()).await
     }
 
-    /// Detaches an address from a container.
+    /// Detaches an address from a container. The link of an endpoint is only set down.
     ///
     /// # Errors
     /// Netlink errors.
@@ -322,13 +322,30 @@ impl Router {
                 endpoint: Some(_),
                 ..
             }) => {}
-            // Deletes the link even without a recorded owner, because it can be from an interrupted call.
-            alias => {
-                self.router_net.delete_link(&name).await?;
-                if let Some(endpoint) = alias.and_then(|alias| alias.endpoint) {
-                    state.links.endpoints.remove(&endpoint);
+            // The engine fails to connect further networks to a container whose interface has disappeared.
+            Some(LinkAlias {
+                endpoint: endpoint @ Some(_),
+                addr,
+                ..
+            }) => {
+                let alias = LinkAlias {
+                    container: None,
+                    endpoint,
+                    addr,
+                    namespace: None,
+                };
+                let released = async {
+                    self.router_net.set_link_up(&name, false).await?;
+                    self.router_net.set_alias(&name, &alias.encode()).await
+                };
+                match released.await {
+                    // The link has disappeared with its container.
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    result => result?,
                 }
             }
+            // Deletes the link even without a recorded owner, because it can be from an interrupted call.
+            _ => self.router_net.delete_link(&name).await?,
         }
         state.links.attached.remove(&addr);
         self.sync_kernel(&mut state).await

@@ -17,7 +17,7 @@ const ENDPOINT_SEPARATOR: char = '+';
 /// The owner of a container link, stored as the alias of the router's end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkAlias {
-    /// `None` for an endpoint whose container has not been attached yet.
+    /// `None` for an endpoint whose container is not attached.
     pub(crate) container: Option<ContainerName>,
     /// The endpoint, if a container runtime moves the other end into the container.
     pub(crate) endpoint: Option<EndpointId>,

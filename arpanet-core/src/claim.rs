@@ -20,7 +20,7 @@ pub struct Claim {
     pub node: NodeAddr,
     /// The container's name.
     pub container: ContainerName,
-    /// Lamport timestamp: one more than the highest one that the node knew when it created the claim.
+    /// The logical time of the container's start. It is later than that of all claims to the address that the node knew.
     pub logical_time: u64,
 }
 

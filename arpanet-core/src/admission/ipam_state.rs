@@ -18,6 +18,12 @@ pub struct IpamState {
     pub reserved: BTreeMap<AppAddr, u64>,
     /// Addresses of this host's containers, including stopped ones that can start again.
     pub container_addrs: BTreeSet<AppAddr>,
+    /// The logical time of the claim to each address of a running container.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub claim_times: BTreeMap<AppAddr, u64>,
+    /// Addresses in this node's ranges that containers of other nodes have, by node and /16.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub fixed_addresses: BTreeMap<NodeAddr, BTreeMap<AppNet, AddressSet>>,
     /// The address ranges that this node owns, and its unfinished transfers.
     pub ranges: OwnedRanges,
 }

@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use super::ipam::requested_net;
+use super::ipam::{LOGICAL_TIME_LABEL, requested_net};
 use super::node_view::NodeView;
-use super::reconcile::{LOGICAL_TIME_LABEL, ReconcileReport, is_made_from};
+use super::reconcile::{ReconcileReport, is_made_from};
 use super::{Cluster, NodeInner};
 use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest};
 use crate::{AppNet, ContainerName, Error, ErrorKind, Result};

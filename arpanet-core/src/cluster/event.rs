@@ -25,7 +25,7 @@ pub enum ClusterEvent {
         /// The new state.
         state: MemberState,
     },
-    /// A container of this node was detached from an address, because of an earlier claim.
+    /// A container of this node was detached from an address or could not start with it, because of an earlier claim.
     AddressLost {
         /// The container's name.
         container: ContainerName,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::health::CheckScheduler;
-use super::ipam::AllocatorState;
+use super::ipam::{AllocatorState, ClaimState, FixedAddresses};
 use super::local_containers::LocalContainers;
 use super::record;
 use super::record_index::RecordIndex;
@@ -48,6 +48,8 @@ pub(super) struct NodeView {
     /// The cluster keys, if discovery supports key rotation.
     pub(super) keys: Option<ClusterKeys>,
     pub(super) allocator: AllocatorState,
+    pub(super) claims: ClaimState,
+    pub(super) fixed_addresses: FixedAddresses,
     /// The latest drain record of each member, by key.
     pub(super) drain_records: BTreeMap<String, Bytes>,
     pub(super) checks: CheckScheduler,

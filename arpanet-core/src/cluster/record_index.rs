@@ -376,12 +376,6 @@ impl RecordIndex {
             .collect()
     }
 
-    /// Returns the claim that takes precedence over `claim`.
-    pub(super) fn superseded_by(&self, claim: &Claim) -> Option<&Claim> {
-        self.holder(claim.addr.ip())
-            .filter(|holder| holder.cmp_precedence(claim).is_lt())
-    }
-
     /// Returns the addresses that a node holds.
     ///
     /// A suspended node keeps its routes unless another node has claimed the address. It can then return without a change of
@@ -489,10 +483,6 @@ mod tests {
             for host in 1..4 {
                 let ip = Ipv4Addr::new(10, 1, 0, host);
                 prop_assert_eq!(records.holder(ip), holder(ip));
-            }
-            for (claim, _) in all.values() {
-                let superseding = holder(claim.addr.ip()).filter(|holder| holder.cmp_precedence(claim).is_lt());
-                prop_assert_eq!(records.superseded_by(claim), superseding);
             }
             let times = all.values().map(|(claim, _)| claim.logical_time);
             prop_assert_eq!(records.next_logical_time(), times.max().unwrap_or(0) + 1);

@@ -144,20 +144,12 @@ impl Cluster {
         unhealthy
     }
 
-    /// Returns the claims of other containers that have taken addresses from a running container of this node.
+    /// Returns the claims of other containers that hold addresses of a container of this node.
     ///
-    /// This happens if both sides of a partition have assigned the same address.
+    /// A running container is detached from these addresses. A stopped container does not get them at its next start.
     #[must_use]
     pub fn lost_addresses(&self, container: &Container) -> Vec<Claim> {
-        let view = self.node.view();
-        let winner = |addr: AppAddr| {
-            let key = super::record::claim_key(addr.ip(), &container.name);
-            view.superseding_claim(view.records.claim(self.node.addr, &key)?)
-        };
-        Self::container_addresses(container)
-            .into_iter()
-            .filter_map(winner)
-            .collect()
+        self.node.view().lost_addresses(self.node.addr, container)
     }
 
     /// Returns the members that are not known to be down.

@@ -8,7 +8,8 @@ use arpanet_core::cluster::ClusterEvent;
 use arpanet_core::overlay::AttachAddr;
 use arpanet_core::random::SeededRng;
 use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::{AppAddr, Cluster, ContainerName, NodeAddr};
+use arpanet_core::watch::Change;
+use arpanet_core::{AppAddr, Claim, Cluster, ContainerName, NodeAddr};
 use arpanet_testkit::simulation::World;
 use tokio::sync::broadcast::Receiver;
 
@@ -103,15 +104,19 @@ impl ClaimScenario {
         self.nodes[node].resume(membership).await.unwrap();
     }
 
-    /// Returns the node of the earliest claim.
+    /// Returns the node of the earliest claim that is published.
     async fn oldest(&self) -> usize {
         let mut claims = Vec::new();
         for (node, name) in &self.claimants {
-            let runtime = self.nodes[*node].runtime().unwrap();
-            let container = runtime.inspect(name).await.unwrap();
-            let time: u64 = container.spec.labels["arpanet.logical-time"]
-                .parse()
-                .unwrap();
+            let key = format!("claim/{}/{name}", contested_address().ip());
+            let discovery = self.nodes[*node].discovery();
+            let mut records = discovery.watch_records(&key).await.unwrap();
+            let Some(Change::Snapshot(records)) = records.next().await else {
+                panic!("seed {}: no snapshot", self.seed);
+            };
+            let record = &records[&(self.node_addr(*node), key)];
+            let claim: Claim = serde_json::from_slice(&record.value).unwrap();
+            let time = claim.logical_time;
             claims.push((time, self.node_addr(*node), name.clone(), *node));
         }
         claims.into_iter().min().unwrap().3
@@ -208,8 +213,11 @@ async fn restarted_owner(seed: u64) {
     case.stop_node(owner, power);
     case.world.settle().await;
     case.claim((owner + 1) % 3).await;
+    case.world.settle().await;
     case.resume_node(owner).await;
-    assert_eq!(case.oldest().await, owner, "seed {seed}");
+    // After a power cut, the owner's container has started last.
+    let winner = if power { (owner + 1) % 3 } else { owner };
+    assert_eq!(case.oldest().await, winner, "seed {seed}");
     case.check_winner().await;
 }
 

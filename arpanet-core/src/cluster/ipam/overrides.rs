@@ -1,7 +1,7 @@
 //! Manual changes of a container's addresses, without I/O.
 //!
-//! They are stored in a label of the container, so they exist as long as the container does. Each added address has its own
-//! logical time: a late attachment does not inherit the precedence of an old container.
+//! They are stored in a label of the container, so they exist as long as the container does. The logical time of an added
+//! address applies only to an attachment whose claim is neither stored nor published.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

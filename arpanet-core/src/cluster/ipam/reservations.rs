@@ -21,11 +21,6 @@ pub(crate) fn is_reservation(node: NodeAddr, claim: &Claim) -> bool {
     claim.node == node && claim.container.as_str() == RESERVATION_NAME
 }
 
-/// Whether a record key belongs to a reservation.
-pub(crate) fn is_reservation_key(key: &str) -> bool {
-    key.rsplit('/').next() == Some(RESERVATION_NAME)
-}
-
 impl NodeView {
     /// Restores the reservations of an earlier process from this node's records.
     pub(crate) fn adopt_reservations(&mut self, local_node: NodeAddr) {
@@ -35,7 +30,9 @@ impl NodeView {
             .filter(|(_, claim)| is_reservation(local_node, claim))
             .map(|(_, claim)| (claim.addr, claim.logical_time))
             .collect();
-        self.ipam.reserved.extend(reservations);
+        for (addr, logical_time) in reservations {
+            self.ipam.reserved.entry(addr).or_insert(logical_time);
+        }
     }
 
     /// Returns the claims of the reservations in a CIDR, by record key.
@@ -56,14 +53,6 @@ impl NodeView {
         let logical_time = *self.ipam.reserved.get(&addr)?;
         let name = RESERVATION_NAME.parse().ok()?;
         Some(Claim::new(addr, local_node, name, logical_time))
-    }
-
-    /// Returns the claim that takes precedence over `claim`, ignoring this node's reservation of the address.
-    pub(crate) fn superseding_claim(&self, claim: &Claim) -> Option<Claim> {
-        let winner = self.records.superseded_by(claim)?;
-        let is_own_reservation = is_reservation(claim.node, winner)
-            && self.ipam.reserved.get(&claim.addr) == Some(&winner.logical_time);
-        (!is_own_reservation).then(|| winner.clone())
     }
 
     /// Stores the addresses of this host's containers. A restarted node needs them while the runtime is not available.
@@ -90,11 +79,6 @@ impl NodeView {
                 .range(AppAddr::bounds(cidr))
                 .map(|(addr, _)| addr.ip()),
         );
-        in_use.extend(
-            self.containers
-                .addresses_in(cidr)
-                .map(|(addr, _)| addr.ip()),
-        );
         if !self.containers_known {
             in_use.extend(
                 self.ipam
@@ -103,6 +87,7 @@ impl NodeView {
                     .map(|addr| addr.ip()),
             );
         }
+        self.add_container_addresses(net, &mut in_use);
         in_use
     }
 }
@@ -135,7 +120,9 @@ impl Cluster {
             match &request {
                 NetRequest::Addr(addr) if view.ipam.reserved.contains_key(addr) => (*addr, false),
                 request => {
-                    let addr = view.allocate_reservation(node.addr, request)?;
+                    let addr = view.allocate_reservation(node.addr, request);
+                    // The reconciler reports a refusal.
+                    let addr = addr.inspect_err(|_| node.wake_reconciler.notify_one())?;
                     let logical_time = view.reservation_time(node.addr, addr);
                     view.ipam.reserved.insert(addr, logical_time);
                     view.finish_assignment([addr.ip()]);
@@ -154,6 +141,7 @@ impl Cluster {
         match error {
             None => Ok(addr),
             Some(error) => {
+                node.wake_reconciler.notify_one();
                 if is_new {
                     // The reconciler retries after a failure.
                     let _ = node.release_address(addr).await;
@@ -204,32 +192,41 @@ impl NodeView {
         local_node: NodeAddr,
         request: &NetRequest,
     ) -> Result<AppAddr> {
-        // An engine requests the address again when it restarts a container. The claim of the previous run can still exist.
-        if let NetRequest::Addr(addr) = request
-            && let Some(holder) = self.records.holder(addr.ip())
-            && (holder.node, holder.addr) == (local_node, *addr)
-        {
-            return Ok(*addr);
+        if let NetRequest::Addr(addr) = request {
+            // An engine requests the address again when it restarts a container. The claim of the previous run can still exist.
+            let holder = self.records.holder(addr.ip());
+            if holder.is_some_and(|holder| (holder.node, holder.addr) == (local_node, *addr)) {
+                return Ok(*addr);
+            }
+            if let Some(holder) = self.remote_holder(local_node, addr.ip()).cloned() {
+                return Err(self.refuse_reservation(&holder));
+            }
         }
         let name: ContainerName = RESERVATION_NAME.parse()?;
 
         self.assign_address(local_node, &name, request, &BTreeSet::new())
     }
 
-    /// Returns the logical time of the existing claim, or the next one.
-    fn reservation_time(&self, local_node: NodeAddr, addr: AppAddr) -> u64 {
-        let claim = self.records.holder(addr.ip());
-        let claim = claim.filter(|claim| claim.node == local_node);
-        claim.map_or_else(
-            || self.records.next_logical_time(),
-            |claim| claim.logical_time,
-        )
+    /// Returns the logical time of the running container that has the address, or a new one.
+    fn reservation_time(&mut self, local_node: NodeAddr, addr: AppAddr) -> u64 {
+        self.advance_claim_clock();
+        let running = self.ipam.claim_times.get(&addr).copied();
+        running.unwrap_or_else(|| self.new_claim_time(local_node, addr.ip()))
     }
 
-    fn reservation_conflict(&self, local_node: NodeAddr, addr: AppAddr) -> Option<Error> {
+    fn reservation_conflict(&mut self, local_node: NodeAddr, addr: AppAddr) -> Option<Error> {
         let claim = self.reservation_claim(local_node, addr)?;
-        let winner = self.records.superseded_by(&claim)?;
-        (winner.node != local_node).then(|| address_held_error(winner))
+        let holder = self.remote_holder(local_node, addr.ip())?.clone();
+        let has_lost = holder.cmp_precedence(&claim).is_lt();
+        has_lost.then(|| self.refuse_reservation(&holder))
+    }
+
+    fn refuse_reservation(&mut self, holder: &Claim) -> Error {
+        self.claims.refused.insert(holder.addr.ip());
+        address_held_error(holder).with_hint(format!(
+            "stop {} on node {} first, or choose another address",
+            holder.container, holder.node
+        ))
     }
 }
 

@@ -9,36 +9,14 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::{AppliedState, desired_state};
-use crate::cluster::node_view::NodeView;
 use crate::cluster::{NodeInner, record};
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::AttachAddr;
 use crate::watch::Change;
-use crate::{Claim, ContainerName, InstanceId, NodeAddr, Result};
+use crate::{ContainerName, InstanceId, NodeAddr, Result};
 
 /// Containers and their addresses that an earlier process has attached.
 type Attachments = BTreeSet<(ContainerName, AttachAddr)>;
-
-/// Returns the claims for attached addresses, by record key. Claims that are known keep their logical time.
-fn adopted_claims(
-    view: &NodeView,
-    local_node: NodeAddr,
-    attached: &Attachments,
-) -> BTreeMap<String, Claim> {
-    let claims = attached.iter().filter_map(|(container, addr)| {
-        let AttachAddr::Application(addr) = addr else {
-            return None;
-        };
-        let key = record::claim_key(addr.ip(), container);
-        let logical_time = match view.records.claim(local_node, &key) {
-            Some(known) => known.logical_time,
-            None => view.records.next_logical_time(),
-        };
-        let claim = Claim::new(*addr, local_node, container.clone(), logical_time);
-        Some((key, claim))
-    });
-    claims.collect()
-}
 
 /// Returns the instances that the attached containers provide.
 fn adopted_instances(
@@ -73,10 +51,13 @@ impl NodeInner {
         if !self.discovery.capabilities().records {
             return Ok(());
         }
-        let claims = adopted_claims(&self.view(), self.addr, &attached);
-        for (key, claim) in claims {
-            // A published claim keeps its logical time.
-            if !matches!(applied.claims.get(&key), Some(Some(_))) {
+        for (_, addr) in attached {
+            let AttachAddr::Application(addr) = addr else {
+                continue;
+            };
+            let claim = self.view().adopted_claim(self.addr, addr);
+            if let Some(claim) = claim {
+                let key = record::claim_key(addr.ip(), &claim.container);
                 self.publish_claim(applied, &key, &claim).await?;
             }
         }
@@ -123,25 +104,10 @@ impl AppliedState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::discovery::Record;
 
     fn attached(name: &str, addr: &str) -> Attachments {
         let addr = AttachAddr::Application(addr.parse().unwrap());
         [(name.parse().unwrap(), addr)].into()
-    }
-
-    #[test]
-    fn adopted_claims_keep_their_logical_time() {
-        let local_node: NodeAddr = "0.2".parse().unwrap();
-        let mut view = NodeView::default();
-        let w1 = attached("w1", "10.1.0.5/16");
-        let key = "claim/10.1.0.5/w1";
-        let mut claim = adopted_claims(&view, local_node, &w1)[key].clone();
-        assert_eq!(claim.logical_time, view.records.next_logical_time());
-        claim.logical_time = 4;
-        let record = Record::new(record::encode(&claim).unwrap());
-        view.records.insert(local_node, key.to_owned(), record);
-        assert_eq!(adopted_claims(&view, local_node, &w1)[key].logical_time, 4);
     }
 
     #[test]

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::desired_state::DesiredContainer;
 use super::scope::ReconcileScope;
 use super::{AppliedState, ReconcileReport};
-use crate::cluster::ipam::is_reservation_key;
 use crate::cluster::privileges::is_privileged;
 use crate::cluster::{ClusterEvent, NodeInner, record};
 use crate::discovery::Instance;
@@ -50,6 +49,11 @@ impl NodeInner {
                     .insert(container.name.clone(), error);
             }
         }
+        self.retract_claims(applied, &scope.replaced_claims, report)
+            .await;
+        let refusals = self.view().take_refusal_events(self.addr);
+        refusals.into_iter().for_each(|event| self.emit(event));
+        report.needs_retry |= self.view().claims.is_waiting();
         report.add_result(self.publish_plugins(applied).await);
         self.update_monitored_containers(applied, &scope.names);
         self.report_health_changes(applied, &scope.names);
@@ -80,6 +84,11 @@ impl NodeInner {
     async fn load_attachments(&self, applied: &mut AppliedState) -> Result<()> {
         if !applied.attachments_loaded && self.overlay.capabilities().attach {
             let attached = self.overlay.attached().await?;
+            let addrs = attached.iter().filter_map(|(name, addr)| match addr {
+                AttachAddr::Application(addr) => Some((name.clone(), *addr)),
+                AttachAddr::Plugin(_) => None,
+            });
+            self.view().adopt_claims(self.addr, addrs);
             applied.attached = attached.into_iter().map(|key| (key, None)).collect();
             applied.attachments_loaded = true;
         }
@@ -89,7 +98,7 @@ impl NodeInner {
     /// Releases everything that no container needs any more.
     ///
     /// Instances are deregistered first, so that clients stop using them. Then the address is detached, and its claim
-    /// removed. While the containers are unknown, only stale reservations are released.
+    /// removed. While the containers are unknown, only claims without an attachment or a reservation are removed.
     async fn release_stale(
         &self,
         applied: &mut AppliedState,
@@ -102,11 +111,17 @@ impl NodeInner {
                 .await;
             self.detach_stale_addresses(applied, scope, report).await;
         }
-        for key in scope
-            .stale_claims
-            .iter()
-            .filter(|key| containers_known || is_reservation_key(key))
-        {
+        self.retract_claims(applied, &scope.stale_claims, report)
+            .await;
+    }
+
+    async fn retract_claims(
+        &self,
+        applied: &mut AppliedState,
+        keys: &BTreeSet<String>,
+        report: &mut ReconcileReport,
+    ) {
+        for key in keys {
             match self.discovery.retract(key).await {
                 Ok(()) => {
                     applied.claims.remove(key);
@@ -183,7 +198,6 @@ impl NodeInner {
         for (key, claim) in &container.claims {
             self.publish_claim(applied, key, claim).await?;
             let attachment = (container.name.clone(), AttachAddr::Application(claim.addr));
-            // The reservation of an address does not compete with the container that uses it.
             let winner = self.view().superseding_claim(claim);
             if let Some(winner) = winner {
                 self.release_lost_address(applied, container, claim, &winner, &attachment)
@@ -256,7 +270,7 @@ impl NodeInner {
         key: &str,
         claim: &Claim,
     ) -> Result<()> {
-        let value = record::encode(claim)?;
+        let value = record::encode(&self.view().claim_record(claim))?;
         if applied.claims.get(key) == Some(&Some(value.clone())) {
             return Ok(());
         }

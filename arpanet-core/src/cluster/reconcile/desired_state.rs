@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use crate::addr::PluginBlock;
-use crate::cluster::ipam::{ADDRESSES_LABEL, effective_addresses};
+use crate::cluster::ipam::{ADDRESSES_LABEL, LOGICAL_TIME_LABEL, effective_addresses};
 use crate::cluster::node_view::NodeView;
 use crate::cluster::record;
 use crate::discovery::{Health, Instance};
@@ -14,9 +14,6 @@ use crate::runtime::{
     Container, ContainerSpec, ContainerState, EngineHealth, NetRequest, PullPolicy,
 };
 use crate::{Claim, ContainerName, ExactName, HostName, InstanceId, NodeAddr};
-
-/// The label that stores the logical time of a container's claims.
-pub(crate) const LOGICAL_TIME_LABEL: &str = "arpanet.logical-time";
 
 /// A container with its claims, addresses and instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +136,7 @@ pub(crate) fn is_instance_of(
 
 /// Returns the desired state of the named containers that have not exited.
 ///
-/// Existing claims and reservations keep their logical time.
+/// [`NodeView::update_claims`] must have been called for them.
 pub(crate) fn desired_containers(
     view: &NodeView,
     local_node: NodeAddr,
@@ -159,18 +156,9 @@ pub(crate) fn desired_containers(
                 instances: BTreeMap::new(),
             };
             let health = InstanceHealth::of(view, local_node, container);
-            let label_time = container
-                .spec
-                .labels
-                .get(LOGICAL_TIME_LABEL)
-                .and_then(|logical_time| logical_time.parse().ok());
-            for (addr, added_time) in effective_addresses(&container.spec) {
+            for (addr, _) in effective_addresses(&container.spec) {
                 let key = record::claim_key(addr.ip(), &container.name);
-                let logical_time = added_time
-                    .or(label_time)
-                    .or_else(|| view.ipam.reserved.get(&addr).copied())
-                    .or_else(|| Some(view.records.claim(local_node, &key)?.logical_time))
-                    .unwrap_or_else(|| view.records.next_logical_time());
+                let logical_time = view.claims.time_of(&container.name, addr)?;
                 desired.claims.insert(
                     key,
                     Claim::new(addr, local_node, container.name.clone(), logical_time),

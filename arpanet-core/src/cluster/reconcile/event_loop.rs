@@ -134,7 +134,7 @@ impl WatchedSources {
     fn apply_pending(&mut self, node: &NodeInner) -> bool {
         let mut view = node.view();
         let records = self.records.as_mut().is_none_or(|records| {
-            apply_pending(records, |change| view.records.apply_change(change))
+            apply_pending(records, |change| view.apply_record_change(change))
         });
         let containers = match &mut self.containers {
             ContainerSource::Connected(watch) => {

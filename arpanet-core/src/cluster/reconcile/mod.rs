@@ -5,6 +5,7 @@ mod containers;
 mod desired_state;
 mod event_loop;
 mod external_containers;
+mod fixed_addresses;
 mod health;
 mod ranges;
 mod resolvers;
@@ -16,18 +17,18 @@ use std::mem::{replace, take};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-pub(super) use self::desired_state::{LOGICAL_TIME_LABEL, is_made_from};
+pub(super) use self::desired_state::is_made_from;
 pub(super) use self::resolvers::ContainerResolvers;
 use self::scope::ContainerFootprint;
 use super::drain::drain_key;
 use super::{ClusterEvent, NodeInner};
 use crate::addr::PluginBlock;
-use crate::admission::{ClusterKeys, OwnedRanges};
+use crate::admission::{AddressSet, ClusterKeys, OwnedRanges};
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace, PeerSpec};
 use crate::roster::Roster;
-use crate::{AppAddr, ContainerName, Error, InstanceId, NodeAddr, Result};
+use crate::{AppAddr, AppNet, ContainerName, Error, InstanceId, NodeAddr, Result};
 
 /// Shared records that one reconciliation publishes. A new server must not publish all of them before it is ready.
 const SHARED_RECORDS_PER_PASS: usize = 8;
@@ -67,6 +68,8 @@ pub(crate) struct AppliedState {
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
+    /// The published addresses of containers outside of this node's ranges, by /16.
+    fixed_addresses: BTreeMap<AppNet, Option<AddressSet>>,
     /// Keys of shared records that may have to be published or retracted.
     pending_shared_records: BTreeSet<String>,
     is_replica: bool,
@@ -130,6 +133,7 @@ impl NodeInner {
         let mut report = ReconcileReport::default();
         self.collect_changes(&mut applied);
         self.reconcile_peers(&mut applied, &mut report).await;
+        report.add_result(self.reconcile_fixed_addresses(&mut applied).await);
         self.reconcile_ranges(&mut applied, &mut report).await;
         self.reconcile_containers(&mut applied, &mut report).await;
 
@@ -141,6 +145,7 @@ impl NodeInner {
     /// Collects the changes since the last call. They stay pending until they are applied, even if this future is dropped.
     fn collect_changes(&self, applied: &mut AppliedState) {
         let mut view = self.view();
+        view.apply_returned_claims();
         let members = view.take_changed_members();
         applied.roster_current &= members.is_empty();
         view.allocator.have_members_changed |= !members.is_empty();
@@ -154,6 +159,7 @@ impl NodeInner {
         applied
             .pending_shared_records
             .extend(take(&mut changes.shared_records));
+        view.update_handicap(self.addr, &applied.pending_nodes);
     }
 
     async fn reconcile_peers(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {

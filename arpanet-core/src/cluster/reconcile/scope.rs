@@ -25,6 +25,8 @@ pub(super) struct ReconcileScope {
     pub(super) registrations: BTreeSet<InstanceId>,
     /// Keys of claims that nothing needs any more.
     pub(super) stale_claims: BTreeSet<String>,
+    /// Keys of claims whose address another container name claims now. They are retracted last, so that the address keeps its routes.
+    pub(super) replaced_claims: BTreeSet<String>,
     pub(super) stale_instances: BTreeSet<InstanceId>,
 }
 
@@ -32,6 +34,8 @@ impl NodeInner {
     /// Takes the pending changes. Unless the caller then sets `containers_current`, the next scope is complete.
     pub(super) fn take_scope(&self, applied: &mut AppliedState) -> ReconcileScope {
         let view = &mut *self.view();
+        view.advance_claim_clock();
+        view.renew_outdated_claims(self.addr);
         let mut scope = ReconcileScope {
             names: take(&mut view.containers.changed),
             registrations: take(&mut view.changed_registrations),
@@ -110,6 +114,7 @@ impl NodeInner {
         scope
             .stale_claims
             .retain(|key| !scope.reservations.contains_key(key));
+        view.update_claims(self.addr, &scope.names);
         scope.desired = desired_containers(view, self.addr, &scope.names);
         for container in &scope.desired {
             let mut footprint = ContainerFootprint::default();
@@ -122,6 +127,22 @@ impl NodeInner {
                 footprint.instances.push(id.clone());
             }
             applied.footprints.insert(container.name.clone(), footprint);
+        }
+        if self.runtime.is_some() && !view.containers_known {
+            for (name, addr) in applied.attached.keys() {
+                let key = record::claim_key(addr.ip(self.addr), name);
+                scope.stale_claims.remove(&key);
+            }
+        }
+        let claims = scope
+            .desired
+            .iter()
+            .flat_map(|desired| desired.claims.values());
+        for claim in claims {
+            let prefix = format!("{}{}/", record::CLAIM_PREFIX, claim.addr.ip());
+            let same_address = |key: &String| key.starts_with(&prefix);
+            let replaced = scope.stale_claims.extract_if(.., same_address);
+            scope.replaced_claims.extend(replaced);
         }
         scope
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arpanet_core::runtime::Container;
+use arpanet_core::runtime::{Container, ContainerState, NetRequest};
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use crate::client::EngineClient;
 use crate::creator_settings;
 use crate::driver_endpoints::{self, DriverNetworkCache};
 use crate::error::{backend_error, if_found};
+use crate::fixed_addresses::{fixed_addresses, is_stopped_with_fixed_address};
 use crate::image::{DefaultsCache, ImageDefaults};
 use crate::label_store::{LabelChanges, LabelStore};
 use crate::spec::{InspectedContainer, container_name, from_inspection};
@@ -147,6 +148,15 @@ impl ContainerInventory {
             container.container.needs_engine_dns = needs_engine_dns.await?;
         }
         driver_endpoints::add_to_container(&mut container.container, endpoints);
+        if container.container.state != ContainerState::Running {
+            for addr in fixed_addresses(&self.client, inspected).await? {
+                let (nets, request) = (&mut container.container.spec.nets, NetRequest::Addr(addr));
+                if !nets.contains(&request) {
+                    nets.push(request);
+                }
+                container.is_managed = true;
+            }
+        }
         Ok(container)
     }
 
@@ -160,6 +170,13 @@ impl ContainerInventory {
                 .filter_map(|container| container.image_id.as_deref());
             images.any(|used| used == image)
         });
+        // The engine sends no event when it connects a stopped container to a network.
+        for container in listed
+            .iter()
+            .filter(|listed| is_stopped_with_fixed_address(listed))
+        {
+            self.mark_changed(container.id.as_deref().unwrap_or_default());
+        }
         let ids: Vec<String> = listed
             .into_iter()
             .filter_map(|container| container.id)

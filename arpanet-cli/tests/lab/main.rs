@@ -71,6 +71,7 @@ mod engine_restart;
 /// The simulated weave router of arpanet-weave's tests. It is this program, started again.
 #[path = "../../../arpanet-weave/tests/fake/mod.rs"]
 mod fake;
+mod fixed_addresses;
 mod footprint;
 mod health_checks;
 mod host_routes;
@@ -92,6 +93,7 @@ mod published_ports;
 mod pull;
 #[path = "../../../arpanet-docker/tests/registry/mod.rs"]
 mod registry;
+mod rename;
 mod setup_docker;
 mod slow_disk;
 mod systemd;

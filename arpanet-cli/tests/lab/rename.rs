@@ -1,0 +1,56 @@
+//! `docker rename` of running containers.
+
+use crate::test_lab::{TestLab, wait_for_success, wait_for_text};
+
+#[test]
+fn renamed_containers_keep_their_networks() {
+    let Some(lab) = TestLab::start_with_docker(2) else {
+        return;
+    };
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
+    for (network, subnet) in [("front", "10.3.0.0/16"), ("back", "10.4.0.0/16")] {
+        lab.create_docker_network("node1", network, subnet);
+        lab.docker_run_idle("node2", network, &format!("--network {network}"));
+    }
+    let ping = |host, from: &str, to: &str| {
+        let line = format!("exec {from} ping -c1 -W1 {to}");
+        wait_for_success(|| lab.try_docker(host, &line));
+    };
+    let connect_back = |name: &str| {
+        ping("node2", "front", name);
+        lab.docker("node1", &format!("network connect back {name}"));
+        ping("node2", "back", name);
+        ping("node1", name, "front");
+        lab.docker("node1", &format!("network disconnect back {name}"));
+    };
+    lab.docker_run_idle("node1", "old", "--network front");
+    ping("node2", "front", "old");
+    lab.docker("node1", "rename old renamed");
+    connect_back("renamed");
+    lab.docker("node1", "restart -t 0 renamed");
+    ping("node2", "front", "renamed");
+    lab.kill_agent("node1");
+    lab.docker("node1", "rename renamed old");
+    lab.arpanet2("node1", "start");
+    connect_back("old");
+    lab.docker("node1", "rename old previous");
+    lab.docker_run_idle("node1", "old", "--network front");
+    connect_back("old");
+    connect_back("previous");
+
+    // A container with labels keeps its address against a later one that waits for it.
+    let label = "-l arpanet.ip=10.3.9.9/16";
+    lab.docker_run_idle("node1", "db", label);
+    ping("node2", "front", "10.3.9.9");
+    lab.docker_run_idle("node2", "standby", label);
+    for (from, to) in [("db", "main"), ("main", "db")] {
+        let warning = |name| format!("lost its address to {name} on node 0.1");
+        wait_for_text(&warning(from), || lab.arpanet2("node2", "ps"));
+        lab.docker("node1", &format!("rename {from} {to}"));
+        wait_for_text(&warning(to), || lab.arpanet2("node2", "ps"));
+        ping("node1", to, "front");
+    }
+    let log = lab.log("node1");
+    assert!(!log.contains("address-lost"), "{log}");
+}

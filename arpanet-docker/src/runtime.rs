@@ -154,6 +154,12 @@ impl EngineRuntime {
             let created = self.client().create_container(name.as_str(), body.clone());
             let Err(error) = created.await else {
                 let container = self.inventory.get(name).await?.container;
+                if !spec::is_host_name(name) {
+                    let (labels, name) = (&self.inventory.label_store, name.to_string());
+                    labels
+                        .set(&container.id, spec::ORIGINAL_NAME_LABEL, Some(name), None)
+                        .await?;
+                }
                 self.events.refresh(&container.id);
                 return Ok(container);
             };

@@ -25,6 +25,9 @@ use crate::timestamp;
 /// Label with the [`SpecLabel`] of a container that this backend created.
 pub(crate) const SPEC_LABEL: &str = "arpanet.spec";
 
+/// Stored label change with the name that a container was created with, if that is not its host name. Specs do not have this label.
+pub(crate) const ORIGINAL_NAME_LABEL: &str = "arpanet.original-name";
+
 /// The spec that a container was created from, as JSON in its label.
 #[derive(Serialize, Deserialize)]
 struct SpecLabel {
@@ -137,7 +140,7 @@ pub(crate) fn create_body(
 }
 
 /// Whether the name of a container is also a valid host name.
-fn is_host_name(name: &ContainerName) -> bool {
+pub(crate) fn is_host_name(name: &ContainerName) -> bool {
     name.as_str().parse::<NodeName>().is_ok()
 }
 
@@ -199,11 +202,16 @@ pub(crate) fn from_inspection(
         mut problems,
     } = creator_settings::from_container(inspected, image);
     let env = config.env.unwrap_or_default();
-    let known_names = [Some(name.as_str()), config.hostname.as_deref()];
+    let original_name = changes.get(ORIGINAL_NAME_LABEL).and_then(Option::as_deref);
+    let known_names = [
+        Some(name.as_str()),
+        config.hostname.as_deref(),
+        original_name,
+    ];
     let label = labels.remove(SPEC_LABEL);
     let original_spec = label
         .and_then(|text| parse_spec_label(&text, &env))
-        // Ignores the label if another client copied it from another container. The host name identifies a renamed container.
+        // Ignores the label if another client copied it from another container. The other names identify a renamed container.
         .filter(|spec| known_names.contains(&spec.name.as_ref().map(ContainerName::as_str)));
     let (spec, is_managed) = match &original_spec {
         Some(original_spec) => {
@@ -301,6 +309,7 @@ fn apply_label_changes(
             None => labels.remove(label),
         };
     }
+    labels.remove(ORIGINAL_NAME_LABEL);
     labels
 }
 

@@ -26,8 +26,16 @@ fn renamed_containers_keep_their_networks() {
     };
     lab.docker_run_idle("node1", "old", "--network front");
     ping("node2", "front", "old");
+    let interface = |name| {
+        lab.docker(
+            "node1",
+            &format!("exec {name} cat /sys/class/net/eth0/ifindex"),
+        )
+    };
+    let original = interface("old");
     lab.docker("node1", "rename old renamed");
     connect_back("renamed");
+    assert_eq!(interface("renamed"), original);
     lab.docker("node1", "restart -t 0 renamed");
     ping("node2", "front", "renamed");
     lab.kill_agent("node1");
@@ -38,6 +46,15 @@ fn renamed_containers_keep_their_networks() {
     lab.docker_run_idle("node1", "old", "--network front");
     connect_back("old");
     connect_back("previous");
+
+    // This name is not a valid host name.
+    lab.arpanet2(
+        "node1",
+        "run --name my_app --net 10.3.0.0/16 --image arpanet2-lab sleep 600",
+    );
+    lab.docker("node1", "rename my_app app");
+    wait_for_text("\napp ", || lab.arpanet2("node1", "ps"));
+    ping("node1", "app", "front");
 
     // A container with labels keeps its address against a later one that waits for it.
     let label = "-l arpanet.ip=10.3.9.9/16";

@@ -26,8 +26,9 @@ use tokio_util::io::StreamReader;
 use crate::kv::{KeyQuery, KvChange, LockEvent, REVISION_HEADER};
 use crate::{
     Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, KeyRotation, ListedContainer,
-    ListedNetwork, ListedNode, ListedService, LogQuery, NetworkRequest, NewPassword, NodeRemoval,
-    PullEvent, Registration, Shutdown, Status, UPGRADE_PROTOCOL, WhyQuery,
+    ListedNetwork, ListedNode, ListedService, LogQuery, NetworkDetails, NetworkRequest,
+    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, UPGRADE_PROTOCOL,
+    WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -169,6 +170,11 @@ impl NodeClient {
         self.get("/v1/networks").await
     }
 
+    /// Lists the application networks with their ids, settings and problems.
+    pub async fn network_details(&self) -> Result<Vec<NetworkDetails>> {
+        self.get("/v1/networks").await
+    }
+
     /// Lists the conflicts of the host's network with the cluster, and its other problems.
     pub async fn host_problems(&self) -> Result<Vec<ErrorReport>> {
         self.get("/v1/host-problems").await
@@ -181,7 +187,13 @@ impl NodeClient {
 
     /// Removes a network from all nodes.
     pub async fn remove_network(&self, name: &ServiceName) -> Result<()> {
-        self.delete(&format!("/v1/networks/{name}")).await
+        self.remove_network_named(name.as_str()).await
+    }
+
+    /// Removes a network with any name, such as one that Docker has created, from all nodes. A second call does nothing.
+    pub async fn remove_network_named(&self, name: &str) -> Result<()> {
+        let encoded: String = name.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        self.delete(&format!("/v1/networks/{encoded}")).await
     }
 }
 

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use arpanet_core::admission::PasswordVerifier;
 use arpanet_core::discovery::{Health, MemberState};
 use arpanet_core::health::ContainerHealth;
+use arpanet_core::network::{NetworkId, NetworkProblem, NetworkSettings, NetworkStatus};
 use arpanet_core::roster::Role;
 use arpanet_core::runtime::{Container, PullProgress, PulledImage};
 use arpanet_core::why::TraceStep;
@@ -178,11 +179,47 @@ pub struct ListedNetwork {
     pub name: String,
     /// Its addresses.
     pub net: AppNet,
-    /// `docker` for a network that all Docker engines have. Other networks exist only as names for labels and commands.
+    /// `arpanet` for a network that all Docker engines have. Other networks exist only as names for labels and commands.
     pub driver: Option<String>,
     /// Whether the Docker network was removed or pruned. It then exists only on engines that have containers in it.
     #[serde(default)]
     pub removed: bool,
+}
+
+/// An application network with its id, settings and problems.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NetworkDetails {
+    /// Its name and addresses.
+    #[serde(flatten)]
+    pub listed: ListedNetwork,
+    /// `None` for a removed network, and from agents of earlier versions.
+    pub id: Option<NetworkId>,
+    /// The settings that differ from the defaults.
+    #[serde(default)]
+    pub settings: NetworkSettings,
+    /// The reasons why it does not work on all nodes.
+    #[serde(default)]
+    pub problems: Vec<NetworkProblem>,
+}
+
+impl From<NetworkStatus> for NetworkDetails {
+    fn from(status: NetworkStatus) -> Self {
+        Self {
+            listed: ListedNetwork {
+                name: status.name,
+                net: status.net,
+                driver: status.is_on_engines.then(|| "arpanet".to_owned()),
+                removed: status.network.is_none(),
+            },
+            id: status.network.as_ref().map(|network| network.id),
+            settings: status
+                .network
+                .map(|network| network.settings)
+                .unwrap_or_default(),
+            problems: status.problems,
+        }
+    }
 }
 
 /// A network to create.
@@ -191,7 +228,7 @@ pub struct ListedNetwork {
 pub struct NetworkRequest {
     /// Its name.
     pub name: ServiceName,
-    /// Its addresses. The default is any free /16.
+    /// Its addresses. The default is a free subnet of `subnet_pool`.
     pub net: Option<AppNet>,
 }
 

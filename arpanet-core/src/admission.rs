@@ -6,6 +6,7 @@
 
 pub(crate) mod address_set;
 mod ipam_state;
+mod shared_records;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,6 +18,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 pub use self::address_set::AddressSet;
 pub use self::ipam_state::{IpamState, OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
+pub use self::shared_records::SharedRecords;
 use crate::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
@@ -271,6 +273,9 @@ pub struct Membership {
     /// Verifies the password after it was changed; only on nodes that admit others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_verifier: Option<PasswordVerifier>,
+    /// The networks and drained nodes of the cluster; empty for a new node.
+    #[serde(default, skip_serializing_if = "SharedRecords::is_empty")]
+    pub shared_records: SharedRecords,
 }
 
 impl Membership {
@@ -291,6 +296,7 @@ impl Membership {
             roster,
             ipam: IpamState::default(),
             password_verifier: None,
+            shared_records: SharedRecords::default(),
         }
     }
 

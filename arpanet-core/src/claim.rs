@@ -5,13 +5,12 @@
 
 use std::cmp::Ordering;
 
-use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
 
 use crate::{AppAddr, AppNet, ContainerName, NodeAddr};
 
 /// Assigns a container address to a container on one node. Nodes publish their claims through discovery.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Constructor)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Claim {
     /// The address, with the prefix that determines its isolation.
@@ -22,9 +21,29 @@ pub struct Claim {
     pub container: ContainerName,
     /// The logical time of the container's start. It is later than that of all claims to the address that the node knew.
     pub logical_time: u64,
+    /// The name of the container's network. Networks with different names are isolated even if they have the same subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
 }
 
 impl Claim {
+    /// Creates a claim without the name of a network.
+    #[must_use]
+    pub const fn new(
+        addr: AppAddr,
+        node: NodeAddr,
+        container: ContainerName,
+        logical_time: u64,
+    ) -> Self {
+        Self {
+            addr,
+            node,
+            container,
+            logical_time,
+            network: None,
+        }
+    }
+
     /// Returns the network in which the container is isolated, or `None` for a flat address.
     #[must_use]
     pub fn net(&self) -> Option<AppNet> {

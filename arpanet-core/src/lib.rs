@@ -16,6 +16,7 @@ pub mod label;
 #[cfg(feature = "mock")]
 pub mod mock;
 pub mod name;
+pub mod network;
 pub mod overlay;
 pub mod random;
 pub mod roster;

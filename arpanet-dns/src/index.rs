@@ -83,6 +83,8 @@ pub(crate) struct Index {
     nets: BTreeMap<Ipv4Addr, (AppNet, usize)>,
     /// The networks of this host's containers, by each address of a container.
     client_networks: HashMap<Ipv4Addr, Vec<AppNet>>,
+    /// The instances of these nodes in these subnets have no names.
+    hidden: BTreeSet<(NodeAddr, AppNet)>,
     pub(crate) search_list: SearchList,
 }
 
@@ -93,6 +95,27 @@ impl Index {
             Some(networks) => self.client_networks.insert(client, networks),
             None => self.client_networks.remove(&client),
         };
+    }
+
+    /// Replaces the nodes and subnets whose instances have no names.
+    pub(crate) fn set_hidden(&mut self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
+        let changed = &self.hidden ^ &hidden;
+        self.hidden = hidden;
+        let is_affected = |instance: &&Instance| {
+            instance
+                .net
+                .is_some_and(|net| changed.contains(&(instance.node, net)))
+        };
+        let affected: Vec<Instance> = self
+            .instances
+            .values()
+            .filter(is_affected)
+            .cloned()
+            .collect();
+        for instance in affected {
+            self.unpublish(&instance);
+            self.publish(&instance);
+        }
     }
 
     /// Applies a change of instances.
@@ -181,6 +204,12 @@ impl Index {
 
     /// Adds an instance under all its names.
     fn publish(&mut self, instance: &Instance) {
+        if instance
+            .net
+            .is_some_and(|net| self.hidden.contains(&(instance.node, net)))
+        {
+            return;
+        }
         let health = match self.members.get(&instance.node).is_some_and(is_reachable) {
             true => instance.health,
             false => Health::Suspended,

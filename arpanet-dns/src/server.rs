@@ -1,5 +1,6 @@
 //! The DNS server: keeps an index of discovery's data, and serves sockets.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -246,6 +247,16 @@ impl DnsServer {
         let index = self.handler.index().write();
         let mut index = index.unwrap_or_else(PoisonError::into_inner);
         index.set_client_networks(client, networks);
+    }
+
+    /// Hides the instances that these nodes have in these subnets. Replaces the previous set.
+    ///
+    /// The server takes a subnet for a network, so it must be told where the subnet belongs to another network than on this host.
+    pub fn set_hidden_subnets(&self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
+        let index = self.handler.index().write();
+        index
+            .unwrap_or_else(PoisonError::into_inner)
+            .set_hidden(hidden);
     }
 
     /// Resolves a name of the domain in all networks, such as `web`, `node1`, `v2.web` or `web.service.consul`. Returns no

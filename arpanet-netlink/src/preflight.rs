@@ -181,6 +181,26 @@ impl HostDestination {
         Self::new(ConflictingResource::Peer { node, ip }, None, ip.into())
     }
 
+    /// Describes it, as in `the route to 10.1.1.0/24 via eth0`.
+    #[must_use]
+    pub fn description(&self) -> String {
+        match &self.resource {
+            ConflictingResource::Address { link, address } => {
+                format!("the address {address} on {link}")
+            }
+            ConflictingResource::Route {
+                link: Some(link),
+                destination,
+            } => format!("the route to {destination} via {link}"),
+            ConflictingResource::Route {
+                link: None,
+                destination,
+            } => format!("the route to {destination}"),
+            ConflictingResource::Resolver(ip) => format!("the DNS server {ip}"),
+            ConflictingResource::Peer { ip, .. } => format!("the host address {ip}"),
+        }
+    }
+
     /// Returns the addresses.
     #[must_use]
     pub const fn prefix(&self) -> Ipv4Net {

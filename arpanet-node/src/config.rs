@@ -7,6 +7,7 @@ use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use arpanet_docker::DockerConfig;
 use serde::Deserialize;
 
+use crate::network_config::{NetworkConfig, without_network_settings};
 use crate::paths::Paths;
 use crate::settings::{DiscoveryKind, DnsKind, OverlayKind, RuntimeKind, StackKind, TunnelMode};
 
@@ -19,7 +20,7 @@ pub const DEFAULT_CONFIG_FILE: &str = "/etc/arpanet2/config.toml";
 /// A `config.toml` in which all settings are comments with their default or an example.
 pub const CONFIG_TEMPLATE: &str = include_str!("config.toml");
 
-/// The settings of this host. [`CONFIG_TEMPLATE`] has their defaults.
+/// The settings of this host. [`CONFIG_TEMPLATE`] has their defaults, and [`NetworkConfig`] has further ones.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HostConfig {
@@ -97,28 +98,37 @@ pub enum LogFormat {
     Json,
 }
 
+/// Reads this file, or [`DEFAULT_CONFIG_FILE`]. Without that, the text is empty.
+pub(crate) fn read_config(path: Option<&Path>) -> Result<(&Path, String)> {
+    let is_required = path.is_some();
+    let path = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG_FILE));
+    match std::fs::read_to_string(path) {
+        Ok(text) => Ok((path, text)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
+            Ok((path, String::new()))
+        }
+        Err(error) => {
+            let message = format!("could not read {}", path.display());
+            Err(Error::new(ErrorKind::InvalidInput, message).with_source(error))
+        }
+    }
+}
+
+pub(crate) fn invalid_config(path: &Path, source: toml::de::Error) -> Error {
+    let message = format!("{} is not a valid configuration", path.display());
+    Error::new(ErrorKind::InvalidInput, message).with_source(source)
+}
+
 impl HostConfig {
     /// Reads this file, or [`DEFAULT_CONFIG_FILE`] if that exists.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] for a file that is unreadable or invalid.
     pub fn load(path: Option<&Path>) -> Result<Self> {
-        let is_required = path.is_some();
-        let path = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG_FILE));
-        let text = match std::fs::read_to_string(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
-                return Ok(Self::default());
-            }
-            Err(error) => {
-                let message = format!("could not read {}", path.display());
-                return Err(Error::new(ErrorKind::InvalidInput, message).with_source(error));
-            }
-        };
-        toml::from_str(&text).map_err(|source| {
-            let message = format!("{} is not a valid configuration", path.display());
-            Error::new(ErrorKind::InvalidInput, message).with_source(source)
-        })
+        let (path, text) = read_config(path)?;
+        NetworkConfig::parse(path, &text)?;
+        toml::from_str(&without_network_settings(&text))
+            .map_err(|source| invalid_config(path, source))
     }
 
     /// The files of this host's node.

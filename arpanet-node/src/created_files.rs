@@ -18,7 +18,7 @@ impl CreatedFiles {
             paths.undo_log(),
             paths.driver_state(),
             paths.driver_journal(),
-            paths.docker_networks_file(),
+            paths.engine_networks_file(),
             paths.docker_client().directory().to_owned(),
             paths.consul_dir(),
             paths.consul_socket(),

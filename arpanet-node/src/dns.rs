@@ -145,6 +145,13 @@ impl Subsystem for ClusterDns {
             self.host_config.upstreams.is_none(),
         );
         let mut tasks = self.tasks.lock();
+        let (mut foreign, hiding) = (context.foreign_subnets(), Arc::clone(&server));
+        tasks.spawn(async move {
+            foreign.mark_changed();
+            while foreign.changed().await.is_ok() {
+                hiding.set_hidden_subnets(foreign.borrow_and_update().clone());
+            }
+        });
         let (file_changes, changed_files) = watch::channel(());
         tasks.spawn(resolv_conf::follow(
             Arc::clone(&server),

@@ -4,15 +4,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
-use arpanet_core::{AppNet, Cluster, Error, ErrorKind, Result};
-use arpanet_docker::driver::published_networks;
+use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::host;
-use crate::network_driver::NetworkDriverSubsystem;
 use crate::overlay::RouterHost;
 
 /// Longest delay until the overlay knows a new DNS server of the host, or a network that has no container yet.
@@ -21,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 const RECORDS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Passes the networks of the cluster and the DNS servers of the host to the overlay.
+/// Passes the networks of the cluster and the DNS servers of the host to the overlay, and the host's own addresses to the cluster.
 #[derive(Debug)]
 pub(crate) struct HostNetworkSubsystem {
     sources: Sources,
@@ -34,25 +32,20 @@ pub(crate) struct HostNetworkSubsystem {
 struct Sources {
     router: Arc<dyn RouterHost>,
     cluster: Arc<OnceLock<Cluster>>,
-    docker_networks: Option<Arc<NetworkDriverSubsystem>>,
 }
 
 impl Sources {
-    /// Applies the current values, with the networks of Docker.
-    async fn apply(&self, mut networks: Vec<AppNet>) -> Result<()> {
-        let named = self.cluster.get().into_iter().flat_map(Cluster::networks);
-        networks.extend(named.map(|network| network.net));
-        self.router
-            .set_networks_and_resolvers(networks, host::host_resolvers())
-            .await
-    }
-
+    /// Applies the current values.
     async fn refresh(&self) -> Result<()> {
-        let listed = self
-            .docker_networks
-            .iter()
-            .flat_map(|driver| driver.networks());
-        self.apply(listed.map(|network| network.net).collect())
+        let Some(cluster) = self.cluster.get() else {
+            return Ok(());
+        };
+        let (networks, resolvers) = (cluster.network_subnets(), host::host_resolvers());
+        self.router
+            .set_networks_and_resolvers(networks, resolvers)
+            .await?;
+        cluster
+            .set_host_prefixes(self.router.host_prefixes().await?)
             .await
     }
 }
@@ -62,18 +55,18 @@ impl HostNetworkSubsystem {
     pub(crate) fn new(
         router: Arc<dyn RouterHost>,
         cluster: Arc<OnceLock<Cluster>>,
-        docker_networks: Option<Arc<NetworkDriverSubsystem>>,
         is_new: bool,
     ) -> Self {
         Self {
-            sources: Sources {
-                router,
-                cluster,
-                docker_networks,
-            },
+            sources: Sources { router, cluster },
             is_new,
             task: Mutex::default(),
         }
+    }
+
+    /// Tells the cluster the current addresses of the host, before it chooses a subnet.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        self.sources.refresh().await
     }
 
     /// Returns the current problems; see [`RoutedOverlay::host_problems`](arpanet_router::RoutedOverlay::host_problems).
@@ -83,15 +76,12 @@ impl HostNetworkSubsystem {
     }
 
     /// Fails if the host conflicts with a network, flat address or plugin subnet of the cluster.
-    async fn reject_conflicts(&self, context: &SubsystemContext) -> Result<()> {
+    async fn reject_conflicts(&self) -> Result<()> {
         if let Some(cluster) = self.sources.cluster.get() {
             // A conflict in records that arrive later is reported like any other conflict of a running node.
             let _ = timeout(RECORDS_TIMEOUT, wait_for_records(cluster)).await;
         }
-        self.sources
-            .apply(published_networks(&*context.discovery).await?)
-            .await?;
-        let mut problems = self.sources.router.host_problems().await?.into_iter();
+        let mut problems = self.problems().await?.into_iter();
         problems
             .find(|problem| problem.kind() == ErrorKind::Conflict)
             .map_or(Ok(()), Err)
@@ -112,17 +102,17 @@ impl Subsystem for HostNetworkSubsystem {
         "the host's routes to the cluster"
     }
 
-    async fn start(&self, context: &SubsystemContext) -> Result<()> {
+    async fn start(&self, _: &SubsystemContext) -> Result<()> {
         if self.is_new {
-            self.reject_conflicts(context).await?;
+            self.reject_conflicts().await?;
         }
         let sources = self.sources.clone();
         let poll = async move {
             loop {
-                sleep(POLL_INTERVAL).await;
                 if let Err(error) = sources.refresh().await {
                     tracing::warn!(%error, "could not update the host's routes to the cluster");
                 }
+                sleep(POLL_INTERVAL).await;
             }
         };
         *self.task.lock() = Some(AbortOnDropHandle::new(tokio::spawn(poll)));

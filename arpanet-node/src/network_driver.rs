@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arpanet_client::ListedNetwork;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
 use arpanet_docker::driver::{
-    self, DriverServer, EngineRepair, NetworkBackend, NetworkDriver, NetworkSync, PluginProxyConfig,
+    self, DriverServer, EngineRepair, EngineSync, NetworkBackend, NetworkDriver, NewNetwork,
+    PluginProxyConfig, SubnetRequest,
 };
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -25,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::HostConfig;
 use crate::dns::ClusterDns;
+use crate::host_network::HostNetworkSubsystem;
 use crate::paths::Paths;
 use crate::{host, sandbox_dns};
 
@@ -35,56 +36,60 @@ const PROXY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 struct ClusterNetworkBackend {
     dns: Arc<ClusterDns>,
-    cluster: Arc<OnceLock<Cluster>>,
-    /// Empty until the driver has restored its networks.
-    sync: Arc<OnceLock<NetworkSync>>,
-}
-
-impl ClusterNetworkBackend {
-    fn cluster(&self) -> Result<&Cluster> {
-        let message = "the node is still starting";
-        let starting = || Error::new(ErrorKind::Unavailable, message);
-        self.cluster.get().ok_or_else(starting)
-    }
+    host_network: Arc<HostNetworkSubsystem>,
+    cluster: Cluster,
+    sync: Arc<EngineSync>,
 }
 
 #[async_trait]
 impl NetworkBackend for ClusterNetworkBackend {
     async fn find_free_network(&self) -> Result<AppNet> {
-        let networks = self.sync.get().into_iter().flat_map(NetworkSync::networks);
-        let taken: Vec<AppNet> = networks.map(|(net, _)| net).collect();
-        self.cluster()?.find_free_network(&taken)
+        self.cluster.find_free_network(&[])
+    }
+
+    async fn request_subnet(&self, request: &SubnetRequest) -> Result<AppNet> {
+        if request.net.is_none() {
+            self.host_network.refresh().await?;
+        }
+        self.sync.request_subnet(request).await
+    }
+
+    async fn release_subnet(&self, net: AppNet) {
+        self.sync.release_subnet(net);
+    }
+
+    async fn add_engine_network(&self, network: &NewNetwork) -> Result<()> {
+        self.sync.add_engine_network(network).await
+    }
+
+    async fn remove_engine_network(&self, id: &str) -> Result<()> {
+        self.sync.remove_engine_network(id).await
     }
 
     async fn add_network(&self, net: AppNet) -> Result<()> {
-        self.cluster()?.check_no_overlap(net)?;
-        if let Some(sync) = self.sync.get() {
-            sync.expect_network(net);
-        }
-        Ok(())
+        self.cluster.check_new_subnet(net)
     }
 
-    async fn remove_network(&self, net: AppNet) -> Result<()> {
-        if let Some(sync) = self.sync.get() {
-            sync.remove_network(net).await?;
-        }
+    // `remove_engine_network` has done everything.
+    async fn remove_network(&self, _: AppNet) -> Result<()> {
         Ok(())
     }
 
     async fn reserve_address(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
-        self.cluster()?.reserve(net, ip).await
+        self.sync.reserve_address(net, ip).await
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {
-        self.cluster()?.release(addr).await
+        self.cluster.release(addr).await
     }
 
     async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
-        self.cluster()?.overlay().create_endpoint(endpoint).await
+        self.sync.check_isolation(endpoint.addr)?;
+        self.cluster.overlay().create_endpoint(endpoint).await
     }
 
     async fn delete_endpoint(&self, endpoint: &EndpointId) -> Result<()> {
-        self.cluster()?.overlay().delete_endpoint(endpoint).await
+        self.cluster.overlay().delete_endpoint(endpoint).await
     }
 
     async fn update_sandbox(&self, path: &Path, addresses: Vec<AppAddr>) {
@@ -94,7 +99,7 @@ impl NetworkBackend for ClusterNetworkBackend {
     }
 
     async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>> {
-        self.cluster()?.overlay().container_endpoints().await
+        self.cluster.overlay().container_endpoints().await
     }
 }
 
@@ -104,6 +109,7 @@ pub(crate) struct NetworkDriverSubsystem {
     paths: Paths,
     engine_socket: PathBuf,
     dns: Arc<ClusterDns>,
+    host_network: Arc<HostNetworkSubsystem>,
     cluster: Arc<OnceLock<Cluster>>,
     running: Mutex<Option<RunningNetworkDriver>>,
 }
@@ -113,7 +119,7 @@ struct RunningNetworkDriver {
     _server: DriverServer,
     _engine_repair: EngineRepair,
     driver: Arc<NetworkDriver>,
-    sync: Arc<OnceLock<NetworkSync>>,
+    sync: Arc<EngineSync>,
     _proxy_watch: AbortOnDropHandle<()>,
 }
 
@@ -123,12 +129,14 @@ impl NetworkDriverSubsystem {
         paths: &Paths,
         engine_socket: PathBuf,
         dns: Arc<ClusterDns>,
+        host_network: Arc<HostNetworkSubsystem>,
         cluster: Arc<OnceLock<Cluster>>,
     ) -> Self {
         Self {
             paths: paths.clone(),
             engine_socket,
             dns,
+            host_network,
             cluster,
             running: Mutex::default(),
         }
@@ -139,20 +147,16 @@ impl NetworkDriverSubsystem {
         restore_docker_dns(&self.paths, &self.engine_socket).await
     }
 
-    /// Returns the Docker networks of the cluster, with their names.
-    pub(crate) fn networks(&self) -> Vec<ListedNetwork> {
-        let running = self.running.lock();
-        let sync = running.as_ref().and_then(|running| running.sync.get());
-        let Some(sync) = sync else {
-            return Vec::new();
-        };
-        let to_listed = |(net, name)| ListedNetwork {
-            name,
-            net,
-            driver: Some("docker".to_owned()),
-            removed: sync.is_removed(net),
-        };
-        sync.networks().into_iter().map(to_listed).collect()
+    /// Waits until the engine has followed the creation or removal of a network; see [`EngineSync::wait_for_engine`].
+    pub(crate) async fn wait_for_engine(&self, name: &str) {
+        let sync = self
+            .running
+            .lock()
+            .as_ref()
+            .map(|running| Arc::clone(&running.sync));
+        if let Some(sync) = sync {
+            sync.wait_for_engine(name).await;
+        }
     }
 }
 
@@ -162,31 +166,28 @@ impl Subsystem for NetworkDriverSubsystem {
         "Docker's network driver"
     }
 
-    async fn start(&self, context: &SubsystemContext) -> Result<()> {
+    async fn start(&self, _: &SubsystemContext) -> Result<()> {
         if self.running.lock().is_some() {
             return Ok(());
         }
         ensure_proxy(&self.paths).await?;
-        let sync = Arc::new(OnceLock::new());
+        let cluster = self
+            .cluster
+            .get()
+            .cloned()
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
+        let file = self.paths.engine_networks_file();
+        let sync = Arc::new(EngineSync::open(cluster.clone(), &self.engine_socket, file).await?);
         let backend = Arc::new(ClusterNetworkBackend {
             dns: Arc::clone(&self.dns),
-            cluster: Arc::clone(&self.cluster),
+            host_network: Arc::clone(&self.host_network),
+            cluster,
             sync: Arc::clone(&sync),
         });
-        // Must start before the driver accepts requests, to see all changes.
-        let started_sync = NetworkSync::start(
-            context.membership.local_node.node,
-            Arc::clone(&context.discovery),
-            &self.engine_socket,
-            self.paths.docker_networks_file(),
-        );
-        let _ = sync.set(started_sync.await?);
         let state = self.paths.driver_state();
         let driver = run_blocking(move || NetworkDriver::open(state, backend)).await?;
         driver.correct_hosts_files(&self.engine_socket);
-        if let Some(sync) = sync.get() {
-            sync.set_driver(&driver);
-        }
+        sync.set_driver(&driver);
         let journal = self.paths.driver_journal();
         let server = DriverServer::start(
             Arc::clone(&driver),
@@ -194,6 +195,7 @@ impl Subsystem for NetworkDriverSubsystem {
             Some(&journal),
         );
         let server = server.await?;
+        sync.start().await;
         *self.running.lock() = Some(RunningNetworkDriver {
             _server: server,
             _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
@@ -209,6 +211,8 @@ impl Subsystem for NetworkDriverSubsystem {
         let Some(running) = self.running.lock().take() else {
             return Ok(());
         };
+        // A network that the engine finishes later would escape the cleanup of a reset.
+        running.sync.stop().await;
         let has_networks = !running.driver.networks().is_empty();
         drop(running);
         match has_networks {

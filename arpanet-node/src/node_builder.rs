@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use arpanet_consul::ConsulAgent;
 use arpanet_core::addr::CONSUL_DNS_PORT;
-use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::{Cluster, Discovery, ErrorKind, Result, Runtime};
 use arpanet_dns::DnsConfig;
 use arpanet_docker::DockerRuntime;
@@ -25,6 +24,7 @@ use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
 use crate::host_network::HostNetworkSubsystem;
+use crate::network_config::NetworkConfig;
 use crate::network_driver::{NetworkDriverSubsystem, ensure_proxy};
 use crate::operator_state::OperatorState;
 use crate::overlay::OverlayParts;
@@ -62,6 +62,7 @@ impl NodeParts {
     /// [`Corrupt`](ErrorKind::Corrupt) for a damaged state file, and the errors of the backends.
     pub(crate) async fn build(
         config: &HostConfig,
+        networks: &NetworkConfig,
         node: &NodeSpec,
         state: Option<&NodeState>,
     ) -> Result<Self> {
@@ -124,6 +125,11 @@ impl NodeParts {
 
         // Subsystems are created before the cluster that they use.
         let built_cluster = Arc::new(OnceLock::new());
+        let host_network = Arc::new(HostNetworkSubsystem::new(
+            Arc::clone(&overlay.router),
+            Arc::clone(&built_cluster),
+            is_new,
+        ));
         let docker_networks = match settings.runtime {
             RuntimeKind::Process => None,
             RuntimeKind::Docker => {
@@ -132,16 +138,11 @@ impl NodeParts {
                     &paths,
                     engine,
                     Arc::clone(&dns),
+                    Arc::clone(&host_network),
                     Arc::clone(&built_cluster),
                 )))
             }
         };
-        let host_network = Arc::new(HostNetworkSubsystem::new(
-            Arc::clone(&overlay.router),
-            Arc::clone(&built_cluster),
-            docker_networks.clone(),
-            is_new,
-        ));
         let gossip: Arc<dyn Discovery> = gossip;
         let consul = match settings.discovery {
             DiscoveryKind::Gossip => None,
@@ -170,16 +171,14 @@ impl NodeParts {
             .overlay(overlay.overlay)
             .runtime(runtime)
             .prober(overlay.prober)
+            .subnet_pool(networks.subnet_pool.clone())
             .rng_seed(rand::random())
-            .store(Arc::new(MembershipFile {
-                paths: paths.clone(),
-                settings: settings.clone(),
-                admission: Arc::clone(&admission),
-                unknown_fields: state
-                    .map(|state| state.unknown_fields.clone())
-                    .unwrap_or_default(),
-                writes: SerialExecutor::default(),
-            }))
+            .store(Arc::new(MembershipFile::new(
+                &paths,
+                settings,
+                Arc::clone(&admission),
+                state,
+            )))
             .admission(admission)
             .subsystem(Arc::clone(&host_network) as _);
         cluster = match consul {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
 use arpanet_core::health::Prober;
+use arpanet_core::network::HostPrefix;
 use arpanet_core::runtime::HostContainerRuntime;
 use arpanet_core::{AppNet, DatagramTransport, Error, Overlay, Result};
 use arpanet_docker::DockerHostContainers;
@@ -39,6 +40,11 @@ pub(crate) trait RouterHost: fmt::Debug + Send + Sync {
         Ok(())
     }
 
+    /// See [`RoutedOverlay::host_prefixes`].
+    async fn host_prefixes(&self) -> Result<Vec<HostPrefix>> {
+        Ok(Vec::new())
+    }
+
     /// See [`RoutedOverlay::host_problems`].
     async fn host_problems(&self) -> Result<Vec<Error>> {
         Ok(Vec::new())
@@ -57,6 +63,10 @@ impl<C: PacketTransport> RouterHost for RoutedOverlay<C> {
         resolvers: Vec<IpAddr>,
     ) -> Result<()> {
         self.set_networks_and_resolvers(networks, resolvers).await
+    }
+
+    async fn host_prefixes(&self) -> Result<Vec<HostPrefix>> {
+        self.host_prefixes().await
     }
 
     async fn host_problems(&self) -> Result<Vec<Error>> {

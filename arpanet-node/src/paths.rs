@@ -79,9 +79,19 @@ impl Paths {
         self.state_dir.join("driver.json")
     }
 
-    /// Application networks that all Docker engines of the cluster have.
+    /// The networks of Docker, as the previous release has stored them.
     pub(crate) fn docker_networks_file(&self) -> PathBuf {
         self.state_dir.join("docker-networks.json")
+    }
+
+    /// The relation of the Docker engine's networks to those of the cluster.
+    pub(crate) fn engine_networks_file(&self) -> PathBuf {
+        self.state_dir.join("engine-networks.json")
+    }
+
+    /// The networks and drained nodes of the cluster.
+    pub(crate) fn records_dir(&self) -> PathBuf {
+        self.state_dir.join("records")
     }
 
     /// Requests of Docker to the network driver that no agent has processed yet.

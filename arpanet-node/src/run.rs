@@ -19,10 +19,12 @@ use crate::files::{create_dir, file_error};
 use crate::node_builder::NodeParts;
 use crate::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
 use crate::state_files::NodeState;
-use crate::{HostConfig, Paths, agent_lock, api, host, metrics, systemd};
+use crate::{HostConfig, NetworkConfig, Paths, agent_lock, api, host, metrics, systemd};
 
 /// Limit for blocking tasks when the agent ends.
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a join waits for free subnets. They also arrive later.
+const SUBNETS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which the background work of a start has usually ended.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// Connections for DNS, joins and watches of Consul together can exceed the usual limit of 1,024 file descriptors.
@@ -41,6 +43,19 @@ pub fn run(
     request: StartRequest,
     on_event: impl Fn(StartupEvent),
 ) -> Result<()> {
+    run_with_networks(config, &NetworkConfig::default(), request, on_event)
+}
+
+/// Same as [`run`], with other than the default settings for networks.
+///
+/// # Errors
+/// Same as [`run`].
+pub fn run_with_networks(
+    config: &HostConfig,
+    networks: &NetworkConfig,
+    request: StartRequest,
+    on_event: impl Fn(StartupEvent),
+) -> Result<()> {
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -52,7 +67,7 @@ pub fn run(
     let mut lock = None;
     let result = agent_lock::acquire(&config.paths()).and_then(|acquired| {
         lock = Some(acquired);
-        runtime.block_on(run_node(config, request, &on_event))
+        runtime.block_on(run_node(config, networks, request, &on_event))
     });
     if let Err(error) = &result {
         let message = error.message_with_causes();
@@ -105,11 +120,12 @@ fn node_spec(task: &StartTask, state: Option<&NodeState>) -> Result<NodeSpec> {
 
 async fn run_node(
     config: &HostConfig,
+    networks: &NetworkConfig,
     request: StartRequest,
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let paths = config.paths();
-    let state = NodeState::read(&paths)?;
+    let state = NodeState::read_with_records(&paths)?;
     let node = node_spec(&request.task, state.as_ref())?;
     create_dir(paths.state_dir(), 0o700)?;
     // They can contain former cluster keys.
@@ -118,7 +134,7 @@ async fn run_node(
     }
     let was_member = state.is_some();
     let created_files = CreatedFiles::by_agent(&paths);
-    let started = start_node(config, &node, request, state, on_event).await;
+    let started = start_node(config, networks, &node, request, state, on_event).await;
     if started.is_err() && !was_member {
         created_files.remove(&paths);
     }
@@ -133,6 +149,7 @@ async fn run_node(
 /// Starts the node. Binds its sockets first, so that a conflict is found before the host is changed.
 async fn start_node(
     config: &HostConfig,
+    networks: &NetworkConfig,
     node: &NodeSpec,
     request: StartRequest,
     state: Option<NodeState>,
@@ -141,7 +158,7 @@ async fn start_node(
     let listener = bind_socket(&config.paths())?;
     host::require_free_port(TransportProtocol::Tcp, node.settings.port)?;
 
-    let parts = NodeParts::build(config, node, state.as_ref()).await?;
+    let parts = NodeParts::build(config, networks, node, state.as_ref()).await?;
     start_cluster(&parts.cluster, request, state, on_event).await?;
     if let Err(error) = parts.operator_state.restore(&parts.cluster).await {
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
@@ -171,7 +188,10 @@ async fn start_cluster(
                 ..
             } => {
                 let seed = Seed::new(seed, endpoint);
-                cluster.join(&password, role, seed, replace).await
+                cluster.join(&password, role, seed, replace).await?;
+                // Waits for the first subnets, so that the node can create networks even if it is cut off next.
+                let _ = tokio::time::timeout(SUBNETS_TIMEOUT, cluster.choose_subnet()).await;
+                Ok(())
             }
             _ => cluster.boot(&password).await,
         }

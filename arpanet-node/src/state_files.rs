@@ -10,11 +10,13 @@ use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
 use arpanet_util::file::replace_file_durably;
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{create_dir, file_error, if_exists, remove_file};
 use crate::paths::Paths;
+use crate::record_files::{self, RecordFiles};
 use crate::settings::NodeSettings;
 
 /// The content of `node.json`, with which a node resumes without a password.
@@ -44,6 +46,15 @@ impl NodeState {
             unknown_fields,
             ..state
         }))
+    }
+
+    /// Same as [`read`](Self::read), with the networks and drained nodes, which have files of their own.
+    pub(crate) fn read_with_records(paths: &Paths) -> Result<Option<Self>> {
+        let Some(mut state) = Self::read(paths)? else {
+            return Ok(None);
+        };
+        state.membership.shared_records = record_files::read(paths)?;
+        Ok(Some(state))
     }
 }
 
@@ -122,36 +133,88 @@ pub(crate) fn load_or_create_identity(paths: &Paths) -> Result<NodeIdentity> {
     Ok(identity)
 }
 
-/// Stores the membership of the node in `node.json`, as a [`NodeState`].
+/// Stores the membership of the node in `node.json`, as a [`NodeState`], and its shared records in files of their own.
 #[derive(Debug)]
 pub(crate) struct MembershipFile {
-    pub(crate) paths: Paths,
-    pub(crate) settings: NodeSettings,
-    pub(crate) admission: Arc<JoinAdmission>,
-    pub(crate) unknown_fields: UnknownFields,
-    pub(crate) writes: SerialExecutor,
+    paths: Paths,
+    settings: NodeSettings,
+    admission: Arc<JoinAdmission>,
+    unknown_fields: UnknownFields,
+    saved: Arc<Mutex<SavedFiles>>,
+    writes: SerialExecutor,
+}
+
+#[derive(Debug)]
+struct SavedFiles {
+    records: RecordFiles,
+    /// The membership in `node.json`, if this process has written it.
+    membership: Option<Membership>,
+}
+
+impl MembershipFile {
+    pub(crate) fn new(
+        paths: &Paths,
+        settings: &NodeSettings,
+        admission: Arc<JoinAdmission>,
+        state: Option<&NodeState>,
+    ) -> Self {
+        let mut records = RecordFiles::new(paths.clone());
+        if let Some(state) = state {
+            records.assume_saved(&state.membership.shared_records);
+        }
+        Self {
+            paths: paths.clone(),
+            settings: settings.clone(),
+            admission,
+            unknown_fields: state
+                .map(|state| state.unknown_fields.clone())
+                .unwrap_or_default(),
+            saved: Arc::new(Mutex::new(SavedFiles {
+                records,
+                membership: None,
+            })),
+            writes: SerialExecutor::default(),
+        }
+    }
 }
 
 #[async_trait]
 impl MembershipStore for MembershipFile {
     async fn save(&self, membership: &Membership) -> Result<()> {
-        let state = NodeState {
+        let mut state = NodeState {
             format_version: FormatVersion::default(),
             unknown_fields: self.unknown_fields.clone(),
             membership: membership.clone(),
             verifier: self.admission.password_hash(),
             settings: self.settings.clone(),
         };
-        let path = self.paths.node_file();
-        self.writes
-            .run(move || write_with_unknown_fields(&path, &state, &state.unknown_fields))
-            .await
+        let records = std::mem::take(&mut state.membership.shared_records);
+        let (path, saved) = (self.paths.node_file(), Arc::clone(&self.saved));
+        let write = move || {
+            let mut saved = saved.lock();
+            // If only the records have changed, node.json stays.
+            let has_new_records = !saved.records.has(&records);
+            saved.records.save(&records)?;
+            let previous = saved.membership.take();
+            if !has_new_records || previous.as_ref() != Some(&state.membership) {
+                write_with_unknown_fields(&path, &state, &state.unknown_fields)?;
+            }
+            saved.membership = Some(state.membership);
+            Ok(())
+        };
+        self.writes.run(write).await
     }
 
     // Other state files are removed by their owners. A damaged file of an earlier membership remains.
     async fn clear(&self) -> Result<()> {
-        let path = self.paths.node_file();
-        self.writes.run(move || remove_file(&path)).await
+        let (path, saved) = (self.paths.node_file(), Arc::clone(&self.saved));
+        let clear = move || {
+            let mut saved = saved.lock();
+            saved.membership = None;
+            remove_file(&path)?;
+            saved.records.clear()
+        };
+        self.writes.run(clear).await
     }
 }
 

@@ -6,7 +6,9 @@
 use std::fs;
 use std::net::IpAddr;
 
+use arpanet_core::addr::is_application;
 use arpanet_core::blocking::run_blocking;
+use arpanet_core::network::HostPrefix;
 use arpanet_core::overlay::PeerSpec;
 use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use arpanet_netlink::nftables::Table;
@@ -80,6 +82,18 @@ impl Router {
         state.claim_inputs.networks = networks;
         state.claim_inputs.resolvers = resolvers;
         self.sync_kernel(&mut state).await
+    }
+
+    /// See [`RoutedOverlay::host_prefixes`](crate::RoutedOverlay::host_prefixes).
+    pub(crate) async fn host_prefixes(&self) -> Vec<HostPrefix> {
+        let state = self.state.lock().await;
+        let inputs = &state.claim_inputs;
+        let resolvers = inputs.resolvers.iter().copied();
+        let resolvers = resolvers.filter_map(HostDestination::resolver);
+        let all = inputs.destinations.iter().cloned().chain(resolvers);
+        all.filter(|used| is_application(used.prefix().network()))
+            .map(|used| HostPrefix::new(used.prefix(), used.description()))
+            .collect()
     }
 
     /// See [`RoutedOverlay::host_problems`](crate::RoutedOverlay::host_problems).

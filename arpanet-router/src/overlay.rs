@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arpanet_core::admission::Membership;
 use arpanet_core::blocking::run_blocking;
+use arpanet_core::network::HostPrefix;
 use arpanet_core::overlay::{
     Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink, Overlay,
     OverlayCapabilities, PeerSpec, PeerStatus,
@@ -113,6 +114,15 @@ impl<P: PacketTransport> RoutedOverlay<P> {
                 .await
         })
         .await
+    }
+
+    /// Returns the addresses, routes and DNS servers of the host that networks must not overlap.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] before the launch.
+    pub async fn host_prefixes(&self) -> Result<Vec<HostPrefix>> {
+        let transport = self.running_transport("list the host's routes").await?;
+        Ok(transport.router().host_prefixes().await)
     }
 
     /// Returns the problems of the host's network, each with a hint. Their kinds are:

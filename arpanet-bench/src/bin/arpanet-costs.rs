@@ -1,6 +1,6 @@
 //! Compares builds of arpanet2 on three simulated hosts: start times, idle costs, and the processor time of single events.
 //!
-//! `arpanet-costs PROGRAM...` needs root, and prints a table with one column per program.
+//! `arpanet-costs PROGRAM...` needs root and Docker, and prints a table with one column per program.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
@@ -23,12 +23,20 @@ const EVENTS: usize = 20;
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Time for all nodes to finish one event.
 const EVENT_INTERVAL: Duration = Duration::from_millis(60);
+const DOCKER_EVENT_INTERVAL: Duration = Duration::from_millis(200);
+const DOCKER_ROUNDS: usize = 3;
 
 #[derive(Debug, Parser)]
 struct CostArgs {
     /// The numbers of networks, services and containers
     #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
     sizes: Vec<usize>,
+    /// The numbers of Docker networks.
+    #[arg(long, value_delimiter = ',', default_value = "10,300")]
+    docker_sizes: Vec<usize>,
+    /// Measure only the changes of Docker networks
+    #[arg(long)]
+    only_docker: bool,
     /// Builds of arpanet2
     #[arg(required = true)]
     programs: Vec<PathBuf>,
@@ -55,9 +63,14 @@ struct MeasuredCluster {
 impl MeasuredCluster {
     /// Returns the cluster, and the milliseconds of its boot and its first join.
     fn start(program: PathBuf) -> (Self, [f64; 2]) {
+        Self::start_on(program, false)
+    }
+
+    fn start_on(program: PathBuf, has_docker: bool) -> (Self, [f64; 2]) {
         let directory = std::env::temp_dir().join(format!("arpanet-costs-{}", std::process::id()));
         let supervisor = HostSupervisorCommand::new(program.clone(), ["host-supervisor"]);
-        let lab = block_on(Lab::up(LabConfig::new(directory, supervisor), 4)).unwrap();
+        let config = LabConfig::new(directory, supervisor).docker(has_docker);
+        let lab = block_on(Lab::up(config, 4)).unwrap();
         let mut cluster = Self {
             lab,
             program,
@@ -82,6 +95,55 @@ impl MeasuredCluster {
         let output = self.lab.output(host, &arguments).unwrap();
         assert!(output.status.success(), "{host}: {line}: {output:?}");
         started.elapsed().as_secs_f64() * 1e3
+    }
+
+    fn docker(&self, host: &str, line: &str) -> String {
+        let arguments = ["docker"].into_iter().chain(line.split(' ')).collect_vec();
+        let output = self.lab.output(host, &arguments).unwrap();
+        assert!(output.status.success(), "{host}: {line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn create_docker_network(&self, index: usize) {
+        let subnet = format!("10.{}.{}.0/24", 1 + index / 256, index % 256);
+        let line =
+            format!("network create -d arpanet --ipam-driver arpanet --subnet {subnet} d{index}");
+        self.docker(HOSTS[index % HOSTS.len()], &line);
+    }
+
+    fn wait_for_docker_networks(&self, count: usize) {
+        let listed = |host| {
+            self.docker(host, "network ls -q --filter driver=arpanet")
+                .lines()
+                .count()
+        };
+        while HOSTS.into_iter().any(|host| listed(host) != count) {
+            sleep(EVENT_INTERVAL);
+        }
+    }
+
+    /// Returns the milliseconds of processor time that an agent needs to create and to remove a network, if `count` others exist.
+    fn docker_network_costs(&self, count: usize, idle_rate: f64) -> [f64; 2] {
+        let cost = |change: &dyn Fn(usize), result: usize| {
+            let (before, started) = (self.processor_milliseconds(), Instant::now());
+            for index in count..count + EVENTS {
+                change(index);
+                sleep(DOCKER_EVENT_INTERVAL);
+            }
+            self.wait_for_docker_networks(result);
+            let idle = idle_rate * started.elapsed().as_secs_f64();
+            (self.processor_milliseconds() - before - idle) / EVENTS as f64
+        };
+        let remove =
+            |index| drop(self.docker(HOSTS[index % HOSTS.len()], &format!("network rm d{index}")));
+        let rounds = (0..DOCKER_ROUNDS).map(|_| {
+            [
+                cost(&|index| self.create_docker_network(index), count + EVENTS),
+                cost(&remove, count),
+            ]
+        });
+        let rounds = rounds.collect_vec();
+        [0, 1].map(|change| median(rounds.iter().map(|costs| costs[change])))
     }
 
     fn join(&self, number: u8) -> f64 {
@@ -188,22 +250,47 @@ fn read_field(path: PathBuf, name: &str) -> f64 {
     value.map_or(0.0, |value| value.parse().unwrap())
 }
 
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let sorted = values.sorted_by(f64::total_cmp).collect_vec();
+    sorted[sorted.len() / 2]
+}
+
+fn measure_docker(program: PathBuf, sizes: &[usize]) -> Measurements {
+    let (cluster, _) = MeasuredCluster::start_on(program, true);
+    sleep(2 * IDLE_TIME);
+    let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
+    let mut costs = Vec::new();
+    for (previous, size) in [0].iter().chain(sizes).tuple_windows() {
+        (*previous..*size).for_each(|index| cluster.create_docker_network(index));
+        cluster.wait_for_docker_networks(*size);
+        sleep(IDLE_TIME);
+        costs.push(cluster.docker_network_costs(*size, idle_rate));
+    }
+    let mut rows = Measurements::new();
+    for (index, change) in ["new", "removed"].into_iter().enumerate() {
+        for (size, costs) in sizes.iter().zip(&costs) {
+            rows.push((
+                format!("{change} Docker network with {size}, ms of CPU"),
+                costs[index],
+            ));
+        }
+        let ratio = costs[costs.len() - 1][index] / costs[0][index];
+        rows.push((
+            format!("{change} Docker network, ratio of the largest to the smallest size"),
+            ratio,
+        ));
+    }
+    rows
+}
+
 fn measure(program: PathBuf, sizes: &[usize]) -> Measurements {
     let mut rows = Measurements::new();
     let mut add = |name: &str, value| rows.push((name.to_owned(), value));
     let starts = (0..START_ROUNDS)
         .map(|_| MeasuredCluster::start(program.clone()).1)
         .collect_vec();
-    let median = |index: usize| {
-        starts
-            .iter()
-            .map(|times| times[index])
-            .sorted_by(f64::total_cmp)
-            .nth(START_ROUNDS / 2)
-            .unwrap()
-    };
-    add("boot, ms", median(0));
-    add("join, ms", median(1));
+    add("boot, ms", median(starts.iter().map(|times| times[0])));
+    add("join, ms", median(starts.iter().map(|times| times[1])));
 
     let (mut cluster, _) = MeasuredCluster::start(program.clone());
     // Tokio ends its idle threads after 10 s, and their counters disappear.
@@ -254,7 +341,15 @@ fn main() {
     let columns = args
         .programs
         .iter()
-        .map(|program| measure(program.canonicalize().unwrap(), &args.sizes))
+        .map(|program| {
+            let program = program.canonicalize().unwrap();
+            let mut rows = match args.only_docker {
+                true => Measurements::new(),
+                false => measure(program.clone(), &args.sizes),
+            };
+            rows.extend(measure_docker(program, &args.docker_sizes));
+            rows
+        })
         .collect_vec();
     println!(
         "| | {} |",
@@ -266,7 +361,7 @@ fn main() {
     println!("| --- |{}", " ---: |".repeat(columns.len()));
     for (row, (name, _)) in columns[0].iter().enumerate() {
         println!(
-            "| {name} | {:.1} |",
+            "| {name} | {:.2} |",
             columns.iter().map(|column| column[row].1).format(" | ")
         );
     }

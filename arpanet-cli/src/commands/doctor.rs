@@ -93,7 +93,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         findings.extend(host_dns::check_lookup(context).await);
         findings.extend(check_path_mtus(context).await);
         findings.extend(check_containers(context).await);
-        findings.extend(check_split_networks(context).await);
+        findings.extend(check_networks(context).await.unwrap_or_default());
     }
     findings.push(match is_running {
         true => Finding::pass("agent", "the agent is running"),
@@ -236,17 +236,20 @@ async fn check_path_mtus(context: &CommandContext) -> Option<Finding> {
     })
 }
 
-/// Finds Docker networks that were created again with another subnet, while other hosts still used the old one.
-async fn check_split_networks(context: &CommandContext) -> Option<Finding> {
-    let networks = context.client().ok()?.networks().await.ok()?;
-    let of_docker = networks.iter().filter(|network| network.driver.is_some());
-    let split = of_docker
-        .map(|network| &network.name)
-        .duplicates()
-        .join(", ");
-    let message = format!("networks with different subnets on different hosts: {split}");
-    let hint = "their containers cannot reach each other: remove the newer network, and create it with the other subnet in arpanet2 networks";
-    (!split.is_empty()).then(|| Finding::fail("networks", message, hint))
+/// Finds networks that overlap, or that an engine cannot follow.
+async fn check_networks(context: &CommandContext) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for network in context.client()?.network_details().await? {
+        for problem in network.problems {
+            let message = format!("network {}: {}", network.listed.name, problem.message);
+            findings.push(Finding::fail(
+                "networks",
+                Error::sanitize(&message),
+                Error::sanitize(&problem.hint),
+            ));
+        }
+    }
+    Ok(findings)
 }
 
 /// Lists the containers that reach all hosts.

@@ -1,8 +1,10 @@
 //! `arpanet2 networks [create|rm]`
 
-use arpanet_client::{ListedNetwork, NetworkRequest};
-use arpanet_core::{AppNet, Result, ServiceName};
+use arpanet_client::{NetworkDetails, NetworkRequest};
+use arpanet_core::{AppNet, Error, Result, ServiceName};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use itertools::Itertools;
 
 use crate::context::CommandContext;
 use crate::output::{or_dash, table};
@@ -19,37 +21,68 @@ enum NetworksCommand {
     Create {
         /// Its name
         name: ServiceName,
-        /// Its addresses, such as 10.1.0.0/16 [default: any free /16]
+        /// Its addresses, such as 10.1.0.0/16 [default: a free subnet of subnet_pool]
         net: Option<AppNet>,
     },
     /// Remove a network from all nodes
     Rm {
         /// Its name
-        name: ServiceName,
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
     },
+}
+
+/// Returns the table of the networks, followed by their problems.
+fn describe(networks: &[NetworkDetails]) -> String {
+    let row = |network: &NetworkDetails| {
+        let NetworkDetails {
+            listed, settings, ..
+        } = network;
+        let notes = [
+            settings.internal.then(|| "internal".to_owned()),
+            settings.ip_range.map(|range| format!("range {range}")),
+            listed
+                .removed
+                .then(|| "(removed; exists only where containers use it)".to_owned()),
+        ];
+        vec![
+            Error::sanitize(&listed.name),
+            listed.net.to_string(),
+            or_dash(listed.driver.as_ref()),
+            or_dash(network.id.as_ref()),
+            notes.into_iter().flatten().join(", "),
+        ]
+    };
+    let table = table(
+        &["NAME", "NETWORK", "DRIVER", "ID", "NOTES"],
+        networks.iter().map(row),
+    );
+    let problems = networks.iter().flat_map(|network| {
+        network.problems.iter().map(|problem| {
+            let lines = [
+                format!(
+                    "warning: network {}: {}",
+                    network.listed.name, problem.message
+                ),
+                format!("hint: {}", problem.hint),
+            ];
+            lines.map(|line| Error::sanitize(&line)).join("\n")
+        })
+    });
+    std::iter::once(table.trim_end().to_owned())
+        .chain(problems)
+        .join("\n")
 }
 
 pub(crate) async fn run(context: &CommandContext, args: NetworksArgs) -> Result<()> {
     let client = context.client()?;
     match args.command {
-        None => {
-            let networks = client.networks().await?;
-            context.print(&networks, |networks| {
-                let row = |network: &ListedNetwork| {
-                    let mut driver = or_dash(network.driver.as_ref());
-                    if network.removed {
-                        driver.push_str(" (removed; exists only where containers use it)");
-                    }
-                    vec![network.name.clone(), network.net.to_string(), driver]
-                };
-                table(&["NAME", "NETWORK", "DRIVER"], networks.iter().map(row))
-            })
-        }
+        None => context.print(client.network_details().await?.as_slice(), describe),
         Some(NetworksCommand::Create { name, net }) => {
             let request = NetworkRequest { name, net };
             let network = client.create_network(&request).await?;
             context.print(&network, |network| network.net.to_string())
         }
-        Some(NetworksCommand::Rm { name }) => client.remove_network(&name).await,
+        Some(NetworksCommand::Rm { name }) => client.remove_network_named(&name).await,
     }
 }

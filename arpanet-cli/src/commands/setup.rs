@@ -365,6 +365,10 @@ mod tests {
             .filter(|line| !line.starts_with(' '))
             .map(|line| format!("{line}\n"))
             .collect();
-        toml::from_str::<HostConfig>(&settings).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, settings).unwrap();
+        HostConfig::load(Some(file.path())).unwrap();
+        let networks = arpanet_node::NetworkConfig::load(Some(file.path())).unwrap();
+        assert_eq!(networks.subnet_pool, Default::default());
     }
 }

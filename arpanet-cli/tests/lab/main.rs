@@ -83,6 +83,7 @@ mod monitoring;
 mod moved_hosts;
 mod neighbour;
 mod network_driver;
+mod networks;
 mod observation;
 #[allow(unreachable_pub)]
 #[path = "../../../arpanet-router/src/testing/packet_loss_probe.rs"]

@@ -110,17 +110,19 @@ fn engines_retain_a_removed_network_for_their_containers() {
     wait_for_networks(["", "shop", ""]);
     wait_for_text("(removed;", || lab.arpanet2("node1", "networks"));
 
+    // Without a subnet, a network gets that of the retained one, as after `compose down` and `up` on one host.
     lab.docker(
         "node1",
         "network create -d arpanet --ipam-driver arpanet shop",
     );
-    wait_for_text("different subnets on different hosts: shop", || {
-        lab.try_arpanet2("node1", "doctor").out
-    });
+    lab.docker_run_idle("node1", "web", "--network shop");
+    wait_for_container_ping(&lab, "node1", "web", "db");
+    assert!(lab.container_ip("node2", "db", "shop").starts_with("10.1."));
+    lab.docker("node1", "rm -f web");
     lab.docker("node1", "network rm shop");
     wait_for_networks(["", "shop", ""]);
 
-    // A network with the same subnet is the same network.
+    // A network with the same name and subnet has the same containers.
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     lab.docker("node3", "run --rm --network shop arpanet2-lab ping -c1 db");
 

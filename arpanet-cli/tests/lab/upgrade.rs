@@ -1,10 +1,12 @@
 //! Nodes and state files of different releases.
 
 use arpanet_testkit::prerequisites;
+use itertools::Itertools;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
 use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, check_error, wait_for_success, wait_for_text,
+    BINARY, SEED, TestLab, assert_contains, check_error, wait_for_eq, wait_for_success,
+    wait_for_text,
 };
 
 /// Each host has its own copy.
@@ -52,6 +54,10 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
     lab.docker_run_idle("node1", "label", "--label arpanet.net=10.2.0.0/16");
     lab.docker_run_idle("node3", "plugin", "--label arpanet.plugin=241");
     lab.wait_for_container_address("node1", "label", "10.2.");
+    lab.run(
+        "node3",
+        &format!("{PROGRAM} networks create named 10.3.0.0/16"),
+    );
     let old_rules = lab.run("node1", "ip rule");
     for host in hosts {
         lab.run(host, &format!("install -s {BINARY} /var/lib/new"));
@@ -73,11 +79,41 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
                 });
             }
             lab.wait_for_ping("node1", "10.241.0.3");
+            check_networks_of_both_releases(&lab, hosts);
         }
         if step == "new" {
             assert_old_routes_are_gone(&lab, &old_rules);
         }
     }
+}
+
+/// Creates a network on each host, and removes it on the next one.
+fn check_networks_of_both_releases(lab: &TestLab, hosts: [&str; 3]) {
+    let wait_for_networks = |expected: &[&str]| {
+        for host in hosts {
+            let networks = || {
+                let names = lab.docker_networks(host);
+                names.lines().filter(|name| *name != "named").join(" ")
+            };
+            wait_for_eq(expected.join(" "), networks);
+            assert_contains(
+                &lab.run(host, &format!("{PROGRAM} networks")),
+                &["named", "10.3.0.0/16"],
+            );
+        }
+    };
+    for (number, host) in hosts.iter().enumerate() {
+        let subnet = format!("10.4.{number}.0/24");
+        lab.docker(
+            host,
+            &format!("network create -d arpanet --ipam-driver arpanet --subnet {subnet} {host}"),
+        );
+    }
+    wait_for_networks(&[&hosts[..], &["shop"]].concat());
+    for (network, host) in hosts.iter().zip(hosts.iter().cycle().skip(1)) {
+        lab.docker(host, &format!("network rm {network}"));
+    }
+    wait_for_networks(&["shop"]);
 }
 
 /// The previous release has routed all of 10.0.0.0/8 to the overlay.

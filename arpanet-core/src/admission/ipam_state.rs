@@ -26,6 +26,9 @@ pub struct IpamState {
     pub fixed_addresses: BTreeMap<NodeAddr, BTreeMap<AppNet, AddressSet>>,
     /// The address ranges that this node owns, and its unfinished transfers.
     pub ranges: OwnedRanges,
+    /// The name of the network that each subnet stands for on this host. `None` for a subnet without a name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub bound_networks: BTreeMap<AppNet, Option<String>>,
 }
 
 /// The addresses that a node owns, and its transfers in progress.
@@ -64,6 +67,9 @@ pub struct RangeRequest {
     pub net: AppNet,
     /// The number of requested addresses.
     pub count: u32,
+    /// Requests whole free subnets with this prefix length, instead of addresses for containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet_len: Option<u8>,
 }
 
 /// The answer to a [`RangeRequest`].

@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use super::ipam::{ADDRESSES_LABEL, AddressOverrides, effective_addresses, requested_net};
+use super::ipam::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
+use super::networks::requested_net;
 use super::{Cluster, NodeInner};
 use crate::runtime::{Container, ContainerState, NetRequest};
 use crate::{AppAddr, ContainerName, Error, ErrorKind, Result};
@@ -34,6 +35,7 @@ impl Cluster {
     pub async fn attach(&self, name: &ContainerName, request: NetRequest) -> Result<AppAddr> {
         let node = &self.node;
         let container = node.inspect_attachable(name).await?;
+        let _bindings = node.bind_requested([&request])?;
         let request = node.view().resolve_net(&request)?;
         let _guard = match (&request, matching_address(&container, &request)) {
             (NetRequest::Net(net), None) => node.lock_with_free_address(*net).await?,

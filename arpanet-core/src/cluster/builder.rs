@@ -11,6 +11,7 @@ use tokio::sync::{Notify, broadcast, watch};
 use super::lifecycle::MembershipWriter;
 use super::{Cluster, NodeInner, Subsystem};
 use crate::admission::{Admission, DiscardingStore, MembershipStore};
+use crate::network::SubnetPool;
 use crate::{
     Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result, Runtime,
 };
@@ -50,6 +51,8 @@ pub struct ClusterBuilder {
     admission: Option<Arc<dyn Admission>>,
     /// The store that keeps the membership across restarts. By default, the membership is not stored.
     store: Option<Arc<dyn MembershipStore>>,
+    /// The addresses from which networks without a subnet get theirs. Default: [`SubnetPool::default`].
+    subnet_pool: Option<SubnetPool>,
     #[setters(skip)]
     subsystems: Vec<Arc<dyn Subsystem>>,
 }
@@ -116,6 +119,7 @@ impl ClusterBuilder {
                 resolvers: Default::default(),
                 address_change_lock: tokio::sync::Mutex::default(),
                 connected_peers: watch::Sender::default(),
+                foreign_subnets: watch::Sender::default(),
                 wake_reconciler,
                 checks_changed: Arc::new(Notify::new()),
                 probe_finished: Notify::new(),
@@ -123,6 +127,8 @@ impl ClusterBuilder {
                 reconcile_count: watch::Sender::default(),
                 containers_synced: watch::Sender::default(),
                 events: broadcast::Sender::new(256),
+                network_changes: broadcast::Sender::new(256),
+                subnet_pool: self.subnet_pool.unwrap_or_default(),
             }),
         })
     }

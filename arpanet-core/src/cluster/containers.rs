@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use super::ipam::{LOGICAL_TIME_LABEL, requested_net};
+use super::ipam::LOGICAL_TIME_LABEL;
+use super::networks::requested_net;
 use super::node_view::NodeView;
 use super::reconcile::{ReconcileReport, is_made_from};
 use super::{Cluster, NodeInner};
@@ -29,6 +30,7 @@ impl Cluster {
         let runtime = node.runtime()?;
         let mut pending = PendingContainer::begin(node, spec.name.as_ref())?;
         let name = pending.name.clone();
+        let _bindings = node.bind_requested(&spec.nets)?;
         let mut spec = spec.clone();
         spec.name = Some(name.clone());
         for request in &mut spec.nets {

@@ -1,8 +1,7 @@
 //! Draining of nodes: the instances of a drained node leave lookups, but its containers keep running.
 //!
-//! The state of a node is a shared record with a logical time. A few replica nodes publish it for the whole cluster.
+//! The state of a node is a shared record with a logical time. All nodes store it.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::node_view::NodeView;
@@ -21,35 +20,28 @@ pub(super) fn drain_key(node: NodeAddr) -> String {
 
 impl NodeView {
     /// Returns the latest of the published and stored versions.
-    fn latest_drain<'a>(&'a self, key: &'a str) -> Option<(DrainVersion, &'a Bytes)> {
-        let published = self
-            .records
-            .shared_with_prefix(key)
-            .take_while(|(suffix, _)| suffix.is_empty());
-        let values = published
-            .map(|(_, record)| &record.value)
-            .chain(self.drain_records.get(key));
-        values
-            .filter_map(|value| Some((record::decode(value)?, value)))
-            .max()
+    fn latest_drain(&self, key: &str) -> Option<DrainVersion> {
+        let published = self.records.publishers_of(key);
+        let published = published.map(|record| record.value.as_ref());
+        let stored = self.shared.records.get(key).map(str::as_bytes);
+        published.chain(stored).filter_map(record::decode).max()
     }
 
     fn drain_version(&self, node: NodeAddr) -> Option<DrainVersion> {
-        Some(self.latest_drain(&drain_key(node))?.0)
+        self.latest_drain(&drain_key(node))
     }
 
-    /// Stores the latest drain record of a node while it is a member. Ignores other keys.
+    fn set_drain_record(&mut self, key: &str, version: Option<DrainVersion>) {
+        let value = version.and_then(|version| serde_json::to_string(&version).ok());
+        self.shared.records.set(key, value.as_deref());
+    }
+
+    /// Keeps the latest drain record of a node while it is a member. Ignores other keys.
     pub(super) fn update_drain_record(&mut self, key: &str) {
-        let node = key
-            .strip_prefix(record::DRAIN_PREFIX)
-            .and_then(|node| node.parse().ok());
-        match node
-            .and_then(|node| self.roster.holder(node))
-            .and_then(|_| self.latest_drain(key))
-        {
-            Some((_, value)) => self.drain_records.insert(key.to_owned(), value.clone()),
-            None => self.drain_records.remove(key),
-        };
+        if let Some(node) = key.strip_prefix(record::DRAIN_PREFIX) {
+            let holder = node.parse().ok().and_then(|node| self.roster.holder(node));
+            self.set_drain_record(key, holder.and_then(|_| self.latest_drain(key)));
+        }
     }
 
     pub(super) fn is_drained(&self, node: NodeAddr) -> bool {
@@ -62,11 +54,11 @@ impl Cluster {
     /// Removes a node's instances from lookups until [`undrain`](Self::undrain). A second call does nothing.
     ///
     /// This includes the services of its containers and [registered](Self::register) instances. The containers keep running,
-    /// and the node stays drained after a restart.
+    /// and the node stays drained after a restart. The change is stored when this returns.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the node is not in the cluster, and those of
-    /// [`Discovery::publish`](crate::Discovery::publish).
+    /// [`ErrorKind::NotFound`] if the node is not in the cluster. After an error of the store, the change applies, but a
+    /// power failure can undo it.
     pub async fn drain(&self, node: NodeAddr) -> Result<()> {
         self.set_drained(node, true).await
     }
@@ -80,25 +72,24 @@ impl Cluster {
     }
 
     async fn set_drained(&self, node: NodeAddr, drained: bool) -> Result<()> {
-        let version = {
-            let view = self.node.view();
+        {
+            let mut view = self.node.view();
             if !view.members.contains_key(&node) {
                 let message = format!("there is no node {node} in the cluster");
                 return Err(Error::new(ErrorKind::NotFound, message));
             }
+            view.check_can_share()?;
             let current = view.drain_version(node);
-            if current.is_some_and(|current| current.drained) == drained {
-                return Ok(());
+            if current.is_some_and(|current| current.drained) != drained {
+                let last = current.map(|current| current.logical_time);
+                let version = DrainVersion {
+                    logical_time: record::next_logical_time(last),
+                    drained,
+                };
+                view.set_drain_record(&drain_key(node), Some(version));
+                view.shared.pending.insert(drain_key(node));
             }
-            DrainVersion {
-                logical_time: record::next_logical_time(
-                    current.map(|current| current.logical_time),
-                ),
-                drained,
-            }
-        };
-        self.node.publish_shared(drain_key(node), &version).await?;
-        self.node.wake_reconciler.notify_one();
-        Ok(())
+        }
+        self.node.commit_shared_records().await
     }
 }

@@ -121,6 +121,7 @@ fn value(input: &mut Unstructured<'_>) -> Option<Vec<u8>> {
                 "request_id": input.number(),
                 "net": net,
                 "count": input.number() & 0xffff_ffff,
+                "subnet_len": input.choose(&[None, Some(0), Some(24), Some(200)]),
             });
             json!({ "last_id": input.number(), "open": { "0.1": request } })
         }
@@ -152,8 +153,8 @@ fn check_index(records: &RecordIndex, owner: NodeAddr) {
     for ip in &in_use {
         assert!(records.holder(*ip).is_some());
     }
-    for addr in records.addresses_of(owner) {
-        assert_eq!(records.holder(addr.ip()).unwrap().node, owner);
+    for claim in records.held_claims(owner) {
+        assert_eq!(records.holder(claim.addr.ip()).unwrap().node, owner);
     }
     for (_, record) in records.shared_with_prefix(record::DRAIN_PREFIX) {
         let _ = record::decode::<serde_json::Value>(&record.value);

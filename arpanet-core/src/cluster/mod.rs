@@ -8,9 +8,10 @@
 //! | `lifecycle` | startup, shutdown, rollback, admission of other nodes |
 //! | `reconcile` | the reconciler task, and what it applies to the overlay, discovery and runtime |
 //! | `ipam` | address ranges, assignment and reservations |
+//! | `networks` | named networks: their table, creation and isolation |
 //! | `health` | health checks of containers |
 //!
-//! `lifecycle` uses `reconcile`, which uses `ipam` and `health`. There are no imports in the other direction.
+//! `lifecycle` uses `reconcile`, which uses `ipam`, `networks` and `health`. There are no imports in the other direction.
 //!
 //! # Lock order
 //!
@@ -19,9 +20,8 @@
 //! 1. `lifecycle`, for startup, shutdown and new admission keys
 //! 2. `address_change_lock`, for changes of container addresses
 //! 3. `applied`, for a reconciliation
-//! 4. `view`, the DNS configuration in `resolvers`, and the state of `membership`. These are synchronous: they are never
-//!    held across an `await`, nor together with each other.
-//! 5. The locks inside of a watch, which the reconciler reads while it holds `view`
+//! 4. `view`, or the DNS configuration in `resolvers`. These and the next ones are synchronous: they are never held across an `await`.
+//! 5. The state of `membership`, or the locks inside of a watch
 //!
 //! The reconciler only tries to lock `lifecycle` and `address_change_lock`, because their holders can wait for a
 //! reconciliation. If a lock is taken, the reconciler retries later.
@@ -49,7 +49,7 @@ mod lifecycle;
 mod local_containers;
 mod multimap;
 mod network_snapshot;
-mod network_table;
+mod networks;
 mod node_view;
 mod privileges;
 mod reconcile;
@@ -68,7 +68,7 @@ use tokio::sync::{Notify, broadcast, watch};
 
 pub use self::builder::ClusterBuilder;
 pub use self::event::ClusterEvent;
-pub use self::ipam::NamedNetwork;
+pub use self::networks::NamedNetwork;
 pub use self::status::{CatalogSnapshot, NodeStatus};
 #[cfg(feature = "mock")]
 pub use self::subsystem::MockSubsystem;
@@ -78,9 +78,10 @@ use self::lifecycle::{Lifecycle, MembershipWriter};
 use self::node_view::NodeView;
 use self::reconcile::{AppliedState, ContainerResolvers};
 use crate::admission::{Admission, MembershipStore};
-use crate::discovery::Record;
+use crate::network::SubnetPool;
 use crate::{
-    Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result, Runtime,
+    AppNet, Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result,
+    Runtime,
 };
 
 /// A node of a cluster.
@@ -124,6 +125,8 @@ struct NodeInner {
     address_change_lock: tokio::sync::Mutex<()>,
     /// Peers that are configured in the overlay.
     connected_peers: watch::Sender<BTreeSet<NodeAddr>>,
+    /// See [`SubsystemContext::foreign_subnets`].
+    foreign_subnets: watch::Sender<BTreeSet<(NodeAddr, AppNet)>>,
     wake_reconciler: Arc<Notify>,
     /// Wakes the health-check task when the set of checks changes.
     checks_changed: Arc<Notify>,
@@ -136,6 +139,9 @@ struct NodeInner {
     /// Whether the runtime has listed the containers once.
     containers_synced: watch::Sender<bool>,
     events: broadcast::Sender<ClusterEvent>,
+    /// The names of networks that have changed.
+    network_changes: broadcast::Sender<String>,
+    subnet_pool: SubnetPool,
 }
 
 impl NodeInner {
@@ -160,15 +166,6 @@ impl NodeInner {
         self.emit(ClusterEvent::Progress {
             message: message.into(),
         });
-    }
-
-    /// Publishes a new version of a shared record, and updates the local copy without waiting for the watch.
-    async fn publish_shared(&self, key: String, version: &impl serde::Serialize) -> Result<()> {
-        let value = record::encode(version)?;
-        self.discovery.publish(&key, value.clone()).await?;
-        let record = Record::new(value);
-        self.view().records.insert(self.addr, key, record);
-        Ok(())
     }
 
     fn runtime(&self) -> Result<&Arc<dyn Runtime>> {

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::health::CheckScheduler;
-use super::ipam::{AllocatorState, ClaimState, FixedAddresses};
+use super::ipam::{AllocatorState, ClaimState, FixedAddresses, SubnetStock};
 use super::local_containers::LocalContainers;
+use super::networks::BindingState;
+use super::reconcile::SharedState;
 use super::record;
 use super::record_index::RecordIndex;
 use crate::admission::{ClusterKeys, IpamState};
@@ -18,7 +20,7 @@ use crate::runtime::{Container, ContainerState};
 use crate::watch::Change;
 use crate::{ContainerName, InstanceId, NodeAddr};
 
-/// Number of nodes that replicate data which must survive the loss of a node.
+/// Number of nodes that own addresses of each network, so that it survives the loss of a node.
 pub(super) const REPLICA_NODES: usize = 8;
 
 /// The state from all watches, and what users have requested. The reconciler derives everything else from it.
@@ -50,8 +52,11 @@ pub(super) struct NodeView {
     pub(super) allocator: AllocatorState,
     pub(super) claims: ClaimState,
     pub(super) fixed_addresses: FixedAddresses,
-    /// The latest drain record of each member, by key.
-    pub(super) drain_records: BTreeMap<String, Bytes>,
+    pub(super) subnets: SubnetStock,
+    pub(super) bindings: BindingState,
+    pub(super) shared: SharedState,
+    /// The reports about this host that this process has published, by key.
+    pub(super) published_reports: BTreeMap<String, Bytes>,
     pub(super) checks: CheckScheduler,
     /// Members that have changed since the last reconciliation.
     changed_members: BTreeSet<NodeAddr>,
@@ -109,7 +114,7 @@ impl NodeView {
         let node_record = self.records.node_record(node);
         let plugins = node_record.map_or(Some(BTreeSet::new()), |record| record.plugins);
         let peer = PeerSpec::new(node, member.endpoint, announcement).with_plugins(plugins);
-        Some(peer.with_allowed_ips(self.records.addresses_of(node)))
+        Some(peer.with_allowed_ips(self.routed_addresses(node)))
     }
 
     /// Returns a container's health, or `None` if it does not run or has no checks.
@@ -131,24 +136,12 @@ impl NodeView {
         member.is_some_and(|member| member.state == MemberState::Alive)
     }
 
-    /// Whether a node is one of the first [`REPLICA_NODES`] live members that match `is_eligible`.
-    pub(super) fn is_replica_node(
-        &self,
-        node: NodeAddr,
-        is_eligible: impl Fn(&Member) -> bool,
-    ) -> bool {
+    /// Whether a node is one of the first [`REPLICA_NODES`] live members.
+    pub(super) fn is_replica_node(&self, node: NodeAddr) -> bool {
         let members = self.members.values();
         let mut replicas = members
-            .filter(|member| member.state == MemberState::Alive && is_eligible(member))
+            .filter(|member| member.state == MemberState::Alive)
             .take(REPLICA_NODES);
         replicas.any(|member| member.node == node)
-    }
-
-    /// Returns the latest version of a network's or drained node's record.
-    pub(super) fn shared_record(&self, key: &str) -> Option<&Bytes> {
-        match key.strip_prefix(record::NETWORK_PREFIX) {
-            Some(name) => self.records.networks.record(name),
-            None => self.drain_records.get(key),
-        }
     }
 }

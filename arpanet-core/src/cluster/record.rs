@@ -18,7 +18,26 @@ pub(super) const NODE_KEY: &str = "node";
 
 pub(super) const CLAIM_PREFIX: &str = "claim/";
 
+/// Prefix of the records with the table of networks. A bucket and a number follow.
+pub(super) const NETWORKS_PREFIX: &str = "networks/";
+
+/// Prefix of the previous release's records for named networks.
 pub(super) const NETWORK_PREFIX: &str = "network/";
+
+/// Prefix of the previous release's records for Docker's networks.
+pub(super) const DOCKER_NETWORK_PREFIX: &str = "docker-network/";
+
+/// Key of the record by which a program requests the records of the previous release.
+pub(super) const LEGACY_REQUEST_KEY: &str = "docker-network/wanted";
+
+/// Key of the addresses that a host uses without arpanet2.
+pub(super) const HOST_PREFIXES_KEY: &str = "host-prefixes";
+
+/// Key of the networks in which a host's engine differs from the cluster.
+pub(super) const ENGINE_NETWORKS_KEY: &str = "engine-networks";
+
+/// The limit of a record's value.
+pub(super) const MAX_VALUE_BYTES: usize = 16 * 1024;
 
 pub(super) const DRAIN_PREFIX: &str = "drain/";
 
@@ -47,15 +66,14 @@ pub(super) struct NodeRecord {
     /// The plugin subnets in which the node has a container. Missing in the records of older versions.
     #[serde(default)]
     pub(super) plugins: Option<BTreeSet<PluginBlock>>,
+    /// Whether the node reads the records with the table of networks.
+    #[serde(default)]
+    pub(super) has_network_table: bool,
 }
 
 /// Returns the key of a claim, which is unique for an address and a container.
 pub(super) fn claim_key(ip: Ipv4Addr, container: &ContainerName) -> String {
     format!("{CLAIM_PREFIX}{ip}/{container}")
-}
-
-pub(super) fn network_key(name: &crate::ServiceName) -> String {
-    format!("{NETWORK_PREFIX}{name}")
 }
 
 /// Returns the key of a node's owned addresses in a /16.

@@ -6,8 +6,9 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 
 use super::multimap::{decrement, remove_from};
-use super::network_table::{NetworkTable, find_overlapping};
+use super::networks::{HostReports, NetworkTable, find_overlapping, is_legacy_key};
 use super::record;
+use crate::admission::address_set::block_of;
 use crate::admission::{AddressSet, RangeGrant, RangeRequests};
 use crate::discovery::{Record, RecordKey};
 use crate::watch::Change;
@@ -90,6 +91,7 @@ pub(super) struct RecordIndex {
     /// Number of claims with each logical time.
     logical_times: BTreeMap<u64, usize>,
     pub(super) networks: NetworkTable,
+    pub(super) reports: HostReports,
     /// Nodes that publish a shared key, for lookups by key.
     publishers: BTreeMap<RecordKey, BTreeSet<NodeAddr>>,
     /// Nodes with an open address request, by the requested owner.
@@ -151,15 +153,8 @@ impl RecordIndex {
                     .insert(owner);
             }
         }
-        if let Some(name) = key.strip_prefix(record::NETWORK_PREFIX)
-            && let Some(merge) = self.networks.merge(name, &record.value)
-        {
-            self.changes.new_nets.extend(merge.created);
-            self.changes.network_names |= merge.is_replacement;
-            self.changes
-                .shared_records
-                .extend(merge.expired.as_ref().map(record::network_key));
-        }
+        self.merge_networks(&key, &record.value);
+        self.reports.update(owner, &key, &record.value);
         if is_shared(&key) {
             let nodes = self.publishers.entry(key.clone()).or_default();
             nodes.insert(owner);
@@ -168,11 +163,33 @@ impl RecordIndex {
         self.by_owner.entry(owner).or_default().insert(key, decoded);
     }
 
+    /// Adds the networks of a record to the table. Ignores other records.
+    pub(super) fn merge_networks(&mut self, key: &str, value: &[u8]) {
+        if key.starts_with(record::NETWORKS_PREFIX) {
+            self.networks.merge_record(value);
+        } else if is_legacy_key(key) {
+            self.networks.merge_legacy_record(key, value);
+        }
+    }
+
+    /// Makes the reconciler check all claims in a subnet again, and the routes to their nodes.
+    pub(super) fn mark_claims_changed(&mut self, net: AppNet) {
+        let block = block_of(net).cidr();
+        let claims = self.claims.range(block.network()..=block.broadcast());
+        for (claim, _) in claims.flat_map(|(_, claims)| claims) {
+            if claim.net().is_some_and(|other| other.overlaps(net)) {
+                self.changes.claims.insert(claim.addr.ip());
+                self.changes.nodes.insert(claim.node);
+            }
+        }
+    }
+
     fn remove(&mut self, owner: NodeAddr, key: &str) {
         let Some(decoded) = self.by_owner.get_mut(&owner).and_then(|of| of.remove(key)) else {
             return;
         };
         self.mark_changed(owner, key);
+        self.reports.update(owner, key, &[]);
         if is_shared(key) {
             remove_from(&mut self.publishers, key, &owner);
         }
@@ -211,7 +228,7 @@ impl RecordIndex {
     }
 
     fn mark_changed(&mut self, owner: NodeAddr, key: &str) {
-        if key.starts_with(record::NETWORK_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
+        if key.starts_with(record::NETWORKS_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
             self.changes.shared_records.insert(key.to_owned());
         } else if let Some(block) = key.strip_prefix(record::RANGE_PREFIX) {
             self.changes.ranges = true;
@@ -322,6 +339,12 @@ impl RecordIndex {
         })
     }
 
+    /// Iterates over the records of all nodes with this shared key.
+    pub(super) fn publishers_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Record> {
+        let nodes = self.publishers.get(key).into_iter().flatten();
+        nodes.filter_map(|node| self.get(*node, key))
+    }
+
     pub(super) fn claim(&self, owner: NodeAddr, key: &str) -> Option<&Claim> {
         self.content(owner, key)?.claim()
     }
@@ -376,18 +399,17 @@ impl RecordIndex {
             .collect()
     }
 
-    /// Returns the addresses that a node holds.
+    /// Iterates over the claims whose address a node holds.
     ///
     /// A suspended node keeps its routes unless another node has claimed the address. It can then return without a change of
     /// routes.
-    pub(super) fn addresses_of(&self, owner: NodeAddr) -> Vec<AppAddr> {
+    pub(super) fn held_claims(&self, owner: NodeAddr) -> impl Iterator<Item = &Claim> {
         self.claims_of(owner)
-            .filter(|(key, claim)| match self.holder(claim.addr.ip()) {
+            .filter(move |(key, claim)| match self.holder(claim.addr.ip()) {
                 Some(holder) => holder == *claim,
                 None => self.get(owner, key).is_some_and(|record| record.suspended),
             })
-            .map(|(_, claim)| claim.addr)
-            .collect()
+            .map(|(_, claim)| claim)
     }
 
     /// Returns the flat (/8) addresses in use.
@@ -412,6 +434,7 @@ fn is_shared(key: &str) -> bool {
     [record::DRAIN_PREFIX, record::RANGE_PREFIX]
         .iter()
         .any(|prefix| key.starts_with(prefix))
+        || is_legacy_key(key)
 }
 
 /// Returns the claim with the highest precedence, and whether its node is suspended. Reachable nodes come first.

@@ -1,14 +1,15 @@
 //! Services that a node provides while it is in a cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 
 use super::ClusterEvent;
 use crate::admission::Membership;
-use crate::{Discovery, Result};
+use crate::{AppNet, Discovery, NodeAddr, Result};
 
 /// The parts of a node that a subsystem can use.
 #[derive(Debug, Clone)]
@@ -19,9 +20,16 @@ pub struct SubsystemContext {
     /// The discovery layer.
     pub discovery: Arc<dyn Discovery>,
     pub(super) events: broadcast::Sender<ClusterEvent>,
+    pub(super) foreign_subnets: watch::Receiver<BTreeSet<(NodeAddr, AppNet)>>,
 }
 
 impl SubsystemContext {
+    /// Watches the nodes and subnets whose containers this host does not route, because it uses these addresses for another network.
+    #[must_use]
+    pub fn foreign_subnets(&self) -> watch::Receiver<BTreeSet<(NodeAddr, AppNet)>> {
+        self.foreign_subnets.clone()
+    }
+
     /// Emits a warning about a failure that the subsystem will retry.
     pub fn warn(&self, message: impl Into<String>) {
         let event = ClusterEvent::Warning {

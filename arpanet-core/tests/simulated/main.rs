@@ -16,6 +16,8 @@ mod health_checks;
 mod key_rotation;
 mod layered;
 mod many_nodes;
+mod network_chaos;
+mod networks;
 mod partitions;
 mod pull;
 mod registrations;

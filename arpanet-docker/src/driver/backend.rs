@@ -1,5 +1,6 @@
 //! The interface between the driver and the cluster.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -7,6 +8,33 @@ use std::path::Path;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use async_trait::async_trait;
+use ipnet::Ipv4Net;
+
+use super::invalid_request;
+
+/// The request of an engine for the subnet of a new network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubnetRequest {
+    /// The subnet, or `None` for any free one.
+    pub net: Option<AppNet>,
+    /// The part of the subnet for containers without a fixed address (`--ip-range`).
+    pub ip_range: Option<Ipv4Net>,
+    /// The options of the IPAM driver (`--ipam-opt`).
+    pub options: BTreeMap<String, String>,
+}
+
+/// A network that an engine is about to create.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NewNetwork {
+    /// The id that the engine has given it.
+    pub id: String,
+    /// The subnet.
+    pub net: AppNet,
+    /// The options of the network driver (`--opt`).
+    pub options: BTreeMap<String, String>,
+}
 
 /// The operations of the cluster that the network driver needs.
 ///
@@ -19,6 +47,44 @@ pub trait NetworkBackend: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`Exhausted`](arpanet_core::ErrorKind::Exhausted) if all networks are in use.
     async fn find_free_network(&self) -> Result<AppNet>;
+
+    /// Returns the subnet of a new network. A chosen one must not be chosen again until it is released or its network is removed.
+    ///
+    /// # Errors
+    /// By default those of [`find_free_network`](Self::find_free_network), and
+    /// [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an `ip_range`.
+    async fn request_subnet(&self, request: &SubnetRequest) -> Result<AppNet> {
+        match (request.net, request.ip_range) {
+            (_, Some(_)) => Err(
+                invalid_request("--ip-range is not supported by this program").with_hint("omit it"),
+            ),
+            (Some(net), None) => Ok(net),
+            (None, None) => self.find_free_network().await,
+        }
+    }
+
+    /// Releases a subnet that the engine has requested. The engine also calls this before it removes a network.
+    async fn release_subnet(&self, net: AppNet) {
+        let _ = net;
+    }
+
+    /// Same as [`add_network`](Self::add_network), which it calls by default, with the id and the options of the network.
+    ///
+    /// # Errors
+    /// Also [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an unsupported option.
+    async fn add_engine_network(&self, network: &NewNetwork) -> Result<()> {
+        self.add_network(network.net).await
+    }
+
+    /// Reports that the engine is removing the network with this id. Unlike [`remove_network`](Self::remove_network), this is also
+    /// called if the driver has lost the network in a power failure.
+    ///
+    /// # Errors
+    /// If the change cannot be stored.
+    async fn remove_engine_network(&self, id: &str) -> Result<()> {
+        let _ = id;
+        Ok(())
+    }
 
     /// Adds a network that the engine is about to create. Adding it again has no effect.
     ///

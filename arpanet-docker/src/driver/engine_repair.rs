@@ -14,7 +14,7 @@ use arpanet_core::{EndpointId, Result};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::network_sync::EngineNetworks;
+use super::engine_networks::EngineNetworks;
 use super::{NetworkDriver, gateway_bridge};
 
 /// Interval between two comparisons. Engines store a new endpoint within milliseconds, so one that is missing twice is lost.

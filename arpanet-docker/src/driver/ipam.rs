@@ -3,16 +3,41 @@
 use std::net::Ipv4Addr;
 
 use arpanet_core::{AppAddr, AppNet, Error, ErrorKind, Result};
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 
-use super::protocol::{ReleaseAddressRequest, RequestAddressRequest, RequestPoolRequest};
+use super::protocol::{
+    ReleaseAddressRequest, ReleasePoolRequest, RequestAddressRequest, RequestPoolRequest,
+};
 use super::state::AddressLease;
-use super::{NetworkDriver, UNUSED_LEASE_TIMEOUT, invalid_request, unix_time};
+use super::{NetworkDriver, SubnetRequest, UNUSED_LEASE_TIMEOUT, invalid_request, unix_time};
 
 /// Parses the CIDR of a network.
 pub(super) fn parse_net(cidr: &str) -> Result<AppNet> {
     cidr.parse::<AppNet>()
         .map_err(|error| error.context(format!("{cidr} is not a valid network of the cluster")))
+}
+
+/// Parses an `--ip-range`, which must have an address for a container.
+fn parse_ip_range(text: &str, net: Option<AppNet>) -> Result<Ipv4Net> {
+    let range = text.parse::<Ipv4Net>().ok().zip(net);
+    let Some((range, net)) = range.filter(|(range, net)| net.cidr().contains(range)) else {
+        return Err(invalid_request(format!(
+            "the --ip-range {text} is not a part of the --subnet"
+        ))
+        .with_hint("give both, as in --subnet 10.1.0.0/16 --ip-range 10.1.128.0/17"));
+    };
+    let (first, last) = (
+        u32::from(net.cidr().network()) + 2,
+        u32::from(net.cidr().broadcast()) - 1,
+    );
+    if u32::from(range.broadcast()) < first || u32::from(range.network()) > last {
+        return Err(invalid_request(format!(
+            "the --ip-range {text} has no address for a container"
+        ))
+        .with_hint("the first two addresses of a subnet and the last one are reserved"));
+    }
+    Ok(range)
 }
 
 impl NetworkDriver {
@@ -21,19 +46,33 @@ impl NetworkDriver {
             return Err(invalid_request("the overlay does not support IPv6")
                 .with_hint("create the network without --ipv6 and without an IPv6 --subnet"));
         }
-        if !request.sub_pool.is_empty() {
-            let message =
-                "--ip-range is not supported, because all hosts share the addresses of the network";
-            return Err(invalid_request(message)
-                .with_hint("omit it: the hosts never assign the same address"));
-        }
         let net = match request.pool.as_str() {
-            "" => self.backend.find_free_network().await?,
-            cidr => parse_net(cidr)?,
+            "" => None,
+            cidr => Some(parse_net(cidr)?),
         };
-        // Reports a conflict early, so that the engine has nothing to undo. `CreateNetwork` adds the network.
-        self.check_no_overlap(net, "")?;
+        let ip_range = match request.sub_pool.as_str() {
+            "" => None,
+            range => Some(parse_ip_range(range, net)?),
+        };
+        if let Some(net) = net {
+            // Reports a conflict early, so that the engine has nothing to undo. `CreateNetwork` adds the network.
+            self.check_no_overlap(net, "")?;
+        }
+        let options = request.options.unwrap_or_default();
+        let request = SubnetRequest {
+            net,
+            ip_range,
+            options,
+        };
+        let net = self.backend.request_subnet(&request).await?;
         Ok(json!({"PoolID": net.to_string(), "Pool": net.to_string(), "Data": {}}))
+    }
+
+    pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Value {
+        if let Ok(net) = request.pool_id.parse() {
+            self.backend.release_subnet(net).await;
+        }
+        json!({})
     }
 
     pub(super) async fn request_address(&self, request: RequestAddressRequest) -> Result<Value> {

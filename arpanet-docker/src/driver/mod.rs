@@ -13,7 +13,7 @@
 //! | `Leave`, `DeleteEndpoint`, `ReleaseAddress` | Removes the link and the reservation. |
 //!
 //! [`DriverServer`] receives the requests, and [`NetworkDriver`] handles them by a [`NetworkBackend`]. [`run_proxy`] owns the
-//! socket while no agent is running. [`NetworkSync`] creates and removes networks on all engines. [`EngineRepair`]
+//! socket while no agent is running. [`EngineSync`] creates and removes networks on all engines. [`EngineRepair`]
 //! removes links that the engine has lost.
 //!
 //! The id of an address pool is its CIDR, so pools need no state. The driver reports no gateway. An engine then also connects
@@ -24,7 +24,9 @@
 mod backend;
 mod client;
 mod endpoint;
+mod engine_networks;
 mod engine_repair;
+mod engine_sync;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod gateway_bridge;
@@ -48,11 +50,13 @@ use arpanet_core::{AppNet, EndpointId, Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-pub use self::backend::NetworkBackend;
+pub use self::backend::{NetworkBackend, NewNetwork, SubnetRequest};
+pub use self::engine_networks::remove_networks;
 pub use self::engine_repair::EngineRepair;
+pub use self::engine_sync::EngineSync;
 pub use self::gateway_bridge::{GATEWAY_BRIDGE, GATEWAY_BRIDGE_OPTIONS, remove_gateway_bridge};
 use self::hosts_file::HostsFiles;
-pub use self::network_sync::{NetworkSync, published_networks, remove_networks};
+pub use self::network_sync::NetworkSync;
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{
     PROXY_VERSION, PluginProxyConfig, proxy_version, run_proxy, stop_proxy,
@@ -137,6 +141,15 @@ impl NetworkDriver {
         state.networks.values().map(|network| network.net).collect()
     }
 
+    /// Whether a network of the engine has this `--aux-address`.
+    fn is_auxiliary_address(&self, ip: std::net::Ipv4Addr) -> bool {
+        let state = self.state.get();
+        state
+            .networks
+            .values()
+            .any(|net| net.reserved.contains(&ip))
+    }
+
     /// Returns the endpoints that this driver has created for the engine.
     #[must_use]
     pub fn endpoints(&self) -> BTreeSet<EndpointId> {
@@ -192,6 +205,7 @@ impl NetworkDriver {
             "NetworkDriver.Join" => self.join(parse(body)?).await?,
             "NetworkDriver.Leave" => self.leave(parse(body)?).await?,
             "IpamDriver.RequestPool" => self.request_pool(parse(body)?).await?,
+            "IpamDriver.ReleasePool" => self.release_pool(parse(body)?).await,
             "IpamDriver.RequestAddress" => self.request_address(parse(body)?).await?,
             "IpamDriver.ReleaseAddress" => self.release_address(parse(body)?).await?,
             _ => return Ok(static_response(method)),
@@ -222,6 +236,7 @@ fn is_removal(method: &str) -> bool {
             | "NetworkDriver.DeleteEndpoint"
             | "NetworkDriver.DeleteNetwork"
             | "IpamDriver.ReleaseAddress"
+            | "IpamDriver.ReleasePool"
     )
 }
 
@@ -240,7 +255,7 @@ fn needs_agent(method: &str) -> bool {
 
 /// Responds to a request without a body. After a connection has failed, Docker repeats the request without it.
 ///
-/// Removals succeed: either the first attempt has arrived, or [`EngineRepair`] and [`NetworkSync`] find the difference.
+/// Removals succeed: either the first attempt has arrived, or [`EngineRepair`] and [`EngineSync`] find the difference.
 fn respond_without_body(method: &str) -> Result<PluginResponse> {
     if needs_agent(method) {
         let message = "the connection to the driver arpanet was interrupted, and Docker has repeated its request without the content";
@@ -264,13 +279,12 @@ fn static_response(method: &str) -> PluginResponse {
         "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"
-        | "NetworkDriver.DiscoverDelete"
-        | "IpamDriver.ReleasePool" => json!({}),
+        | "NetworkDriver.DiscoverDelete" => json!({}),
         "IpamDriver.GetCapabilities" => {
             json!({"RequiresMACAddress": false, "RequiresRequestReplay": false})
         }
         "IpamDriver.GetDefaultAddressSpaces" => json!({
-            "LocalDefaultAddressSpace": "ArpanetLocal",
+            "LocalDefaultAddressSpace": protocol::ADDRESS_SPACE,
             "GlobalDefaultAddressSpace": "ArpanetGlobal",
         }),
         _ => return PluginResponse::UnknownMethod,

@@ -7,24 +7,30 @@ use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use serde_json::{Value, json};
 
 use super::ipam::parse_net;
-use super::protocol::{CreateNetworkRequest, DEFAULT_ADDRESS_SPACE, NetworkRef};
+use super::protocol::{ADDRESS_SPACE, CreateNetworkRequest, NetworkRef};
 use super::state::NetworkConfig;
-use super::{DRIVER_NAME, NetworkDriver, invalid_request};
+use super::{DRIVER_NAME, NetworkDriver, NewNetwork, invalid_request};
 
 impl NetworkDriver {
     pub(super) async fn create_network(&self, request: CreateNetworkRequest) -> Result<Value> {
         let network = to_network_config(&request)?;
         self.check_no_overlap(network.net, &request.network_id)?;
-        self.backend.add_network(network.net).await?;
-        let id = request.network_id;
+        let options = request.options.and_then(|options| options.generic);
+        let new = NewNetwork {
+            id: request.network_id,
+            net: network.net,
+            options: options.unwrap_or_default(),
+        };
+        self.backend.add_engine_network(&new).await?;
         self.state
-            .change(|state| state.networks.insert(id, network))
+            .change(|state| state.networks.insert(new.id, network))
             .await?;
         Ok(json!({}))
     }
 
     pub(super) async fn delete_network(&self, request: NetworkRef) -> Result<Value> {
         let id = &request.network_id;
+        self.backend.remove_engine_network(id).await?;
         let Some(network) = self.state.get().networks.get(id).cloned() else {
             return Ok(json!({}));
         };
@@ -55,16 +61,16 @@ fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
             "a network of the cluster needs exactly one --subnet",
         ));
     };
-    if ipam.address_space == DEFAULT_ADDRESS_SPACE {
+    if !["", ADDRESS_SPACE].contains(&ipam.address_space.as_str()) {
         let subnet = match parse_net(&ipam.pool) {
-            Ok(net) => net.to_string(),
-            Err(_) => "10.1.0.0/16".to_owned(),
+            Ok(net) => format!(" --subnet {net}"),
+            Err(_) => String::new(),
         };
         return Err(invalid_request(
             "without --ipam-driver arpanet, all hosts would assign the same addresses",
         )
         .with_hint(format!(
-            "docker network create -d {DRIVER_NAME} --ipam-driver {DRIVER_NAME} --subnet {subnet} NAME"
+            "docker network create -d {DRIVER_NAME} --ipam-driver {DRIVER_NAME}{subnet} NAME"
         )));
     }
     if request.ipv6.as_ref().is_some_and(|ipam| !ipam.is_empty()) {

@@ -12,8 +12,8 @@ use serde_json::Value;
 /// The content type of plugin responses.
 pub(crate) const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// The address space of the engine's built-in IPAM driver.
-pub(crate) const DEFAULT_ADDRESS_SPACE: &str = "LocalDefault";
+/// The address space of our IPAM driver.
+pub(crate) const ADDRESS_SPACE: &str = "ArpanetLocal";
 
 /// The option of a [`RequestAddressRequest`] for the address of a gateway.
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
@@ -31,6 +31,15 @@ pub(crate) struct RequestPoolRequest {
     pub(crate) pool: String,
     pub(crate) sub_pool: String,
     pub(crate) v6: bool,
+    pub(crate) options: Option<BTreeMap<String, String>>,
+}
+
+/// `IpamDriver.ReleasePool`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReleasePoolRequest {
+    #[serde(rename = "PoolID")]
+    pub(crate) pool_id: String,
 }
 
 /// `IpamDriver.RequestAddress`.
@@ -72,6 +81,16 @@ pub(crate) struct CreateNetworkRequest {
     pub(crate) ipv4: Option<Vec<IpamData>>,
     #[serde(rename = "IPv6Data")]
     pub(crate) ipv6: Option<Vec<IpamData>>,
+    #[serde(rename = "Options")]
+    pub(crate) options: Option<NetworkOptions>,
+}
+
+/// The options of a network.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct NetworkOptions {
+    /// Those that the user has given.
+    #[serde(rename = "com.docker.network.generic")]
+    pub(crate) generic: Option<BTreeMap<String, String>>,
 }
 
 /// The addresses that the IPAM driver assigned to a network.

@@ -89,7 +89,6 @@ impl SimulatedNode {
             host_network: Arc::new(HostNetworkSubsystem::new(
                 Arc::new(NoRouter),
                 Arc::default(),
-                None,
                 false,
             )),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),

@@ -1,41 +1,48 @@
 //! Application networks.
 
-use arpanet_client::{ListedNetwork, NetworkRequest};
+use arpanet_client::{NetworkDetails, NetworkRequest};
+use arpanet_core::ServiceName;
 use arpanet_core::cluster::NamedNetwork;
-use arpanet_core::{Cluster, ServiceName};
 use axum::Json;
 use axum::extract::{Path, State};
 
 use crate::api_error::ApiResult;
 use crate::node_builder::NodeParts;
 
-pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<ListedNetwork>> {
-    let named = state.cluster.networks().into_iter();
-    let named = named.map(|network| ListedNetwork {
-        name: network.name.to_string(),
-        net: network.net,
-        driver: None,
-        removed: false,
-    });
-    let docker = state.docker_networks.iter();
-    let docker = docker.flat_map(|driver| driver.networks());
-    let mut networks: Vec<ListedNetwork> = named.chain(docker).collect();
-    networks.sort_by(|a, b| (&a.name, a.net).cmp(&(&b.name, b.net)));
-    Ok(Json(networks))
+pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<NetworkDetails>> {
+    let networks = state.cluster.network_list().into_iter();
+    Ok(Json(networks.map(NetworkDetails::from).collect()))
 }
 
 pub(crate) async fn create(
-    State(cluster): State<Cluster>,
+    State(state): State<NodeParts>,
     Json(request): Json<NetworkRequest>,
 ) -> ApiResult<NamedNetwork> {
-    let network = cluster.create_network(request.name, request.net).await?;
+    state.host_network.refresh().await?;
+    let network = state
+        .cluster
+        .create_network(request.name, request.net)
+        .await?;
+    wait_for_engine(&state, network.name.as_str()).await;
     Ok(Json(network))
 }
 
 pub(crate) async fn remove(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ServiceName>,
+    State(state): State<NodeParts>,
+    Path(name): Path<String>,
 ) -> ApiResult<()> {
-    cluster.remove_network(&name).await?;
+    // Docker's names are case-sensitive, and those of `create` are not.
+    let name = match name.parse::<ServiceName>() {
+        Ok(label) if state.cluster.engine_network(&name).is_none() => label.to_string(),
+        _ => name,
+    };
+    state.cluster.remove_unused_network(&name).await?;
+    wait_for_engine(&state, &name).await;
     Ok(Json(()))
+}
+
+async fn wait_for_engine(state: &NodeParts, name: &str) {
+    if let Some(driver) = &state.docker_networks {
+        driver.wait_for_engine(name).await;
+    }
 }

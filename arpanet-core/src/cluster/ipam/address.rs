@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::networks::unknown_network_error;
+use crate::cluster::networks::unknown_network_error;
 use crate::cluster::node_view::NodeView;
 use crate::runtime::NetRequest;
 use crate::{AppAddr, Claim, ContainerName, Error, ErrorKind, NodeAddr, Result};
@@ -35,6 +35,16 @@ impl NodeView {
             }
             NetRequest::Named(name) => return Err(unknown_network_error(&name)),
         };
+        let settings = addr.net().and_then(|net| self.settings_of(net));
+        if settings.is_some_and(|settings| settings.excluded_addresses().any(|ip| ip == addr.ip()))
+        {
+            let message = format!(
+                "{} is the gateway or an auxiliary address of its network",
+                addr.ip()
+            );
+            return Err(Error::new(ErrorKind::Conflict, message)
+                .with_hint("choose another address, or specify only the network"));
+        }
         match self.records.holder(addr.ip()) {
             Some(holder) if (holder.node, &holder.container) != (local_node, name) => {
                 Err(address_held_error(holder))

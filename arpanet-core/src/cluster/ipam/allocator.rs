@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-use super::ranges::{RangeOwner, assignable_offsets, count_addresses, free_runs};
+use super::ranges::{AssignableRange, RangeOwner, count_addresses, free_runs};
 use crate::admission::address_set::{AddressSet, block_of, offset};
 use crate::admission::{OwnedRanges, RangeGrant};
 use crate::cluster::node_view::{NodeView, REPLICA_NODES};
@@ -103,13 +103,27 @@ impl NodeView {
         self.allocator.stored != self.ipam.ranges && self.allocator.last_error.is_none()
     }
 
-    fn range_owner(&self, node: NodeAddr) -> Option<RangeOwner> {
+    pub(super) fn range_owner(&self, node: NodeAddr) -> Option<RangeOwner> {
         let holder = self.roster.holder(node)?;
         Some(RangeOwner {
             node,
             generation: holder.generation,
             is_founder: holder.role == Role::Boot,
         })
+    }
+
+    /// Returns this node as an owner of addresses. Fails outside of a cluster.
+    pub(super) fn local_owner(&self, local_node: NodeAddr) -> Result<RangeOwner> {
+        self.range_owner(local_node).ok_or_else(|| {
+            let message = format!("node {local_node} is not in a cluster");
+            Error::new(ErrorKind::Unavailable, message)
+        })
+    }
+
+    pub(super) fn assignable_range(&self, net: AppNet) -> AssignableRange {
+        let all = AssignableRange::from(net);
+        let range = self.settings_of(net).and_then(|settings| settings.ip_range);
+        range.map_or(all, |range| all.within(range))
     }
 
     /// Assigns a free address from this node's ranges, and reserves it until the container is created.
@@ -119,11 +133,11 @@ impl NodeView {
         net: AppNet,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Result<AppAddr> {
-        let owner = self.range_owner(local_node).ok_or_else(|| {
-            let message = format!("node {local_node} is not in a cluster");
-            Error::new(ErrorKind::Unavailable, message)
-        })?;
-        let ip = self.ipam.ranges.first_free(owner, net, in_use);
+        let owner = self.local_owner(local_node)?;
+        let ip = self
+            .ipam
+            .ranges
+            .first_free(owner, self.assignable_range(net), in_use);
         let ip = ip.ok_or_else(|| self.no_free_address_error(local_node, net))?;
         self.allocator.recently_assigned.insert(ip, Instant::now());
         net.addr(ip)
@@ -150,15 +164,20 @@ impl NodeView {
         };
         let ranges = &self.ipam.ranges;
         ranges
-            .first_free(owner, net, &self.addresses_in_use(net))
+            .first_free(
+                owner,
+                self.assignable_range(net),
+                &self.addresses_in_use(net),
+            )
             .is_some()
     }
 
     /// Counts the free addresses of another node, as far as its records are known here.
     fn count_free_of(&self, owner: RangeOwner, net: AppNet, in_use: &BTreeSet<Ipv4Addr>) -> u32 {
+        let range = self.assignable_range(net);
         let free = match self.records.owned_range(owner.node, block_of(net)) {
-            Some(range) => free_runs(range, net, in_use),
-            None if owner.is_founder => free_runs(&AddressSet::full(), net, in_use),
+            Some(owned) => free_runs(owned, range, in_use),
+            None if owner.is_founder => free_runs(&AddressSet::full(), range, in_use),
             None => Vec::new(),
         };
         count_addresses(&free)
@@ -190,17 +209,18 @@ impl NodeView {
             ));
         }
         let unowned = self.unowned_addresses(local_node, block_of(net));
-        if !free_runs(&unowned, net, &in_use).is_empty() {
+        if !free_runs(&unowned, self.assignable_range(net), &in_use).is_empty() {
             let message = format!("the free addresses of {net} belonged to a removed node");
             return Error::new(ErrorKind::Unavailable, message).with_hint(
                 "they are reclaimed when all members are reachable; remove members that are lost: arpanet2 forget A.B",
             );
         }
-        Error::new(
-            ErrorKind::Exhausted,
-            format!("all addresses of {net} are in use"),
-        )
-        .with_hint("remove containers from the network, or use a larger one")
+        let message = match self.settings_of(net).and_then(|settings| settings.ip_range) {
+            Some(range) => format!("all addresses in the range {range} of {net} are in use"),
+            None => format!("all addresses of {net} are in use"),
+        };
+        Error::new(ErrorKind::Exhausted, message)
+            .with_hint("remove containers from the network, or use a larger one")
     }
 
     /// Completes transfers, answers requests of other nodes, and sends own requests.
@@ -215,22 +235,32 @@ impl NodeView {
         self.reclaim_unowned(owner);
         self.drop_finished_demands(owner);
         self.demand_shares(owner);
+        // Each owner gets one request at a time, and a new network must not wait for the shares of all others.
+        if self.subnets.is_needed() {
+            self.request_subnets(owner);
+        }
         self.send_requests(owner);
+        self.request_subnets(owner);
     }
 
     /// Queues the networks and /16s that changes may have affected.
     fn collect_range_changes(&mut self, local_node: NodeAddr) {
         let mut nets = take(&mut self.records.changes.new_nets);
         let mut blocks = take(&mut self.records.changes.blocks);
+        self.subnets.is_waiting &= !self.allocator.have_members_changed && blocks.is_empty();
+        if take(&mut self.records.reports.have_changed) {
+            self.subnets.check_again();
+        }
         // The node that reclaims addresses is a replica node, too.
-        if !self.is_replica_node(local_node, |_| true) {
+        if !self.is_replica_node(local_node) {
             self.allocator.unchecked_nets.clear();
             return;
         }
         if take(&mut self.allocator.have_members_changed) {
-            let named = self.records.networks.existing().map(|(_, net)| net);
+            let named = self.records.networks.live_nets();
             nets.extend(named.chain(self.records.claimed_nets()));
             blocks.extend(self.records.owned_blocks());
+            blocks.extend(self.pool_blocks_to_reclaim());
         }
         blocks.extend(nets.iter().copied().map(block_of));
         self.allocator.unchecked_blocks.extend(blocks);
@@ -252,9 +282,12 @@ impl NodeView {
         requests.retain(|node, request| holds(node, request.generation));
         let owners: Vec<NodeAddr> = requests.keys().copied().collect();
         for node in owners {
-            if let Some(grant) = records.grant_to(node, local.node)
-                && let Some(net) = ranges.accept_grant(local, node, grant)
-                && let Some(demand) = self.allocator.demands.get_mut(&net)
+            let grant = records.grant_to(node, local.node);
+            let Some(net) = grant.and_then(|grant| ranges.accept_grant(local, node, grant)) else {
+                continue;
+            };
+            self.subnets.note_refusal(node, net);
+            if let Some(demand) = self.allocator.demands.get_mut(&net)
                 && !demand.awaits_reclaim
             {
                 demand.declined_by.insert(node);
@@ -276,13 +309,29 @@ impl NodeView {
             let requests = self.records.range_requests(receiver.node);
             let request = requests.and_then(|requests| requests.open.get(&local.node));
             if let Some(request) = request.filter(|request| request.generation == local.generation)
+                && !self.ipam.ranges.has_answered(receiver.node, request)
             {
                 self.allocator
                     .unchecked_blocks
                     .insert(block_of(request.net));
-                let in_use = self.addresses_in_use(request.net);
-                let ranges = &mut self.ipam.ranges;
-                ranges.answer_request(local, receiver, request, &in_use);
+                let (net, count) = (request.net, request.count);
+                let run = match request.subnet_len {
+                    Some(prefix_len) => {
+                        self.subnets.check_again();
+                        self.subnets_to_grant(local, net, prefix_len, count)
+                    }
+                    None => {
+                        let mut in_use = self.addresses_in_use(net);
+                        in_use.extend(self.first_addresses_in_use(net));
+                        let range = self.assignable_range(net);
+                        self.ipam
+                            .ranges
+                            .addresses_to_grant(local, range, count, &in_use)
+                    }
+                };
+                self.ipam
+                    .ranges
+                    .answer_request(local, receiver, request, run);
             }
         }
     }
@@ -368,7 +417,10 @@ impl NodeView {
         while self.allocator.demands.len() < MAX_SHARE_DEMANDS
             && let Some(net) = self.allocator.unchecked_nets.pop_first()
         {
-            let owned = self.ipam.ranges.free_addresses(local, net, &none);
+            let owned = self
+                .ipam
+                .ranges
+                .free_addresses(local, self.assignable_range(net), &none);
             if owned.is_empty() {
                 self.allocator.add_demand(net);
             }
@@ -426,10 +478,17 @@ impl NodeView {
         net: AppNet,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Option<RangeOwner> {
+        let requested = self.ipam.ranges.requests.open.keys();
+        let mut requested = requested.filter_map(|node| self.range_owner(*node));
+        if requested
+            .any(|owner| self.is_alive(owner.node) && self.count_free_of(owner, net, in_use) > 0)
+        {
+            return None;
+        }
         let unowned = self.unowned_addresses(local_node, block_of(net));
         let first = self.roster.holders().next()?.node;
         let has_open_request = self.ipam.ranges.requests.open.contains_key(&first);
-        let has_unowned = !free_runs(&unowned, net, in_use).is_empty();
+        let has_unowned = !free_runs(&unowned, self.assignable_range(net), in_use).is_empty();
         self.range_owner(first)
             .filter(|_| has_unowned && !has_open_request)
     }
@@ -463,13 +522,12 @@ impl NodeView {
     /// Returns how many addresses to request. All members together get half of the network. Replica nodes get more, because
     /// others request addresses from them.
     fn share_size(&self, local_node: NodeAddr, net: AppNet) -> u32 {
-        let (first, last) = assignable_offsets(net);
         let members = self.members.len().max(1);
-        let parts = match self.is_replica_node(local_node, |_| true) {
+        let parts = match self.is_replica_node(local_node) {
             true => members.min(REPLICA_NODES),
             false => members,
         };
-        (u32::from(last - first) + 1) / u32::try_from(2 * parts).unwrap_or(u32::MAX)
+        self.assignable_range(net).count() / u32::try_from(2 * parts).unwrap_or(u32::MAX)
     }
 }
 

@@ -11,7 +11,6 @@ use ipnet::Ipv4Net;
 
 use super::local_claims::{LOGICAL_TIME_LABEL, active_namespace};
 use super::overrides::effective_addresses;
-use super::ranges::assignable_offsets;
 use crate::admission::AddressSet;
 use crate::admission::address_set::{address_at, block_of, offset};
 use crate::cluster::node_view::NodeView;
@@ -130,7 +129,7 @@ impl NodeView {
 
     /// Adds the addresses of all hosts' containers to `in_use`. Omits the fixed ones of stopped containers if no other address is free.
     pub(super) fn add_container_addresses(&self, net: AppNet, in_use: &mut BTreeSet<Ipv4Addr>) {
-        let (block, (first, last)) = (block_of(net), assignable_offsets(net));
+        let (block, (first, last)) = (block_of(net), self.assignable_range(net).bounds());
         let assignable = address_at(block, first)..=address_at(block, last);
         let nodes = self.fixed_addresses.by_node.iter().flatten();
         let mut fixed: BTreeSet<Ipv4Addr> = nodes

@@ -8,16 +8,15 @@ mod claim_clock;
 mod conflicts;
 mod fixed_addresses;
 mod local_claims;
-mod networks;
 mod overrides;
 mod ranges;
 mod reservations;
 mod returning_claims;
+mod subnets;
 
 pub(super) use self::allocator::AllocatorState;
 pub(super) use self::fixed_addresses::{FIXED_PREFIX, FixedAddresses};
 pub(super) use self::local_claims::{ClaimState, LOGICAL_TIME_LABEL};
-pub use self::networks::NamedNetwork;
-pub(super) use self::networks::requested_net;
 pub(super) use self::overrides::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
 pub(super) use self::reservations::is_reservation;
+pub(super) use self::subnets::SubnetStock;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
+use ipnet::Ipv4Net;
 
 use crate::admission::address_set::{AddressSet, address_at, block_of, offset};
 use crate::admission::{OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
@@ -42,6 +43,7 @@ impl RangeRequests {
             request_id: self.last_id,
             net,
             count,
+            subnet_len: None,
         };
         self.open.insert(owner, request);
         if self.open.len() > MAX_OPEN_REQUESTS {
@@ -70,14 +72,54 @@ pub(crate) fn assignable_offsets(net: AppNet) -> (u16, u16) {
     (offset(cidr.network()) + 2, offset(cidr.broadcast()) - 1)
 }
 
-/// Returns the runs of `set` that are in `net` and not in use.
+/// The addresses of a network that containers without a fixed address can get.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AssignableRange {
+    net: AppNet,
+    first: u16,
+    last: u16,
+}
+
+impl From<AppNet> for AssignableRange {
+    fn from(net: AppNet) -> Self {
+        let (first, last) = assignable_offsets(net);
+        Self { net, first, last }
+    }
+}
+
+impl AssignableRange {
+    /// Returns the part within a network's `ip_range`. Ignores a range without an assignable address.
+    pub(crate) fn within(self, range: Ipv4Net) -> Self {
+        let first = self.first.max(offset(range.network()));
+        let last = self.last.min(offset(range.broadcast()));
+        match first <= last {
+            true => Self {
+                first,
+                last,
+                ..self
+            },
+            false => self,
+        }
+    }
+
+    /// Returns the first and the last offset.
+    pub(crate) const fn bounds(self) -> (u16, u16) {
+        (self.first, self.last)
+    }
+
+    pub(crate) fn count(self) -> u32 {
+        run_length(self.bounds())
+    }
+}
+
+/// Returns the runs of `set` that are in `range` and not in use.
 pub(crate) fn free_runs(
     set: &AddressSet,
-    net: AppNet,
+    range: impl Into<AssignableRange>,
     in_use: &BTreeSet<Ipv4Addr>,
 ) -> Vec<(u16, u16)> {
+    let AssignableRange { net, first, last } = range.into();
     let block = block_of(net);
-    let (first, last) = assignable_offsets(net);
     let mut free = Vec::new();
     for (mut from, to) in set.runs_within(first, last) {
         for ip in in_use.range(address_at(block, from)..=address_at(block, to)) {
@@ -119,12 +161,13 @@ impl OwnedRanges {
     pub(crate) fn free_addresses(
         &self,
         local: RangeOwner,
-        net: AppNet,
+        range: impl Into<AssignableRange>,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Vec<(u16, u16)> {
-        match self.owned.get(&block_of(net)) {
-            Some(set) => free_runs(set, net, in_use),
-            None if local.is_founder => free_runs(&AddressSet::full(), net, in_use),
+        let range = range.into();
+        match self.owned.get(&block_of(range.net)) {
+            Some(set) => free_runs(set, range, in_use),
+            None if local.is_founder => free_runs(&AddressSet::full(), range, in_use),
             None => Vec::new(),
         }
     }
@@ -133,12 +176,13 @@ impl OwnedRanges {
     pub(crate) fn first_free(
         &self,
         local: RangeOwner,
-        net: AppNet,
+        range: impl Into<AssignableRange>,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Option<Ipv4Addr> {
-        let free = self.free_addresses(local, net, in_use);
+        let range = range.into();
+        let free = self.free_addresses(local, range, in_use);
         let first = free.first().map(|(first, _)| *first);
-        first.map(|first| address_at(block_of(net), first))
+        first.map(|first| address_at(block_of(range.net), first))
     }
 
     /// Requests `count` addresses of a network, unless another request to the same owner is open.
@@ -148,30 +192,58 @@ impl OwnedRanges {
         }
     }
 
-    /// Answers a request, unless this one or a later one has been answered.
-    ///
-    /// Grants the end of the longest free run, but at most half of the free addresses.
+    /// Requests `count` addresses as whole subnets of a part of the pool, unless another request to the same owner is open.
+    pub(crate) fn request_subnets(
+        &mut self,
+        owner: RangeOwner,
+        part: AppNet,
+        count: u32,
+        prefix_len: u8,
+    ) {
+        if !self.requests.open.contains_key(&owner.node) {
+            self.request(owner, part, count);
+            if let Some(request) = self.requests.open.get_mut(&owner.node) {
+                request.subnet_len = Some(prefix_len);
+            }
+        }
+    }
+
+    /// Whether this request or a later one of its sender has been answered.
+    pub(crate) fn has_answered(&self, receiver: NodeAddr, request: &RangeRequest) -> bool {
+        let previous = self.grants.get(&receiver);
+        previous.is_some_and(|grant| grant.request_id >= request.request_id)
+    }
+
+    /// Returns the addresses for a request of `count`: the end of the longest free run, but at most half of the free addresses.
+    pub(crate) fn addresses_to_grant(
+        &self,
+        local: RangeOwner,
+        range: impl Into<AssignableRange>,
+        count: u32,
+        in_use: &BTreeSet<Ipv4Addr>,
+    ) -> Option<(u16, u16)> {
+        let free = self.free_addresses(local, range, in_use);
+        let (first, last) = free.iter().copied().max_by_key(|run| run_length(*run))?;
+        let limit = count_addresses(&free)
+            .div_ceil(2)
+            .min(run_length((first, last)));
+        let more = count.clamp(1, limit) - 1;
+        Some((last - u16::try_from(more).unwrap_or(u16::MAX), last))
+    }
+
+    /// Answers a request with a run of the local node's addresses, unless it [has been answered](Self::has_answered).
     pub(crate) fn answer_request(
         &mut self,
         local: RangeOwner,
         receiver: RangeOwner,
         request: &RangeRequest,
-        in_use: &BTreeSet<Ipv4Addr>,
+        run: Option<(u16, u16)>,
     ) {
-        let previous = self.grants.get(&receiver.node);
-        if previous.is_some_and(|grant| grant.request_id >= request.request_id) {
+        if self.has_answered(receiver.node, request) {
             return;
         }
-        let net = request.net;
-        let free = self.free_addresses(local, net, in_use);
-        let longest = free.iter().copied().max_by_key(|run| run_length(*run));
-        let range = longest.map(|(first, last)| {
-            let limit = count_addresses(&free)
-                .div_ceil(2)
-                .min(run_length((first, last)));
-            let more = request.count.clamp(1, limit) - 1;
-            let first = last - u16::try_from(more).unwrap_or(u16::MAX);
-            let block = block_of(net);
+        let block = block_of(request.net);
+        let range = run.map(|(first, last)| {
             self.owned_mut(local, block).remove(first, last);
             (address_at(block, first), address_at(block, last))
         });

@@ -10,6 +10,7 @@ use super::address::address_held_error;
 use crate::addr::OVERLAY;
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{Cluster, NodeInner, record};
+use crate::network::NetworkSettings;
 use crate::runtime::NetRequest;
 use crate::{AppAddr, AppNet, Claim, ContainerName, Error, NodeAddr, Result};
 
@@ -73,6 +74,8 @@ impl NodeView {
         let cidr = net.cidr();
         let mut in_use = self.records.claimed_addresses(cidr);
         in_use.extend(self.recently_assigned());
+        let settings = self.settings_of(net).into_iter();
+        in_use.extend(settings.flat_map(NetworkSettings::excluded_addresses));
         in_use.extend(
             self.ipam
                 .reserved
@@ -164,6 +167,8 @@ impl Cluster {
     }
 
     /// Returns a /16 that overlaps no network in use, and none in `taken`.
+    ///
+    /// Another node can return the same one at the same time. [`choose_subnet`](Self::choose_subnet) prevents that.
     ///
     /// # Errors
     /// [`Exhausted`](crate::ErrorKind::Exhausted) if there is none.

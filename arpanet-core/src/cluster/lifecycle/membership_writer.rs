@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::admission::{ClusterKeys, IpamState, Membership, MembershipStore};
+use crate::admission::{ClusterKeys, IpamState, Membership, MembershipStore, SharedRecords};
 use crate::roster::Roster;
 use crate::{Error, Result};
 
@@ -145,6 +145,15 @@ impl MembershipWriter {
             |membership| membership.ipam == *ipam,
             |membership| membership.ipam = ipam.clone(),
         )
+    }
+
+    /// Stores the shared records with the membership, in the background.
+    pub(crate) fn save_shared_records(&self, records: &SharedRecords) -> Result<()> {
+        let saved = self.update(
+            |membership| membership.shared_records == *records,
+            |membership| membership.shared_records = records.clone(),
+        );
+        saved.map(drop)
     }
 
     /// Stores the keys with the membership, in the background. Returns whether they are stored.

@@ -106,6 +106,7 @@ impl NodeInner {
         self.resolvers.clear();
         *self.view() = NodeView::default();
         self.connected_peers.send_replace(Default::default());
+        self.foreign_subnets.send_replace(Default::default());
         self.containers_synced.send_replace(false);
     }
 

@@ -122,6 +122,7 @@ impl NodeInner {
             discovery: Some(self.discovery.name().to_owned()),
             overlay: Some(self.overlay.name().to_owned()),
             plugins: Some(plugins),
+            has_network_table: true,
         })?;
         self.discovery
             .publish(record::NODE_KEY, value)
@@ -309,6 +310,9 @@ async fn run_startup_steps<'a>(
         let mut view = node.view();
         view.ipam = membership.ipam.clone();
         view.allocator.stored = membership.ipam.ranges.clone();
+        view.subnets.pool = node.subnet_pool.clone();
+        view.bindings.unnamed = membership.ipam.bound_networks.keys().copied().collect();
+        view.restore_shared_records(&membership.shared_records);
         if node.discovery.capabilities().records {
             view.roster = membership.roster.clone();
         }
@@ -332,6 +336,7 @@ async fn run_startup_steps<'a>(
             membership: membership.clone(),
             discovery: Arc::clone(&node.discovery),
             events: node.events.clone(),
+            foreign_subnets: node.foreign_subnets.subscribe(),
         };
         for (index, subsystem) in node.subsystems.iter().enumerate() {
             rollback.push(RollbackStep::StopSubsystem(index));
@@ -364,5 +369,6 @@ async fn run_startup_steps<'a>(
     }
     let served_keys = membership.keys();
     node.membership.open(membership, is_stored);
+    node.view().shared.is_open = true;
     Ok(Lifecycle::Up { task, served_keys })
 }

@@ -270,7 +270,11 @@ impl NodeInner {
         key: &str,
         claim: &Claim,
     ) -> Result<()> {
-        let value = record::encode(&self.view().claim_record(claim))?;
+        let value = {
+            let mut view = self.view();
+            let claim = view.with_network(claim);
+            record::encode(&view.claim_record(&claim))?
+        };
         if applied.claims.get(key) == Some(&Some(value.clone())) {
             return Ok(());
         }

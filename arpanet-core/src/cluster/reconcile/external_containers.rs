@@ -109,6 +109,7 @@ impl NodeInner {
         // The known state can be older than the container's label.
         let container = runtime.inspect(name).await?;
         let nets = self.view().unassigned_nets(&container)?;
+        let _bindings = self.bind_requested(&container.spec.nets)?;
         for net in &nets {
             self.view().check_no_overlap(*net)?;
             if let Some(demand) = self.pending_demand(*net) {

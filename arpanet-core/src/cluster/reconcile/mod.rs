@@ -10,9 +10,9 @@ mod health;
 mod ranges;
 mod resolvers;
 mod scope;
+mod shared_records;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::{replace, take};
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
@@ -20,6 +20,8 @@ use tokio::task::JoinSet;
 pub(super) use self::desired_state::is_made_from;
 pub(super) use self::resolvers::ContainerResolvers;
 use self::scope::ContainerFootprint;
+use self::shared_records::PublishedRecords;
+pub(super) use self::shared_records::SharedState;
 use super::drain::drain_key;
 use super::{ClusterEvent, NodeInner};
 use crate::addr::PluginBlock;
@@ -29,9 +31,6 @@ use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace, PeerSpec};
 use crate::roster::Roster;
 use crate::{AppAddr, AppNet, ContainerName, Error, InstanceId, NodeAddr, Result};
-
-/// Shared records that one reconciliation publishes. A new server must not publish all of them before it is ready.
-const SHARED_RECORDS_PER_PASS: usize = 8;
 
 /// State that was applied to the overlay and discovery since the node has started.
 ///
@@ -64,15 +63,12 @@ pub(crate) struct AppliedState {
     pub(crate) lost_addresses: BTreeSet<(ContainerName, AppAddr)>,
     /// The container health that was last reported by an event.
     pub(crate) reported_health: BTreeMap<ContainerName, ContainerHealth>,
-    shared_records: BTreeMap<String, Bytes>,
+    shared: PublishedRecords,
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
     /// The published addresses of containers outside of this node's ranges, by /16.
     fixed_addresses: BTreeMap<AppNet, Option<AddressSet>>,
-    /// Keys of shared records that may have to be published or retracted.
-    pending_shared_records: BTreeSet<String>,
-    is_replica: bool,
     roster: Roster,
     roster_current: bool,
     pub(crate) keys: Option<ClusterKeys>,
@@ -131,13 +127,13 @@ impl NodeInner {
     pub(crate) async fn reconcile(&self) -> ReconcileReport {
         let mut applied = self.applied.lock().await;
         let mut report = ReconcileReport::default();
+        report.add_result(self.store_shared_records());
         self.collect_changes(&mut applied);
         self.reconcile_peers(&mut applied, &mut report).await;
         report.add_result(self.reconcile_fixed_addresses(&mut applied).await);
         self.reconcile_ranges(&mut applied, &mut report).await;
         self.reconcile_containers(&mut applied, &mut report).await;
-
-        self.reconcile_shared_records(&mut applied, &mut report)
+        self.publish_shared_records(&mut applied.shared, &mut report)
             .await;
         report
     }
@@ -150,20 +146,19 @@ impl NodeInner {
         applied.roster_current &= members.is_empty();
         view.allocator.have_members_changed |= !members.is_empty();
         view.allocator.needs_update |= !members.is_empty();
-        applied
-            .pending_shared_records
-            .extend(members.iter().copied().map(drain_key));
         applied.pending_nodes.extend(members);
-        let changes = &mut view.records.changes;
-        applied.pending_nodes.append(&mut changes.nodes);
         applied
-            .pending_shared_records
-            .extend(take(&mut changes.shared_records));
+            .pending_nodes
+            .append(&mut view.records.changes.nodes);
+        for node in &applied.pending_nodes {
+            view.update_legacy_member(*node);
+        }
         view.update_handicap(self.addr, &applied.pending_nodes);
     }
 
     async fn reconcile_peers(&self, applied: &mut AppliedState, report: &mut ReconcileReport) {
         let pending: Vec<NodeAddr> = applied.pending_nodes.iter().copied().collect();
+        self.update_foreign_subnets(&applied.pending_nodes);
         let needs_announcement = self.overlay.capabilities().announcements;
         let has_records = self.discovery.capabilities().records;
         let mut peers: Vec<(NodeAddr, Option<PeerSpec>)> = {
@@ -268,7 +263,17 @@ impl NodeInner {
         {
             let mut view = self.view();
             if view.roster != roster && self.discovery.capabilities().records {
+                let holders = view.roster.holders().chain(roster.holders());
+                let keys: Vec<String> = holders.map(|holder| drain_key(holder.node)).collect();
                 view.roster = roster.clone();
+                for key in keys {
+                    if view.shared.records.get(&key).is_some()
+                        || view.records.publishers_of(&key).next().is_some()
+                    {
+                        view.records.changes.shared_records.insert(key);
+                        self.wake_reconciler.notify_one();
+                    }
+                }
                 view.allocator.needs_update = true;
                 view.allocator.have_members_changed = true;
             }
@@ -279,69 +284,5 @@ impl NodeInner {
             applied.roster_current = true;
         }
         Ok(())
-    }
-
-    /// Publishes records that do not belong to a single node. Replica nodes publish all of them, and other nodes update
-    /// those that they have published before.
-    async fn reconcile_shared_records(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
-        if applied.pending_shared_records.is_empty() || !self.discovery.capabilities().records {
-            return;
-        }
-        {
-            let view = self.view();
-            let is_replica = view.is_replica_node(self.addr, |member| member.role.admits());
-            if !replace(&mut applied.is_replica, is_replica) && is_replica {
-                let keys = view
-                    .records
-                    .networks
-                    .keys()
-                    .chain(view.drain_records.keys().cloned());
-                applied.pending_shared_records.extend(keys);
-            }
-        }
-        let mut writes = 0;
-        for key in applied.pending_shared_records.clone() {
-            if writes == SHARED_RECORDS_PER_PASS {
-                return self.wake_reconciler.notify_one();
-            }
-            match self.sync_shared_record(applied, &key).await {
-                Ok(is_written) => {
-                    writes += usize::from(is_written);
-                    applied.pending_shared_records.remove(&key);
-                }
-                Err(error) => report.other_errors.push(error),
-            }
-        }
-    }
-
-    /// Publishes or retracts a record if necessary. Returns whether it was.
-    async fn sync_shared_record(&self, applied: &mut AppliedState, key: &str) -> Result<bool> {
-        let (latest, is_published) = {
-            let mut view = self.view();
-            view.update_drain_record(key);
-            (
-                view.shared_record(key).cloned(),
-                view.records.get(self.addr, key).is_some(),
-            )
-        };
-        match latest {
-            Some(value)
-                if (is_published || applied.is_replica)
-                    && applied.shared_records.get(key) != Some(&value) =>
-            {
-                self.discovery.publish(key, value.clone()).await?;
-                applied.shared_records.insert(key.to_owned(), value);
-            }
-            None if is_published => {
-                self.discovery.retract(key).await?;
-                applied.shared_records.remove(key);
-            }
-            _ => return Ok(false),
-        }
-        Ok(true)
     }
 }

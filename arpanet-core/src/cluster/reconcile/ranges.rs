@@ -22,6 +22,7 @@ impl NodeInner {
 
             if take(&mut view.records.changes.ranges)
                 || view.allocator.needs_update
+                || view.records.reports.have_changed
                 || !view.records.changes.new_nets.is_empty()
             {
                 view.update_ranges(self.addr);

@@ -1,9 +1,8 @@
-//! Synchronizes networks between engines.
+//! Synchronizes networks between engines by their subnet, for programs that were written before [`EngineSync`](super::EngineSync).
 //!
 //! A network that is created on one engine is created on all. After its removal on one engine, each other engine retains it only while
 //! it has containers in it.
 
-mod engine_networks;
 mod revision;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,12 +22,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(super) use self::engine_networks::EngineNetworks;
-pub use self::engine_networks::remove_networks;
-use self::engine_networks::{ExistingNetwork, NetworkSpec};
-pub use self::revision::published_networks;
 use self::revision::{DockerNetworkRecord, NetworkRevision, RECORD_PREFIX};
 use super::NetworkDriver;
+use super::engine_networks::{EngineNetworks, ExistingNetwork, NetworkSpec};
 use super::state::write_json;
 
 /// Retry interval while the engine has not finished a change.
@@ -44,6 +40,9 @@ const LOSS_TIMEOUT: Duration = Duration::from_secs(15);
 const RETENTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Synchronizes the networks of this engine with those of the cluster. Dropping it ends the synchronization.
+///
+/// Use [`EngineSync`](super::EngineSync) in new programs. This type identifies a network by its subnet: it neither merges networks with
+/// the same name, nor applies changed settings.
 #[derive(Debug)]
 pub struct NetworkSync {
     context: Arc<SyncContext>,
@@ -106,6 +105,10 @@ impl NetworkSync {
             .unwrap_or_default();
         let store = move |revisions: &_| write_json(&path, revisions, &unknown_fields);
         let records = discovery.watch_records(RECORD_PREFIX).await?;
+        // Makes the nodes with an `EngineSync` publish their networks in this format, too.
+        let _ = discovery
+            .publish(&format!("{RECORD_PREFIX}wanted"), Bytes::from_static(b"{}"))
+            .await;
         let context = Arc::new(SyncContext {
             local_node,
             discovery,
@@ -343,7 +346,7 @@ impl SyncContext {
             None => {}
         }
         tracing::info!(%net, name = spec.name, "creating the network on this engine");
-        self.engine.create(net, spec).await
+        self.engine.create(net, &spec.name, &spec.settings).await
     }
 
     /// Adopts newer revisions of other nodes.

@@ -7,11 +7,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use arpanet_core::watch::Change;
-use arpanet_core::{AppNet, Discovery, NodeAddr, Result};
+use arpanet_core::{AppNet, NodeAddr};
 use serde::{Deserialize, Serialize};
 
-use super::engine_networks::NetworkSpec;
+use crate::driver::engine_networks::NetworkSpec;
 
 /// Prefix of the keys of network records; the subnet follows.
 pub(super) const RECORD_PREFIX: &str = "docker-network/";
@@ -49,30 +48,6 @@ pub(super) fn record_key(net: AppNet) -> String {
 
 pub(super) fn parse_record_key(key: &str) -> Option<AppNet> {
     key.strip_prefix(RECORD_PREFIX)?.parse().ok()
-}
-
-/// Returns the subnets of the cluster's Docker networks, as far as their records have arrived. Needs no engine.
-///
-/// # Errors
-/// Errors of [`Discovery::watch_records`].
-pub async fn published_networks(discovery: &dyn Discovery) -> Result<Vec<AppNet>> {
-    let Some(Change::Snapshot(records)) =
-        discovery.watch_records(RECORD_PREFIX).await?.next().await
-    else {
-        return Ok(Vec::new());
-    };
-    let decoded = records.iter().filter_map(|((node, key), record)| {
-        let record: DockerNetworkRecord = serde_json::from_slice(&record.value).ok()?;
-        Some((parse_record_key(key)?, *node, record.revision))
-    });
-    let decoded: Vec<_> = decoded.collect();
-    let mut latest = latest_revisions(
-        decoded
-            .iter()
-            .map(|(net, node, revision)| (*net, *node, revision)),
-    );
-    latest.retain(|_, revision| revision.spec.is_some());
-    Ok(latest.into_keys().collect())
 }
 
 /// Returns the latest revision of each network.

@@ -64,7 +64,9 @@ impl TestCluster {
         for index in 0..self.nodes.len() {
             self.run_on(index, NodeView::update_ranges);
             let (node, state) = &self.nodes[index];
-            let records = state.ipam.ranges.to_records(None).unwrap();
+            let mut records = state.ipam.ranges.to_records(None).unwrap();
+            // The other /16s are those of the subnet pool.
+            records.retain(|(key, _)| !key.starts_with("range/") || key == "range/10.1.0.0/16");
             let stale: Vec<String> = self
                 .view
                 .records

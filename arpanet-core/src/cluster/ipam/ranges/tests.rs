@@ -39,8 +39,13 @@ impl TestNode {
         for (index, requests) in self.requests.iter().enumerate() {
             if let Some(request) = requests.open.get(&local.node) {
                 let receiver = owner(index as u16 + 1);
-                self.ranges
-                    .answer_request(local, receiver, request, &self.assigned);
+                let run = self.ranges.addresses_to_grant(
+                    local,
+                    request.net,
+                    request.count,
+                    &self.assigned,
+                );
+                self.ranges.answer_request(local, receiver, request, run);
             }
         }
     }
@@ -109,10 +114,11 @@ fn transfer(nodes: &mut [OwnedRanges], from: u16, to: u16, net: AppNet, count: u
     let [from, to] = [from, to].map(|index| usize::from(index) - 1);
     nodes[to].request(owner_a, net, count);
     let request = nodes[to].requests.open[&owner_a.node].clone();
-    nodes[from].answer_request(owner_a, owner_b, &request, &in_use);
+    let run = nodes[from].addresses_to_grant(owner_a, net, count, &in_use);
+    nodes[from].answer_request(owner_a, owner_b, &request, run);
     // A repeated request has no effect.
     let before = nodes[from].clone();
-    nodes[from].answer_request(owner_a, owner_b, &request, &in_use);
+    nodes[from].answer_request(owner_a, owner_b, &request, run);
     assert_eq!(nodes[from], before);
     let grant = nodes[from].grants[&owner_b.node].clone();
     nodes[to].accept_grant(owner_b, owner_a.node, &grant);
@@ -163,7 +169,8 @@ fn ignores_grants_to_an_earlier_generation() {
     let mut next = OwnedRanges::default();
     next.request(owner(1), net, 1);
     let request = next.requests.open[&owner(1).node].clone();
-    founder.answer_request(owner(1), owner(2), &request, &BTreeSet::new());
+    let run = founder.addresses_to_grant(owner(1), net, 1, &BTreeSet::new());
+    founder.answer_request(owner(1), owner(2), &request, run);
     let grant = &founder.grants[&owner(2).node];
     let second = RangeOwner {
         generation: 2,

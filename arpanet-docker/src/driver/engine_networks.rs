@@ -1,16 +1,23 @@
 //! Lists, creates and removes the driver's networks on the engine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use arpanet_core::network::NetworkSettings;
 use arpanet_core::{AppNet, EndpointId, Result};
 use bollard::Docker;
 use bollard::models::{
-    ContainerInspectResponse, ContainerSummaryStateEnum, EndpointResource, Ipam, IpamConfig,
-    Network, NetworkCreateRequest, NetworkDisconnectRequest, RestartPolicyNameEnum,
+    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointResource,
+    EndpointSettings, Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest,
+    NetworkDisconnectRequest, RestartPolicyNameEnum,
 };
-use bollard::query_parameters::{EventsOptionsBuilder, ListNetworksOptionsBuilder};
+use bollard::query_parameters::{
+    EventsOptionsBuilder, ListNetworksOptionsBuilder, PruneNetworksOptionsBuilder,
+};
 use futures_util::StreamExt;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
@@ -18,23 +25,14 @@ use crate::driver::DRIVER_NAME;
 use crate::error::if_found;
 use crate::spec::SHORT_ID_LENGTH;
 
+const PRUNE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The settings of a network that are the same on all engines, except for its subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NetworkSpec {
     pub(super) name: String,
-    #[serde(default)]
-    labels: BTreeMap<String, String>,
-    #[serde(default)]
-    options: BTreeMap<String, String>,
-    #[serde(default)]
-    ipam_options: BTreeMap<String, String>,
-    gateway: Option<String>,
-    #[serde(default)]
-    aux_addresses: BTreeMap<String, String>,
-    #[serde(default)]
-    internal: bool,
-    #[serde(default)]
-    attachable: bool,
+    #[serde(flatten)]
+    pub(super) settings: NetworkSettings,
 }
 
 /// A network of this engine.
@@ -45,8 +43,42 @@ pub(super) struct ExistingNetwork {
     pub(super) spec: NetworkSpec,
 }
 
+impl ExistingNetwork {
+    /// Whether it has the subnet and the settings of a network of the cluster.
+    pub(super) fn matches(&self, network: &arpanet_core::network::Network) -> bool {
+        // Engines differ in whether they show the gateway if it is the first address.
+        let normalized = |settings: &NetworkSettings| {
+            let mut settings = settings.clone();
+            settings.gateway = settings.gateway.or(self.net.cidr().hosts().next());
+            settings.permanent = false;
+            settings
+                .options
+                .retain(|name, _| !IMPLIED_OPTIONS.contains(&name.as_str()));
+            settings
+        };
+        self.net == network.net && normalized(&self.spec.settings) == normalized(&network.settings)
+    }
+}
+
+/// Options that some versions of Docker add to each network.
+const IMPLIED_OPTIONS: [&str; 2] = [
+    "com.docker.network.enable_ipv4",
+    "com.docker.network.enable_ipv6",
+];
+
+/// Whether a key in the networks of a container stands for the network with this id and name.
+pub(super) fn is_in_network(key: &str, id: &str, name: &str) -> bool {
+    // Until its first start, a container has only the name or id that its creator has used.
+    key == name || (key.len() >= SHORT_ID_LENGTH && id.starts_with(key))
+}
+
 fn sorted(map: Option<HashMap<String, String>>) -> BTreeMap<String, String> {
     map.unwrap_or_default().into_iter().collect()
+}
+
+/// Parses an address, which some engines show with a prefix length.
+fn parse_ip(text: &str) -> Option<Ipv4Addr> {
+    text.split('/').next()?.parse().ok()
 }
 
 /// Returns `None` for networks of other drivers.
@@ -56,41 +88,56 @@ fn parse_network(network: Network) -> Option<ExistingNetwork> {
     }
     let ipam = network.ipam?;
     let config = ipam.config?.into_iter().next()?;
+    let auxiliary = sorted(config.auxiliary_addresses).into_iter();
+    let mut settings = NetworkSettings::default();
+    settings.internal = network.internal.unwrap_or_default();
+    settings.ip_range = config.ip_range.and_then(|range| range.parse().ok());
+    settings.gateway = config.gateway.as_deref().and_then(parse_ip);
+    settings.aux_addresses = auxiliary
+        .filter_map(|(name, ip)| Some((name, parse_ip(&ip)?)))
+        .collect();
+    settings.attachable = network.attachable.unwrap_or_default();
+    settings.labels = sorted(network.labels);
+    settings.options = sorted(network.options);
+    settings.ipam_options = sorted(ipam.options);
     Some(ExistingNetwork {
         id: network.id?,
-        net: config.subnet?.parse().ok()?,
+        net: config
+            .subnet?
+            .parse::<Ipv4Net>()
+            .ok()
+            .and_then(|cidr| AppNet::new(cidr.trunc()).ok())?,
         spec: NetworkSpec {
             name: network.name?,
-            labels: sorted(network.labels),
-            options: sorted(network.options),
-            ipam_options: sorted(ipam.options),
-            gateway: config.gateway,
-            aux_addresses: sorted(config.auxiliary_addresses),
-            internal: network.internal.unwrap_or_default(),
-            attachable: network.attachable.unwrap_or_default(),
+            settings,
         },
     })
 }
 
-fn create_request(net: AppNet, spec: &NetworkSpec) -> NetworkCreateRequest {
+fn create_request(net: AppNet, name: &str, settings: &NetworkSettings) -> NetworkCreateRequest {
     let unsorted = |map: &BTreeMap<String, String>| map.clone().into_iter().collect();
+    let auxiliary = settings.aux_addresses.iter();
     NetworkCreateRequest {
-        name: spec.name.clone(),
+        name: name.to_owned(),
         driver: Some(DRIVER_NAME.to_owned()),
-        internal: Some(spec.internal),
-        attachable: Some(spec.attachable),
+        internal: Some(settings.internal),
+        attachable: Some(settings.attachable),
         ipam: Some(Ipam {
             driver: Some(DRIVER_NAME.to_owned()),
             config: Some(vec![IpamConfig {
                 subnet: Some(net.to_string()),
-                gateway: spec.gateway.clone(),
-                auxiliary_addresses: Some(unsorted(&spec.aux_addresses)),
-                ..IpamConfig::default()
+                ip_range: settings.ip_range.map(|range| range.to_string()),
+                gateway: settings.gateway.map(|ip| ip.to_string()),
+                auxiliary_addresses: Some(
+                    auxiliary
+                        .map(|(name, ip)| (name.clone(), ip.to_string()))
+                        .collect(),
+                ),
             }]),
-            options: Some(unsorted(&spec.ipam_options)),
+            options: Some(unsorted(&settings.ipam_options)),
         }),
-        options: Some(unsorted(&spec.options)),
-        labels: Some(unsorted(&spec.labels)),
+        options: Some(unsorted(&settings.options)),
+        labels: Some(unsorted(&settings.labels)),
         ..NetworkCreateRequest::default()
     }
 }
@@ -125,20 +172,20 @@ fn has_failed_to_restart(container: &ContainerInspectResponse) -> bool {
 
 /// Accesses the driver's networks on an engine.
 #[derive(Debug)]
-pub(in crate::driver) struct EngineNetworks(EngineClient);
+pub(super) struct EngineNetworks(EngineClient);
 
 impl EngineNetworks {
-    pub(in crate::driver) const fn new(socket: PathBuf) -> Self {
+    pub(super) const fn new(socket: PathBuf) -> Self {
         Self(EngineClient::new(socket))
     }
 
     pub(super) async fn list(&self) -> Result<Vec<ExistingNetwork>> {
-        let networks = self.list_raw().await?;
+        let networks = self.list_raw("driver", DRIVER_NAME).await?;
         Ok(networks.into_iter().filter_map(parse_network).collect())
     }
 
-    async fn list_raw(&self) -> Result<Vec<Network>> {
-        let filters: HashMap<&str, Vec<&str>> = [("driver", vec![DRIVER_NAME])].into();
+    async fn list_raw(&self, filter: &str, value: &str) -> Result<Vec<Network>> {
+        let filters: HashMap<&str, Vec<&str>> = [(filter, vec![value])].into();
         let options = ListNetworksOptionsBuilder::new().filters(&filters).build();
         let list = async |docker: Docker| docker.list_networks(Some(options)).await;
         self.0.query(list).await
@@ -151,9 +198,9 @@ impl EngineNetworks {
     }
 
     /// Returns all endpoints in the driver's networks, including those without a container.
-    pub(in crate::driver) async fn endpoints(&self) -> Result<BTreeSet<EndpointId>> {
+    pub(super) async fn endpoints(&self) -> Result<BTreeSet<EndpointId>> {
         let mut endpoints = BTreeSet::new();
-        let networks = self.list_raw().await?.into_iter();
+        let networks = self.list_raw("driver", DRIVER_NAME).await?.into_iter();
         for id in networks.filter_map(|network| network.id) {
             let containers = self.inspect(&id).await?.into_values();
             endpoints
@@ -163,7 +210,7 @@ impl EngineNetworks {
     }
 
     /// Returns when the engine stops, or at once if it is unavailable.
-    pub(in crate::driver) async fn wait_for_stop(&self) {
+    pub(super) async fn wait_for_stop(&self) {
         let Ok(docker) = self.0.connect(QUERY_TIMEOUT).await else {
             return;
         };
@@ -174,7 +221,7 @@ impl EngineNetworks {
     }
 
     /// Starts containers in the driver's networks that have a restart policy, and that the engine has failed to start.
-    pub(in crate::driver) async fn start_failed_containers(&self) -> Result<()> {
+    pub(super) async fn start_failed_containers(&self) -> Result<()> {
         let networks = self.list().await?;
         for container in self.0.list_containers().await? {
             let names = container
@@ -206,23 +253,104 @@ impl EngineNetworks {
         Ok(())
     }
 
+    /// Returns a network of the driver by its id.
+    pub(super) async fn find(&self, id: &str) -> Result<Option<ExistingNetwork>> {
+        let network = if_found(self.0.get_json(&format!("/networks/{id}")).await)?;
+        Ok(network.and_then(parse_network))
+    }
+
+    /// Returns the driver of a network with this name, unless it is ours. Docker before version 25 accepts a name twice.
+    pub(super) async fn other_driver_of(&self, name: &str) -> Result<Option<String>> {
+        // The filter is a regular expression.
+        let escaped: String = name
+            .chars()
+            .map(|letter| format!("\\x{{{:x}}}", u32::from(letter)))
+            .collect();
+        let networks = self
+            .list_raw("name", &format!("^{escaped}$"))
+            .await?
+            .into_iter();
+        let mut drivers = networks.filter_map(|network| network.driver);
+        Ok(drivers.find(|driver| driver != DRIVER_NAME))
+    }
+
+    /// Whether the engine may be pruning. It refuses a second prune meanwhile, and the filter of this one matches no network.
+    pub(super) async fn is_pruning(&self) -> bool {
+        let filters = HashMap::from([("label", vec!["arpanet.prune-probe=none"])]);
+        let options = PruneNetworksOptionsBuilder::new().filters(&filters).build();
+        let prune = async |docker: Docker| docker.prune_networks(Some(options)).await;
+        self.0.request(PRUNE_PROBE_TIMEOUT, prune).await.is_err()
+    }
+
+    /// Returns all containers, running or not.
+    pub(super) async fn containers(&self) -> Result<Vec<ContainerSummary>> {
+        self.0.list_containers().await
+    }
+
     /// Whether a container is in a network. Unlike the engine, this counts stopped containers, too.
     pub(super) async fn is_in_use(&self, network: &ExistingNetwork) -> Result<bool> {
-        let containers = self.0.list_containers().await?.into_iter();
+        let containers = self.containers().await?.into_iter();
         let mut endpoints = containers
             .filter_map(|container| container.network_settings?.networks)
             .flatten();
-        // Until its first start, a container has only the name or id that its creator has used.
-        Ok(endpoints.any(|(name, _)| {
-            name == network.spec.name
-                || (name.len() >= SHORT_ID_LENGTH && network.id.starts_with(&name))
+        Ok(endpoints.any(|(key, _)| is_in_network(&key, &network.id, &network.spec.name)))
+    }
+
+    /// Returns the settings with which a container was connected to a network, or `None` if it is not in that network.
+    pub(super) async fn requested_endpoint(
+        &self,
+        container: &str,
+        id: &str,
+        name: &str,
+    ) -> Result<Option<EndpointSettings>> {
+        let inspected = if_found(self.0.inspect_container(container).await)?;
+        let endpoints = inspected.and_then(|inspected| inspected.network_settings?.networks);
+        let mut endpoints = endpoints.into_iter().flatten();
+        let endpoint = endpoints.find(|(key, _)| is_in_network(key, id, name));
+        Ok(endpoint.map(|(_, endpoint)| EndpointSettings {
+            ipam_config: endpoint.ipam_config,
+            links: endpoint.links,
+            aliases: endpoint.aliases,
+            driver_opts: endpoint.driver_opts,
+            gw_priority: endpoint.gw_priority,
+            mac_address: endpoint.mac_address.filter(|mac| !mac.is_empty()),
+            ..EndpointSettings::default()
         }))
     }
 
-    pub(super) async fn create(&self, net: AppNet, spec: &NetworkSpec) -> Result<()> {
-        let request = create_request(net, spec);
+    pub(super) async fn create(
+        &self,
+        net: AppNet,
+        name: &str,
+        settings: &NetworkSettings,
+    ) -> Result<()> {
+        let request = create_request(net, name, settings);
         let create = async |docker: Docker| docker.create_network(request).await;
         self.0.request(QUERY_TIMEOUT, create).await.map(drop)
+    }
+
+    pub(super) async fn connect(
+        &self,
+        network: &str,
+        container: &str,
+        endpoint: EndpointSettings,
+    ) -> Result<()> {
+        let request = NetworkConnectRequest {
+            container: container.to_owned(),
+            endpoint_config: Some(endpoint),
+        };
+        let connect = async |docker: Docker| docker.connect_network(network, request).await;
+        self.0.change(connect).await
+    }
+
+    /// Disconnects a container from a network. Succeeds if one of them does not exist.
+    pub(super) async fn disconnect(&self, network: &str, container: &str) -> Result<()> {
+        let request = NetworkDisconnectRequest {
+            container: container.to_owned(),
+            force: Some(true),
+        };
+        let disconnect = async |docker: Docker| docker.disconnect_network(network, request).await;
+        if_found(self.0.request(QUERY_TIMEOUT, disconnect).await).map(drop)
     }
 
     /// Removes a network. Succeeds if it does not exist.
@@ -234,12 +362,7 @@ impl EngineNetworks {
     /// Disconnects all containers from a network.
     async fn disconnect_all(&self, id: &str) -> Result<()> {
         for container in self.inspect(id).await?.into_keys() {
-            let request = NetworkDisconnectRequest {
-                container,
-                force: Some(true),
-            };
-            let disconnect = async |docker: Docker| docker.disconnect_network(id, request).await;
-            self.0.request(QUERY_TIMEOUT, disconnect).await?;
+            self.disconnect(id, &container).await?;
         }
         Ok(())
     }
@@ -310,13 +433,13 @@ mod tests {
     fn recreates_a_network_with_the_same_settings() {
         let inspected: Network = serde_json::from_str(
             r#"{"Name": "shop_default", "Id": "6a9c03", "Driver": "arpanet", "Internal": true,
-                "IPAM": {"Driver": "arpanet", "Options": {}, "Config": [{"Subnet": "10.1.0.0/16", "Gateway": "10.1.0.1"}]},
+                "IPAM": {"Driver": "arpanet", "Options": {}, "Config": [{"Subnet": "10.1.0.0/16", "Gateway": "10.1.0.1", "IPRange": "10.1.8.0/24", "AuxiliaryAddresses": {"a": "10.1.0.9"}}]},
                 "Options": {"a": "b"}, "Labels": {"com.docker.compose.network": "default"}}"#,
         )
         .unwrap();
         let network = parse_network(inspected.clone()).unwrap();
         assert_eq!(network.net, "10.1.0.0/16".parse().unwrap());
-        let recreated = create_request(network.net, &network.spec);
+        let recreated = create_request(network.net, &network.spec.name, &network.spec.settings);
         let created = Network {
             id: Some("other".to_owned()),
             name: Some(recreated.name),

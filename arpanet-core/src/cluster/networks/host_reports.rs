@@ -1,0 +1,136 @@
+//! The records in which each node describes its host: its own uses of 10.0.0.0/8, and the networks in which its engine differs.
+
+use std::collections::BTreeMap;
+
+use ipnet::Ipv4Net;
+use rangemap::RangeInclusiveSet;
+use serde::Serialize;
+
+use crate::cluster::{Cluster, record};
+use crate::network::{EngineDifference, HostPrefix};
+use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
+
+/// The latest reports of all nodes, including unreachable ones.
+#[derive(Debug, Default)]
+pub(crate) struct HostReports {
+    prefixes: BTreeMap<NodeAddr, Vec<HostPrefix>>,
+    pub(super) differences: BTreeMap<NodeAddr, Vec<EngineDifference>>,
+    /// All addresses in the reports.
+    addresses: RangeInclusiveSet<u32>,
+    /// Whether a report has changed since the allocator has last checked.
+    pub(crate) have_changed: bool,
+}
+
+fn bounds(cidr: Ipv4Net) -> std::ops::RangeInclusive<u32> {
+    cidr.network().into()..=cidr.broadcast().into()
+}
+
+impl HostReports {
+    /// Replaces a report. An empty or malformed value removes it. Ignores other keys.
+    pub(crate) fn update(&mut self, node: NodeAddr, key: &str, value: &[u8]) {
+        match key {
+            record::HOST_PREFIXES_KEY => {
+                let prefixes = record::decode(value).unwrap_or_default();
+                self.prefixes.insert(node, prefixes);
+            }
+            record::ENGINE_NETWORKS_KEY => {
+                let differences = record::decode(value).unwrap_or_default();
+                self.differences.insert(node, differences);
+            }
+            _ => return,
+        }
+        let prefixes = self.prefixes.values().flatten().map(|used| used.prefix);
+        let nets = self.differences.values().flatten();
+        let all = prefixes.chain(nets.map(|difference| difference.net.cidr()));
+        self.have_changed = true;
+        self.addresses = all.map(bounds).collect();
+    }
+
+    /// Whether a host or an engine uses addresses of `net`.
+    pub(crate) fn overlaps(&self, net: AppNet) -> bool {
+        self.addresses.overlaps(&bounds(net.cidr()))
+    }
+
+    /// Fails if a host uses addresses of `net` without arpanet2. The error names the widest such use.
+    pub(super) fn check_no_host_overlap(&self, net: AppNet) -> Result<()> {
+        let all = self.prefixes.iter();
+        let all = all.flat_map(|(node, prefixes)| prefixes.iter().map(move |used| (node, used)));
+        let cidr = net.cidr();
+        let widest = all
+            .filter(|(_, used)| used.prefix.contains(&cidr) || cidr.contains(&used.prefix))
+            .min_by_key(|(_, used)| used.prefix.prefix_len());
+        let Some((node, used)) = widest else {
+            return Ok(());
+        };
+        let message = format!("{net} overlaps {} of node {node}", used.description);
+        Err(Error::new(ErrorKind::Conflict, message)
+            .with_hint("choose another subnet, or omit it to get a free one"))
+    }
+}
+
+/// Whether the items fit into a record.
+fn fits(items: &[impl Serialize]) -> bool {
+    record::encode(&items).is_ok_and(|value| value.len() <= record::MAX_VALUE_BYTES)
+}
+
+impl Cluster {
+    /// Tells all nodes which addresses this host uses without arpanet2. New networks avoid them.
+    ///
+    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
+    /// A list of more than about 150 items is published as fewer and wider prefixes.
+    ///
+    /// # Errors
+    /// Those of [`Discovery::publish`](crate::Discovery::publish).
+    pub async fn set_host_prefixes(&self, mut prefixes: Vec<HostPrefix>) -> Result<()> {
+        let mut prefix_len = 32;
+        while !fits(&prefixes) {
+            let widened = prefixes.iter().map(|used| {
+                let prefix_len = used.prefix.prefix_len().min(prefix_len);
+                Ipv4Net::new_assert(used.prefix.network(), prefix_len).trunc()
+            });
+            let merged = Ipv4Net::aggregate(&widened.collect()).into_iter();
+            prefixes = merged
+                .map(|prefix| HostPrefix::new(prefix, format!("routes in {prefix}")))
+                .collect();
+            prefix_len -= 1;
+        }
+        self.publish_report(record::HOST_PREFIXES_KEY, &prefixes)
+            .await
+    }
+
+    /// Tells all nodes in which networks the container engine of this host differs from the cluster. New networks avoid their subnets.
+    ///
+    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
+    /// Items beyond 16 KiB are omitted.
+    ///
+    /// # Errors
+    /// Those of [`Discovery::publish`](crate::Discovery::publish).
+    pub async fn set_engine_differences(&self, differences: &[EngineDifference]) -> Result<()> {
+        let mut count = differences.len();
+        while !fits(&differences[..count]) {
+            count -= count.div_ceil(10);
+        }
+        self.publish_report(record::ENGINE_NETWORKS_KEY, &differences[..count])
+            .await
+    }
+
+    async fn publish_report(&self, key: &str, items: &[impl Serialize + Sync]) -> Result<()> {
+        let node = &self.node;
+        let value = record::encode(&items)?;
+        let is_current = {
+            let mut view = node.view();
+            let previous = view.published_reports.get(key).cloned();
+            view.records.reports.update(node.addr, key, &value);
+            match previous {
+                Some(previous) => previous == value,
+                // Discovery removes a record of the previous process unless it is published again.
+                None => items.is_empty() && view.records.get(node.addr, key).is_none(),
+            }
+        };
+        if !is_current && node.discovery.capabilities().records {
+            node.discovery.publish(key, value.clone()).await?;
+            node.view().published_reports.insert(key.to_owned(), value);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! Describes all networks with their problems.
+
+use std::collections::BTreeMap;
+
+use super::legacy::DockerRecord;
+use super::table::{NetworkEntry, NetworkTable, Origin};
+use crate::AppNet;
+use crate::cluster::{Cluster, record};
+use crate::network::{NetworkProblem, NetworkStatus};
+
+fn overlap_problems(table: &NetworkTable, entry: &NetworkEntry) -> Vec<NetworkProblem> {
+    let is_alias = |other: &NetworkEntry| {
+        other.net == entry.net && [other.origin, entry.origin].contains(&Origin::NameRecord)
+    };
+    let others = table.overlapping(entry.net);
+    let others = others.filter(|other| *other != entry && !is_alias(other));
+    let describe = |other: &NetworkEntry| {
+        let newer = std::cmp::max_by_key(entry, other, |entry| (entry.created, &entry.name));
+        NetworkProblem::new(
+            format!(
+                "its subnet {} overlaps the network {} ({}), so a host can have containers in only one of them",
+                entry.net, other.name, other.net
+            ),
+            format!(
+                "remove the containers of {0}, run arpanet2 networks rm {0}, and create it with another subnet",
+                newer.name
+            ),
+        )
+    };
+    others.map(describe).collect()
+}
+
+impl Cluster {
+    /// Returns all networks, sorted by name. This includes removed ones that an engine retains for its containers.
+    #[must_use]
+    pub fn network_list(&self) -> Vec<NetworkStatus> {
+        let view = self.node.view();
+        let table = &view.records.networks;
+        let mut list: BTreeMap<(String, AppNet), NetworkStatus> = BTreeMap::new();
+        for entry in table.live_nets().flat_map(|net| table.current_at(net)) {
+            let status = NetworkStatus {
+                name: entry.name.clone(),
+                net: entry.net,
+                network: Some(entry.to_network()),
+                is_on_engines: table.for_engines(&entry.name) == Some(entry),
+                problems: overlap_problems(table, entry),
+            };
+            list.insert((entry.name.clone(), entry.net), status);
+        }
+        let reported = view.records.reports.differences.iter();
+        let reported = reported.flat_map(|(node, differences)| {
+            differences.iter().map(|difference| {
+                let problem = difference.problem.as_ref();
+                let problem = problem.map(|problem| problem.on_node(*node));
+                (difference.name.clone(), difference.net, problem)
+            })
+        });
+        let legacy = view
+            .records
+            .shared_with_prefix(record::DOCKER_NETWORK_PREFIX);
+        let legacy = legacy.filter_map(|(net, record)| {
+            let name = record::decode::<DockerRecord>(&record.value)?.retained_as?;
+            Some((name, net.parse().ok()?, None))
+        });
+        for (name, net, problem) in reported.chain(legacy) {
+            let status = list.entry((name.clone(), net)).or_insert(NetworkStatus {
+                name,
+                net,
+                network: None,
+                is_on_engines: true,
+                problems: Vec::new(),
+            });
+            status.problems.extend(problem);
+        }
+        list.into_values().collect()
+    }
+
+    /// Returns the subnets of all networks, and of the removed ones that an engine retains.
+    #[must_use]
+    pub fn network_subnets(&self) -> Vec<AppNet> {
+        let view = self.node.view();
+        let differences = view.records.reports.differences.values().flatten();
+        let retained = differences.map(|difference| difference.net);
+        view.records.networks.live_nets().chain(retained).collect()
+    }
+
+    /// Returns the subnet under which another node's engine retains a removed network, unless a network has taken it since.
+    #[must_use]
+    pub fn retained_subnet(&self, name: &str) -> Option<AppNet> {
+        let view = self.node.view();
+        let differences = view.records.reports.differences.iter();
+        let others = differences.filter(|(node, _)| **node != self.node.addr);
+        others
+            .flat_map(|(_, differences)| differences)
+            .filter(|difference| difference.name == name)
+            .map(|difference| difference.net)
+            .find(|net| !view.records.networks.has_live_overlap(*net))
+    }
+}

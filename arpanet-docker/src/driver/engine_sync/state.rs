@@ -1,0 +1,95 @@
+//! The stored state of the synchronization: the meaning of each network of the engine, and unfinished changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::{fs, io};
+
+use arpanet_core::blocking::PersistedValue;
+use arpanet_core::network::{Network, NetworkId};
+use arpanet_core::{AppNet, Result};
+use arpanet_util::file::replace_file_durably;
+use arpanet_util::state_format;
+use bollard::models::EndpointSettings;
+use serde::{Deserialize, Serialize};
+
+use crate::error::file_error;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SyncState {
+    /// The networks of the driver, by the engine's id.
+    pub(super) copies: BTreeMap<String, NetworkCopy>,
+    /// Networks that a client of the engine has removed, until the cluster has stored that.
+    pub(super) removals: BTreeSet<(String, NetworkId)>,
+    /// Containers that were disconnected to replace a network, by the network's name and the container's id.
+    pub(super) disconnected: BTreeMap<String, BTreeMap<String, EndpointSettings>>,
+}
+
+/// A network of this engine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NetworkCopy {
+    pub(super) net: AppNet,
+    /// Empty until the engine has revealed it. Docker tells its drivers no names.
+    pub(super) name: String,
+    pub(super) is_internal: bool,
+    pub(super) link: Link,
+}
+
+/// The relation of a network of the engine to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Link {
+    /// A client has created it, and the cluster does not have it yet.
+    New { has_automatic_subnet: bool },
+    /// It has the subnet and settings of this network.
+    CopyOf(NetworkId),
+    /// A client has created it, but its name stands for this network with another subnet or other settings.
+    LostTo(NetworkId),
+    /// The synchronization is replacing it, so its removal is not that of a network.
+    Leaving { moves_running_containers: bool },
+}
+
+impl NetworkCopy {
+    pub(super) fn of(network: &Network) -> Self {
+        Self {
+            net: network.net,
+            name: network.name.clone(),
+            is_internal: network.settings.internal,
+            link: Link::CopyOf(network.id),
+        }
+    }
+
+    pub(super) const fn is_new(&self) -> bool {
+        matches!(self.link, Link::New { .. })
+    }
+}
+
+impl SyncState {
+    /// Returns the engine's network with a subnet, and its id.
+    pub(super) fn copy_at(&self, net: AppNet) -> Option<(&String, &NetworkCopy)> {
+        self.copies.iter().find(|(_, copy)| copy.net == net)
+    }
+
+    /// Iterates over the engine's networks with a name. Docker before version 25 can have several.
+    pub(super) fn copies_named(&self, name: &str) -> impl Iterator<Item = (&String, &NetworkCopy)> {
+        self.copies
+            .iter()
+            .filter(move |(_, copy)| copy.name == name)
+    }
+}
+
+/// Opens the state in this file. A damaged file counts as empty: the networks are then matched by name and subnet.
+pub(super) fn open(path: PathBuf) -> Result<PersistedValue<SyncState>> {
+    let (state, unknown_fields) = match fs::read(&path) {
+        Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "the list of the engine's networks is damaged");
+            Default::default()
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+        Err(error) => return Err(file_error(&path, "read", error)),
+    };
+    Ok(PersistedValue::new(state, move |state| {
+        let write = || replace_file_durably(&path, &unknown_fields.encode(state)?, 0o600);
+        write().map_err(|error| file_error(&path, "written", error))
+    }))
+}

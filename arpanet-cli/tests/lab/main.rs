@@ -102,5 +102,6 @@ mod tcp_stream;
 mod test_lab;
 mod thirty_hosts;
 mod upgrade;
+mod upgrade_alone;
 mod weave;
 mod why;

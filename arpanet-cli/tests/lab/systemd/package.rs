@@ -3,6 +3,7 @@
 use super::machine::NetworkStack::{Ifupdown, NetworkManager, Networkd};
 use super::machine::{self, FETCH, Machine, create_cluster};
 use crate::test_lab::{assert_contains, check_error};
+use crate::upgrade_alone::previous_release;
 
 const INSTALL: &str = "sh /release/install.sh /release";
 
@@ -68,6 +69,24 @@ fn containers_stay_connected_from_installation_to_purge() {
     first.wait_until("! arpanet2 nodes | grep node2");
     first.run("dpkg --purge arpanet2");
     assert_eq!(machines.each_ref().map(Machine::footprint), footprints);
+}
+
+#[test]
+fn the_package_keeps_the_networks_and_drains_of_the_previous_release() {
+    let Some(previous) = previous_release() else {
+        return;
+    };
+    let Some([machine]) = machine::start([Ifupdown]) else {
+        return;
+    };
+    machine.build_release();
+    machine.share(previous.as_ref(), "previous");
+    machine.run(
+        "dpkg --install /release/*.deb; install /release/previous /usr/bin/arpanet2; arpanet2 boot 0.1 Apples
+        arpanet2 networks create shop 10.7.0.0/16; arpanet2 drain 0.1; dpkg --install /release/*.deb",
+    );
+    let records = machine.run("arpanet2 networks; arpanet2 nodes");
+    assert_contains(&records, &["10.7.0.0/16", "drained"]);
 }
 
 #[test]

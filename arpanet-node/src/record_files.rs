@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn adopts_the_files_of_the_previous_release_and_stores_removals() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::new(directory.path(), directory.path());
+        let paths = Paths::new(directory.path().into(), directory.path().into());
         let upgrade = paths.records_dir().join("upgrade.json");
         fs::create_dir(paths.records_dir()).unwrap();
         fs::write(&upgrade, r#"{"drain/0.1":{"drained":true}}"#).unwrap();

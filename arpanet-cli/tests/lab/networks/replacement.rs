@@ -91,6 +91,31 @@ fn an_engine_starts_nothing_in_a_network_that_should_be_internal() {
     );
 }
 
+/// Compose does this if the engine gets the network between its check and its request.
+#[test]
+fn a_name_that_the_engine_has_accepted_twice_becomes_unique() {
+    let Some(lab) = TestLab::start_with_installed_docker(1) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.create_docker_network("node1", "shop", "10.1.0.0/24");
+    lab.docker_run_idle("node1", "db", "--network shop");
+    let request = r#"{"Name": "shop", "Driver": "arpanet", "IPAM": {"Driver": "arpanet"}}"#;
+    let script = format!(
+        "import socket; s = socket.socket(socket.AF_UNIX); s.connect('/run/docker.sock'); \
+         s.send(b'POST /networks/create HTTP/1.0\\nContent-Type: application/json\\nContent-Length: {}\\n\\n{request}'); print(s.recv(99))",
+        request.len()
+    );
+    let response = lab.run_args("node1", &["python3", "-c", &script]);
+    // Docker 25 and later refuse it.
+    assert!(
+        response.contains(" 201 ") || response.contains(" 409 "),
+        "{response}"
+    );
+    wait_for_eq("shop", || lab.docker_networks("node1"));
+    lab.docker("node1", "run --rm --network shop arpanet2-lab ping -c1 db");
+}
+
 #[test]
 fn a_local_network_keeps_its_name() {
     let Some(lab) = TestLab::start_with_installed_docker(2) else {

@@ -24,6 +24,10 @@ use crate::driver::engine_networks::ExistingNetwork;
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval for networks that the engine cannot follow, and the longest one after failures.
 const MAX_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a missing network waits for creations by clients.
+const MAX_CLIENT_WAIT: Duration = Duration::from_millis(1500);
+/// How long a network of Compose waits in any case. It is shorter than the start of a project, after which the next host can follow.
+const COMPOSE_DELAY: Duration = Duration::from_millis(300);
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a network can be missing on the engine before it counts as lost. The engine shows a network only after the driver has
 /// accepted it, and hides it before the driver learns of its removal.
@@ -333,11 +337,14 @@ impl Follower {
                 Err(error) if is_general(&error) => return Err(error),
                 Err(error) => differences.push(failure(name, wanted.net, &error)),
             }
-        } else if stored.disconnected.contains_key(name) {
-            shared
-                .stored
-                .change(|state| state.disconnected.remove(name))
-                .await?;
+        } else {
+            self.waiting.remove(name);
+            if stored.disconnected.contains_key(name) {
+                shared
+                    .stored
+                    .change(|state| state.disconnected.remove(name))
+                    .await?;
+            }
         }
         let mut memory = shared.memory.lock();
         if differences.is_empty() {
@@ -372,27 +379,47 @@ impl Follower {
             return Ok(None);
         }
         if stored.copies_named(&wanted.name).next().is_none() {
-            let is_pending = stored.copies.values().any(|copy| copy.name.is_empty())
-                || self
-                    .shared
-                    .memory
-                    .lock()
-                    .offers
-                    .values()
-                    .any(|offer| offer.since.elapsed() < MAX_INTERVAL / 3);
-            // A client may be creating the same name.
-            if is_pending && !self.has_waited(&wanted.name, MAX_INTERVAL / 3) {
-                self.retries
-                    .insert(wanted.name.clone(), Instant::now() + MIN_INTERVAL);
+            if let Some(time) = self.postponed_until(wanted) {
+                self.retries.insert(wanted.name.clone(), time);
                 return Ok(None);
             }
-            self.waiting.remove(&wanted.name);
             if let Some(obstacle) = self.find_obstacle(wanted, "").await? {
                 return Ok(Some(obstacle));
             }
             self.create(wanted).await?;
         }
+        self.waiting.remove(&wanted.name);
         self.reconnect(&wanted.name).await.map(|()| None)
+    }
+
+    /// Returns when to check again, while a client may be about to create the same name. Its request would fail, or give the engine
+    /// the name twice.
+    fn postponed_until(&mut self, wanted: &Network) -> Option<Instant> {
+        let now = Instant::now();
+        let since = *self.waiting.entry(wanted.name.clone()).or_insert(now);
+        let stored = self.shared.stored.get();
+        let memory = self.shared.memory.lock();
+        let is_creating = stored.copies.values().any(|copy| copy.name.is_empty())
+            || memory
+                .offers
+                .values()
+                .any(|offer| offer.since.elapsed() < MAX_CLIENT_WAIT);
+        // Compose runs on several hosts at once, and creates its networks one after the other.
+        let is_of_compose = wanted
+            .settings
+            .labels
+            .contains_key("com.docker.compose.project");
+        let last = memory.last_created.map_or(since, |time| time.max(since));
+        let times = [
+            is_creating.then_some(now + MIN_INTERVAL),
+            is_of_compose.then_some(last + COMPOSE_DELAY),
+        ];
+        let until = times
+            .into_iter()
+            .flatten()
+            .max()?
+            .min(since + MAX_CLIENT_WAIT);
+        (until > now).then_some(until)
     }
 
     /// Whether this time has passed since the first call for `key`.

@@ -70,6 +70,8 @@ struct Memory {
     removing: Option<String>,
     /// When a client has last created a network or started a container in it.
     last_used: BTreeMap<AppNet, Instant>,
+    /// When a client has last created any network.
+    last_created: Option<Instant>,
     /// Names that the task has to check.
     changed: BTreeSet<String>,
     /// The networks in which the engine differs from the cluster, by name.
@@ -286,6 +288,7 @@ impl EngineSync {
                 offer.map_or_else(|| shared.cluster.hold_subnet(net), |offer| offer.subnet);
             memory.holds.insert(network.id.clone(), subnet);
             memory.last_used.insert(net, Instant::now());
+            memory.last_created = Some(Instant::now());
             shared.wake.notify_one();
         }
         Ok(())

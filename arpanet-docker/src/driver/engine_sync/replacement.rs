@@ -31,6 +31,18 @@ fn is_running(container: &ContainerSummary) -> bool {
     matches!(container.state, Some(RUNNING | PAUSED))
 }
 
+/// Whether a container refers to the network with this id. Before its first start, it has only a name.
+fn has_started_in(container: &ContainerSummary, id: &str) -> bool {
+    endpoints(container).any(|(_, endpoint)| endpoint.network_id.as_deref() == Some(id))
+}
+
+fn endpoints(container: &ContainerSummary) -> impl Iterator<Item = (&String, &EndpointSettings)> {
+    let settings = container.network_settings.iter();
+    settings
+        .filter_map(|settings| settings.networks.as_ref())
+        .flatten()
+}
+
 impl Follower {
     /// Removes a network of the engine that is not a copy of `wanted`, or returns why it stays.
     pub(super) async fn replace(
@@ -48,6 +60,24 @@ impl Follower {
             // A client is removing it, or the next listing finds that it is lost.
             return Ok(None);
         };
+        self.containers = None;
+        let containers = self.containers_in(id, name).await?;
+        // Docker before version 25 can have a name twice, and then starts no container by that name.
+        let is_duplicate = shared.stored.get().copies_named(name).nth(1).is_some();
+        if is_duplicate
+            && !containers
+                .iter()
+                .any(|container| has_started_in(container, id))
+        {
+            self.set_link(
+                id,
+                Link::Leaving {
+                    moves_running_containers: false,
+                },
+            )
+            .await?;
+            return self.remove(id).await.map(|()| None);
+        }
         if existing.matches(wanted) {
             self.waiting.remove(id);
             shared.memory.lock().holds.remove(id);
@@ -78,8 +108,6 @@ impl Follower {
             let message = format!("the engine's network {change}, because {reason}");
             Ok(Some(difference(name, net, message, hint)))
         };
-        self.containers = None;
-        let containers = self.containers_in(id, name).await?;
         if let Some(container) = containers.iter().find(|container| is_running(container))
             && !moves_running_containers
         {
@@ -101,7 +129,7 @@ impl Follower {
                 "wait a few seconds".to_owned(),
             );
         }
-        let mut endpoints: BTreeMap<String, EndpointSettings> = BTreeMap::new();
+        let mut requested: BTreeMap<String, EndpointSettings> = BTreeMap::new();
         for container in &containers {
             let container_id = container.id.clone().unwrap_or_default();
             let Some(endpoint) = shared
@@ -121,12 +149,12 @@ impl Follower {
                 );
                 return blocked(format!("{container} has the fixed address {ip}"), hint);
             }
-            endpoints.insert(container_id, endpoint);
+            requested.insert(container_id, endpoint);
         }
         if let Some(obstacle) = self.find_obstacle(wanted, id).await? {
             return Ok(Some(obstacle));
         }
-        tracing::info!(name, %net, containers = endpoints.len(), "replacing the network, which {change}");
+        tracing::info!(name, %net, containers = requested.len(), "replacing the network, which {change}");
         let stored = shared.stored.change(|state| {
             if let Some(copy) = state.copies.get_mut(id) {
                 copy.link = Link::Leaving {
@@ -137,10 +165,10 @@ impl Follower {
                 .disconnected
                 .entry(name.clone())
                 .or_default()
-                .extend(endpoints.clone());
+                .extend(requested.clone());
         });
         stored.await?;
-        for container in endpoints.keys() {
+        for container in requested.keys() {
             shared.engine.disconnect(id, container).await?;
         }
         self.remove(id).await.map(|()| None)
@@ -202,11 +230,8 @@ impl Follower {
             other.is_some_and(|other| other != id && stored.copies.contains_key(other))
         };
         let containers = self.containers.iter().flatten().filter(|container| {
-            let settings = container.network_settings.iter();
-            let mut endpoints = settings
-                .filter_map(|settings| settings.networks.as_ref())
-                .flatten();
-            endpoints.any(|(key, endpoint)| is_in_network(key, id, name) && !is_in_other(endpoint))
+            endpoints(container)
+                .any(|(key, endpoint)| is_in_network(key, id, name) && !is_in_other(endpoint))
         });
         Ok(containers.cloned().collect())
     }

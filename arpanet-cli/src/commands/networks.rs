@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use itertools::Itertools;
 
 use crate::context::CommandContext;
-use crate::output::{or_dash, table};
+use crate::output::{or_dash, print_message, table};
 
 #[derive(Debug, Args)]
 pub(crate) struct NetworksArgs {
@@ -26,10 +26,23 @@ enum NetworksCommand {
     },
     /// Remove a network from all nodes
     Rm {
-        /// Its name
+        /// Its name or id
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         name: String,
     },
+}
+
+/// Returns the name of the network with this name, this name in lower case, or this id.
+fn find<'a>(networks: &'a [NetworkDetails], text: &str) -> Option<&'a String> {
+    let named = |name: &str| networks.iter().find(|network| network.listed.name == name);
+    let has_id = |network: &&NetworkDetails| network.id.is_some_and(|id| id.to_string() == text);
+    let network = named(text).or_else(|| named(&text.to_ascii_lowercase()));
+    Some(
+        &network
+            .or_else(|| networks.iter().find(has_id))?
+            .listed
+            .name,
+    )
 }
 
 /// Returns the table of the networks, followed by their problems.
@@ -39,6 +52,10 @@ fn describe(networks: &[NetworkDetails]) -> String {
             listed, settings, ..
         } = network;
         let notes = [
+            listed
+                .driver
+                .is_none()
+                .then(|| "only for labels and commands".to_owned()),
             settings.internal.then(|| "internal".to_owned()),
             settings.ip_range.map(|range| format!("range {range}")),
             listed
@@ -83,6 +100,14 @@ pub(crate) async fn run(context: &CommandContext, args: NetworksArgs) -> Result<
             let network = client.create_network(&request).await?;
             context.print(&network, |network| network.net.to_string())
         }
-        Some(NetworksCommand::Rm { name }) => client.remove_network_named(&name).await,
+        Some(NetworksCommand::Rm { name }) => {
+            let mut networks = client.network_details().await?;
+            networks.retain(|network| !network.listed.removed);
+            let found = find(&networks, &name);
+            if found.is_none() {
+                print_message(format!("there is no network {name:?}; nothing was removed"));
+            }
+            client.remove_network_named(found.unwrap_or(&name)).await
+        }
     }
 }

@@ -286,6 +286,6 @@ fn containers_resolve_names_of_their_docker_networks() {
     for (name, subnet) in [("shop", "10.1.0.0/16"), ("other", "10.2.0.0/16")] {
         let row = networks.lines().find(|line| line.starts_with(name));
         let row = row.unwrap_or_else(|| panic!("{networks}"));
-        assert!(row.contains(subnet) && row.contains("docker"), "{row}");
+        assert!(row.contains(subnet) && row.contains("arpanet"), "{row}");
     }
 }

@@ -18,6 +18,11 @@ impl SharedRecords {
         self.0.is_empty()
     }
 
+    /// Whether both are empty, or clones of each other. Takes constant time.
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || (self.is_empty() && other.is_empty())
+    }
+
     /// Returns the value of a record.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {

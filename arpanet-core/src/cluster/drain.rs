@@ -32,7 +32,7 @@ impl NodeView {
     }
 
     fn set_drain_record(&mut self, key: &str, version: Option<DrainVersion>) {
-        let value = version.and_then(|version| serde_json::to_string(&version).ok());
+        let value = version.as_ref().map(record::to_canonical_json);
         self.shared.records.set(key, value.as_deref());
     }
 

@@ -97,6 +97,12 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes> {
         })
 }
 
+/// Returns a JSON text that stays the same if a store parses it and writes it again.
+pub(super) fn to_canonical_json<T: Serialize>(value: &T) -> String {
+    // Serialization fails only for maps whose keys are no strings.
+    serde_json::to_value(value).unwrap_or_default().to_string()
+}
+
 /// Returns the logical time after `last`. It saturates: an overflow would give new records a lower precedence than all
 /// others.
 pub(super) fn next_logical_time(last: Option<u64>) -> u64 {

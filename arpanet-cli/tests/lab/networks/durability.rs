@@ -24,7 +24,18 @@ fn docker_and_arpanet2_manage_the_same_networks() {
         rows.lines().skip(1).all(|row| row.contains(" arpanet ")),
         "{rows}"
     );
-    lab.arpanet2("node2", "networks rm My_App");
+    let id = rows
+        .lines()
+        .nth(1)
+        .unwrap()
+        .split_whitespace()
+        .nth(3)
+        .unwrap();
+    lab.arpanet2("node2", &format!("networks rm {id}"));
+    assert_contains(
+        &lab.try_arpanet2("node2", "networks rm My_App").err,
+        &["nothing was removed"],
+    );
     assert_eq!(lab.docker_networks("node2"), "shop");
 
     // Docker removes a network of `networks create` only if no container uses it, and never prunes it.
@@ -42,6 +53,25 @@ fn docker_and_arpanet2_manage_the_same_networks() {
     lab.docker("node2", "network rm shop");
     wait_for_eq("", || lab.docker_networks("node1"));
     assert!(!listing(&lab, "node1").contains("shop"));
+}
+
+#[test]
+fn a_pruned_network_gets_its_subnet_again() {
+    let Some(lab) = TestLab::start_with_docker(2) else {
+        return;
+    };
+    lab.create_cluster();
+    lab.create_docker_network("node1", "shop", "10.1.0.0/24");
+    lab.docker_run_idle("node1", "db", "--network shop");
+    lab.docker("node2", "network prune -f");
+    wait_for_text("(removed;", || listing(&lab, "node2"));
+    assert_eq!(lab.arpanet2("node2", "networks create shop"), "10.1.0.0/24");
+    lab.docker_run_idle("node2", "web", "--network shop");
+    wait_for_ping(&lab, "node2", "web", "db");
+    lab.docker("node2", "rm -f web");
+    wait_for_text("is used by db on node 0.1", || {
+        lab.try_arpanet2("node2", "networks rm shop").err
+    });
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl MembershipWriter {
     /// Stores the shared records with the membership, in the background.
     pub(crate) fn save_shared_records(&self, records: &SharedRecords) -> Result<()> {
         let saved = self.update(
-            |membership| membership.shared_records == *records,
+            |membership| membership.shared_records.is_clone_of(records),
             |membership| membership.shared_records = records.clone(),
         );
         saved.map(drop)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::Ipv4Net;
 use rangemap::RangeInclusiveSet;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::cluster::{Cluster, record};
 use crate::network::{EngineDifference, HostPrefix};
@@ -25,19 +26,28 @@ fn bounds(cidr: Ipv4Net) -> std::ops::RangeInclusive<u32> {
     cidr.network().into()..=cidr.broadcast().into()
 }
 
+/// Returns whether the report has changed.
+fn replace_report<T: DeserializeOwned + PartialEq>(
+    reports: &mut BTreeMap<NodeAddr, Vec<T>>,
+    node: NodeAddr,
+    value: &[u8],
+) -> bool {
+    let items: Vec<T> = record::decode(value).unwrap_or_default();
+    let has_changed = reports.remove(&node).unwrap_or_default() != items;
+    reports.extend((!items.is_empty()).then_some((node, items)));
+    has_changed
+}
+
 impl HostReports {
     /// Replaces a report. An empty or malformed value removes it. Ignores other keys.
     pub(crate) fn update(&mut self, node: NodeAddr, key: &str, value: &[u8]) {
-        match key {
-            record::HOST_PREFIXES_KEY => {
-                let prefixes = record::decode(value).unwrap_or_default();
-                self.prefixes.insert(node, prefixes);
-            }
-            record::ENGINE_NETWORKS_KEY => {
-                let differences = record::decode(value).unwrap_or_default();
-                self.differences.insert(node, differences);
-            }
-            _ => return,
+        let has_changed = match key {
+            record::HOST_PREFIXES_KEY => replace_report(&mut self.prefixes, node, value),
+            record::ENGINE_NETWORKS_KEY => replace_report(&mut self.differences, node, value),
+            _ => false,
+        };
+        if !has_changed {
+            return;
         }
         let prefixes = self.prefixes.values().flatten().map(|used| used.prefix);
         let nets = self.differences.values().flatten();

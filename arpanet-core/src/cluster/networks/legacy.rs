@@ -98,14 +98,11 @@ impl NetworkTable {
     fn sharing_record(&self, kind: Origin, entry: &NetworkEntry) -> Vec<&NetworkEntry> {
         let mut entries: Vec<&NetworkEntry> = match kind {
             Origin::Table => Vec::new(),
-            // An engine of the previous release could prune a permanent network.
-            Origin::DockerRecord => self
-                .at(entry.net)
-                .filter(|other| !other.settings.permanent)
-                .collect(),
+            Origin::DockerRecord => self.at(entry.net).collect(),
             Origin::NameRecord => self.named(&entry.name).collect(),
         };
-        entries.retain(|other| [kind, Origin::Table].contains(&other.origin));
+        // As in the previous release, the command that has created a network determines the kind of its record.
+        entries.retain(|other| other.settings.permanent == (kind == Origin::NameRecord));
         entries
     }
 
@@ -176,7 +173,7 @@ impl NetworkTable {
 
 #[cfg(test)]
 mod tests {
-    use itertools::Itertools;
+    use itertools::{Itertools, izip};
 
     use super::*;
 
@@ -243,27 +240,32 @@ mod tests {
 
     #[test]
     fn a_repeated_translation_changes_nothing_and_the_next_number_removes() {
-        let mut table = NetworkTable::default();
-        let created = table.next_time("0.2".parse().unwrap());
-        table.merge(NetworkEntry {
-            name: "shop".to_owned(),
-            net: "10.1.0.0/16".parse().unwrap(),
-            created,
-            removed: None,
-            origin: Origin::Table,
-            settings: NetworkSettings::default(),
-        });
-        table.take_changes();
-        for key in [SHOP, "network/shop"] {
+        let created = NetworkTable::default().next_time("0.2".parse().unwrap());
+        let removals = [
+            json!({"number": created + 1, "spec": null}),
+            json!({"logical_time": created + 1, "removed": true, "net": "10.1.0.0/16"}),
+        ];
+        let settings = [NetworkSettings::default(), NetworkSettings::permanent()];
+        let keys = [(SHOP, "network/shop"), ("network/shop", SHOP)];
+        for ((key, other_key), settings, removal) in izip!(keys, settings, removals) {
+            let mut table = NetworkTable::default();
+            table.merge(NetworkEntry {
+                name: "shop".to_owned(),
+                net: "10.1.0.0/16".parse().unwrap(),
+                created,
+                removed: None,
+                origin: Origin::Table,
+                settings,
+            });
+            table.take_changes();
+            assert_eq!(table.legacy_record(other_key), None);
             let (value, is_removal) = table.legacy_record(key).unwrap();
             assert!(!is_removal);
-            let repeated = value.replace(TRANSLATED_FIELD, "other");
-            table.merge_legacy_record(key, repeated.as_bytes());
+            table.merge_legacy_record(key, value.replace(TRANSLATED_FIELD, "other").as_bytes());
+            assert!(table.take_changes().records.is_empty());
+            table.merge_legacy_record(key, removal.to_string().as_bytes());
+            assert_eq!(table.winner("shop"), None);
+            assert!(table.legacy_record(key).unwrap().1);
         }
-        assert!(table.take_changes().records.is_empty());
-        let removal = json!({"number": created + 1, "spec": null}).to_string();
-        table.merge_legacy_record(SHOP, removal.as_bytes());
-        assert_eq!(table.winner("shop"), None);
-        assert!(table.legacy_record("network/shop").unwrap().1);
     }
 }

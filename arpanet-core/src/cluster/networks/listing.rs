@@ -84,14 +84,12 @@ impl Cluster {
         view.records.networks.live_nets().chain(retained).collect()
     }
 
-    /// Returns the subnet under which another node's engine retains a removed network, unless a network has taken it since.
+    /// Returns the subnet under which an engine retains a removed network, unless a network has taken it since.
     #[must_use]
     pub fn retained_subnet(&self, name: &str) -> Option<AppNet> {
         let view = self.node.view();
-        let differences = view.records.reports.differences.iter();
-        let others = differences.filter(|(node, _)| **node != self.node.addr);
-        others
-            .flat_map(|(_, differences)| differences)
+        let differences = view.records.reports.differences.values().flatten();
+        differences
             .filter(|difference| difference.name == name)
             .map(|difference| difference.net)
             .find(|net| !view.records.networks.has_live_overlap(*net))

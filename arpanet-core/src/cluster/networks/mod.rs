@@ -20,6 +20,7 @@ use self::table::{NetworkEntry, Origin};
 pub(super) use self::table::{NetworkTable, find_overlapping};
 use crate::addr::OVERLAY;
 use crate::cluster::Cluster;
+use crate::cluster::ipam::is_reservation;
 use crate::cluster::node_view::NodeView;
 use crate::network::{Network, NetworkId, NetworkSettings};
 use crate::runtime::NetRequest;
@@ -113,9 +114,11 @@ impl NodeView {
     /// Fails if a container uses the network. The error names the container.
     fn check_unused(&self, entry: &NetworkEntry) -> Result<()> {
         let (name, net) = (&entry.name, entry.net);
-        let Some(claim) = self.records.claims_in(net.cidr()).find(|claim| {
+        let claims = self.records.claims_in(net.cidr()).filter(|claim| {
             claim.net() == Some(net) && claim.network.as_ref().is_none_or(|other| other == name)
-        }) else {
+        });
+        // Docker's containers also have a reservation, which lacks their name.
+        let Some(claim) = claims.min_by_key(|claim| is_reservation(claim.node, claim)) else {
             return Ok(());
         };
         let (container, node) = (&claim.container, claim.node);
@@ -176,6 +179,7 @@ impl Cluster {
     /// Creates a named network with this subnet, or with a [free one](Self::choose_subnet). If it exists with the same subnet, nothing
     /// changes.
     ///
+    /// A removed network that an engine [retains](Self::retained_subnet) gets its subnet again, unless another one is given.
     /// The network is stored when this returns. If the call is cancelled, the network may exist. If two nodes create the same name at
     /// the same time, it ends as one network, with the subnet of one of them.
     ///
@@ -189,7 +193,10 @@ impl Cluster {
         net: Option<AppNet>,
     ) -> Result<NamedNetwork> {
         let existing = self.node.view().find_network(&name);
-        let subnet = match existing.or(net) {
+        let subnet = match existing
+            .or(net)
+            .or_else(|| self.retained_subnet(name.as_str()))
+        {
             Some(net) => self.hold_subnet(net),
             None => self.choose_subnet().await?,
         };

@@ -280,7 +280,8 @@ impl NetworkTable {
     pub(crate) fn find(&self, name: &str) -> Option<&NetworkEntry> {
         let winner = self.winner(name)?;
         let is_separate = |entry: &&NetworkEntry| {
-            (winner.origin, entry.origin) == (Origin::DockerRecord, Origin::NameRecord)
+            !winner.settings.permanent
+                && entry.origin == Origin::NameRecord
                 && entry.is_live()
                 && entry.net != winner.net
         };
@@ -336,8 +337,7 @@ impl NetworkTable {
 }
 
 pub(super) fn encode(entry: &NetworkEntry) -> String {
-    // Serialization fails only for maps whose keys are no strings.
-    serde_json::to_string(entry).unwrap_or_default()
+    record::to_canonical_json(entry)
 }
 
 fn supernets(net: AppNet) -> impl Iterator<Item = AppNet> {

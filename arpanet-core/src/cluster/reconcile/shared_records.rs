@@ -222,9 +222,13 @@ impl NodeInner {
                 true if translates
                     && (is_published || published.values.len() < MAX_RECORDS_WITH_LEGACY) =>
                 {
-                    let is_known = || view.records.publishers_of(key).next().is_some();
+                    // The previous release needs the number of a removal to create the network again.
+                    let is_needed = || {
+                        published.values.len() < MAX_RECORDS_WITH_LEGACY / 2
+                            || view.records.publishers_of(key).next().is_some()
+                    };
                     let record = view.records.networks.legacy_record(key);
-                    let record = record.filter(|(_, is_removal)| !is_removal || is_known());
+                    let record = record.filter(|(_, is_removal)| !is_removal || is_needed());
                     record.map(|(value, _)| Bytes::from(value))
                 }
                 true => None,

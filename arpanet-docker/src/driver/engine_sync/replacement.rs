@@ -144,7 +144,7 @@ impl Follower {
             if let Some(ip) = fixed.filter(|ip| !wanted.net.contains(*ip)) {
                 let container = name_of(container);
                 let hint = format!(
-                    "on that node, remove {container}, and create it with an address of {}",
+                    "on that node, remove {container}, and after 10 seconds create it with an address of {}",
                     wanted.net
                 );
                 return blocked(format!("{container} has the fixed address {ip}"), hint);

@@ -251,7 +251,7 @@ impl DnsServer {
 
     /// Hides the instances that these nodes have in these subnets. Replaces the previous set.
     ///
-    /// The server takes a subnet for a network, so it must be told where the subnet belongs to another network than on this host.
+    /// The server identifies networks by their subnet. On these nodes, the subnet belongs to another network than on this host.
     pub fn set_hidden_subnets(&self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
         let index = self.handler.index().write();
         index

@@ -64,7 +64,7 @@ impl HostNetworkSubsystem {
         }
     }
 
-    /// Tells the cluster the current addresses of the host, before it chooses a subnet.
+    /// Publishes the current addresses of the host. Called before the cluster chooses a subnet.
     pub(crate) async fn refresh(&self) -> Result<()> {
         self.sources.refresh().await
     }

@@ -84,7 +84,7 @@ fn fits(items: &[impl Serialize]) -> bool {
 }
 
 impl Cluster {
-    /// Tells all nodes which addresses this host uses without arpanet2. New networks avoid them.
+    /// Publishes the addresses that this host uses without arpanet2. New networks avoid them.
     ///
     /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
     /// A list of more than about 150 items is published as fewer and wider prefixes.
@@ -108,7 +108,7 @@ impl Cluster {
             .await
     }
 
-    /// Tells all nodes in which networks the container engine of this host differs from the cluster. New networks avoid their subnets.
+    /// Publishes the networks in which the container engine of this host differs from the cluster. New networks avoid their subnets.
     ///
     /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
     /// Items beyond 16 KiB are omitted.

@@ -29,7 +29,7 @@ pub(super) struct SyncState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NetworkCopy {
     pub(super) net: AppNet,
-    /// Empty until the engine has revealed it. Docker tells its drivers no names.
+    /// Empty until the agent has inspected the network. Docker sends no names to its drivers.
     pub(super) name: String,
     pub(super) is_internal: bool,
     pub(super) link: Link,

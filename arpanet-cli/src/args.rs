@@ -40,7 +40,7 @@ pub(crate) enum Command {
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
     /// Resume the node of this host, for example after a reboot
-    Start(commands::start::ResumeArgs),
+    Start(commands::resume::ResumeArgs),
     /// Disconnect the node until its next start; it keeps its address
     Stop,
     /// Leave the cluster and undo all changes to this host
@@ -56,14 +56,18 @@ pub(crate) enum Command {
         /// The new program
         file: PathBuf,
     },
+    /// Save the state and the configuration of this node in a file
+    Backup(commands::backup::BackupArgs),
+    /// Make this host the node that a backup contains, and start it
+    Restore(commands::restore::RestoreArgs),
     /// Show this node and its cluster
-    Status,
+    Status(commands::status::StatusArgs),
     /// Find problems of this host that affect a node
     Doctor,
     /// List the nodes
     Nodes,
     /// List the services
-    Services,
+    Services(commands::services::ListArgs),
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
     /// Print the addresses of a name, one per line

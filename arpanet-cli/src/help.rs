@@ -70,6 +70,8 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Maintenance",
         &[
             "upgrade ./arpanet2",
+            "backup node1.tar",
+            "restore node1.tar",
             "drain 0.2",
             "undrain 0.2",
             "forget 0.3",

@@ -1,9 +1,11 @@
 //! `arpanet2 doctor`: checks whether this host can run a node, or whether its node has problems.
 
+mod config;
 mod docker;
 mod firewall;
 mod host_dns;
 mod host_network;
+mod membership;
 mod underlay;
 mod weave;
 
@@ -73,6 +75,8 @@ impl Finding {
 pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     let is_running = context.client()?.is_running().await;
     let mut findings = vec![check_root()];
+    findings.extend(config::findings(context).await);
+    findings.extend(membership::findings(context).await);
     findings.extend(check_tunnel(context, is_running).await?);
     findings.extend(host_network::findings(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);

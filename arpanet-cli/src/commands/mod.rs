@@ -1,6 +1,7 @@
 //! The commands, one module per command or subject.
 
 pub(crate) mod agent;
+pub(crate) mod backup;
 pub(crate) mod consul;
 pub(crate) mod containers;
 pub(crate) mod demo;
@@ -15,6 +16,8 @@ pub(crate) mod logs;
 pub(crate) mod networks;
 pub(crate) mod nodes;
 pub(crate) mod pull;
+pub(crate) mod restore;
+pub(crate) mod resume;
 pub(crate) mod run;
 pub(crate) mod services;
 pub(crate) mod setup;

@@ -10,7 +10,10 @@ use itertools::Itertools;
 use crate::context::CommandContext;
 use crate::output::table;
 
-pub(crate) async fn list(context: &CommandContext) -> Result<()> {
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {}
+
+pub(crate) async fn list(context: &CommandContext, _args: &ListArgs) -> Result<()> {
     let services = context.client()?.services().await?;
     context.print(&services, |services| render(services))
 }

@@ -1,4 +1,4 @@
-//! `arpanet2 boot`, `server`, `client` and `start`: the commands that start a node.
+//! `arpanet2 boot`, `server` and `client`: the commands that start a new node.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,6 @@ use arpanet_node::settings::{
     DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind, StackKind, TunnelMode,
 };
 use arpanet_node::start_protocol::{NodeSpec, StartRequest, StartTask};
-use arpanet_node::state_files::NodeState;
 use arpanet_weave::RouterPassword;
 use clap::Args;
 
@@ -97,16 +96,6 @@ struct NodeOptions {
     no_service: bool,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct ResumeArgs {
-    /// The new address of any other node, if all hosts have moved; also works while this node is running
-    #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "foreground")]
-    peer: Option<String>,
-    /// Stay in the foreground
-    #[arg(long)]
-    foreground: bool,
-}
-
 pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
     let node = node_spec(context, args.address, &args.node)?;
     let password = read_new_password(args.password.as_deref(), &args.password_options)?;
@@ -185,36 +174,6 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
 fn is_name_conflict(error: &Error) -> bool {
     error.kind() == ErrorKind::AlreadyExists
         && error.hint().is_some_and(|hint| hint.contains("--name"))
-}
-
-pub(crate) fn resume(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
-    require_root("start a node")?;
-    let (request, operation) = (StartRequest::RESUME, "resuming the node");
-    if args.foreground {
-        return Err(launch::exec_agent(context, &request));
-    }
-    let (port, overlay) = match NodeState::read(&context.paths())? {
-        Some(state) => (state.settings.port, state.settings.overlay),
-        None => (UNDERLAY_PORT, OverlayKind::default()),
-    };
-    let peer = args
-        .peer
-        .as_deref()
-        .map(|text| endpoint::resolve_peer(text, port, overlay))
-        .transpose()?;
-    if peer.is_none() || !block_on(async { Ok(context.client()?.is_running().await) })? {
-        match AgentService::find(context) {
-            Ok(service) if service.is_enabled() => {
-                launch::start_as_service(context, service, &request, operation)?
-            }
-            _ => launch::start_in_background(context, &request, operation)?,
-        }
-    }
-    if let Some(peer) = peer {
-        block_on(async { context.client()?.find_peer(peer).await })?;
-    }
-    print_message("the node is up");
-    Ok(())
 }
 
 /// Starts the agent and waits until its node can be used. In the foreground, returns only after an error.

@@ -1,13 +1,18 @@
 //! `arpanet2 status`
 
 use std::fmt::Write;
+use std::process::ExitCode;
 
 use arpanet_core::Result;
+use clap::Args;
 
 use super::{nodes, services};
 use crate::context::CommandContext;
 
-pub(crate) async fn run(context: &CommandContext) -> Result<()> {
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {}
+
+pub(crate) async fn run(context: &CommandContext, _args: &StatusArgs) -> Result<ExitCode> {
     let status = context.client()?.status().await?;
     context.print(&status, |status| {
         let tunnel = status.stack.tunnel.as_ref();
@@ -55,5 +60,6 @@ stack {}{tunnel} + {} + {}, DNS by {}, version {}
             text.push_str(advice);
         }
         text
-    })
+    })?;
+    Ok(ExitCode::SUCCESS)
 }

@@ -1,0 +1,1 @@
+//! Edits of the configuration, and input as people save it.

@@ -1,0 +1,1 @@
+//! `status`, `doctor` and the metrics report what is true.

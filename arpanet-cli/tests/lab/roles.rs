@@ -1,0 +1,1 @@
+//! Changes of roles, lost servers, and removed nodes that return.

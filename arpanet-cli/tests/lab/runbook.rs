@@ -1,0 +1,1 @@
+//! The procedures of docs/recovery.md, with the commands on that page.

@@ -1,0 +1,1 @@
+//! Containers do not notice a restart of the agent.

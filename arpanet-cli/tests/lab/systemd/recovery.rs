@@ -1,0 +1,1 @@
+//! A restored or manually started node ends up in the service.

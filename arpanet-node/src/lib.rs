@@ -5,6 +5,7 @@ mod address_families;
 pub mod agent_lock;
 mod api;
 mod api_error;
+pub mod backup;
 mod bridge_dns;
 mod bridge_filter;
 mod cleanup;

@@ -136,7 +136,8 @@ async fn calls_return_while_the_router_fails() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[tokio::test]
 async fn reset_undoes_a_launch_that_was_cancelled_anywhere() {
     let Some([one]) = WeaveHost::on_switch().await else {
         return;

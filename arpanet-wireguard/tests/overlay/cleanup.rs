@@ -170,7 +170,8 @@ async fn failed_relaunch_keeps_the_previous_state() {
     host.reset_and_verify().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[tokio::test]
 async fn reset_removes_all_changes_of_an_interrupted_launch() {
     let Some([mut host]) = OverlayHost::on_switch().await else {
         return;
@@ -203,7 +204,8 @@ async fn reset_removes_all_changes_of_an_interrupted_launch() {
     assert!(polls > 20, "{polls}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[tokio::test]
 async fn cancelled_attach_can_be_completed_or_undone() {
     let Some([mut host]) = OverlayHost::on_switch().await else {
         return;

@@ -35,7 +35,8 @@ impl Cluster {
     pub async fn attach(&self, name: &ContainerName, request: NetRequest) -> Result<AppAddr> {
         let node = &self.node;
         let container = node.inspect_attachable(name).await?;
-        let _bindings = node.bind_requested([&request])?;
+        let bindings = node.bind_requested([&request])?;
+        node.flush_bindings(&bindings).await;
         let request = node.view().resolve_net(&request)?;
         let _guard = match (&request, matching_address(&container, &request)) {
             (NetRequest::Net(net), None) => node.lock_with_free_address(*net).await?,

@@ -30,7 +30,8 @@ impl Cluster {
         let runtime = node.runtime()?;
         let mut pending = PendingContainer::begin(node, spec.name.as_ref())?;
         let name = pending.name.clone();
-        let _bindings = node.bind_requested(&spec.nets)?;
+        let bindings = node.bind_requested(&spec.nets)?;
+        node.flush_bindings(&bindings).await;
         let mut spec = spec.clone();
         spec.name = Some(name.clone());
         for request in &mut spec.nets {

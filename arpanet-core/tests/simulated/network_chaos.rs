@@ -42,10 +42,11 @@ fn networks_stay_unique_isolated_and_durable() {
     let is_replay = std::env::var_os("ARPANET_CHAOS").is_some();
     assert!(
         is_replay || (overlaps > 0 && rival_pings > 0),
-        "no subnets have collided"
+        "{overlaps} overlaps and {rival_pings} pings between them are too few"
     );
 }
 
+#[derive(Debug)]
 struct TestContainer {
     node: &'static str,
     name: ContainerName,
@@ -106,7 +107,7 @@ impl Case {
         let Some(node) = self.nodes.get(at).cloned() else {
             return self.power_on(at).await;
         };
-        match self.rng.below(20) {
+        match self.rng.below(21) {
             0..=2 => self.create(&node, name, None).await,
             3..=5 => {
                 let net = self.rng.choose(&EXPLICIT_SUBNETS).unwrap();
@@ -135,6 +136,7 @@ impl Case {
             15 | 16 => self.world.partition([at, self.rng.choose(&NODES).unwrap()]),
             17 => self.world.heal_all(),
             18 => self.power_off(at),
+            19 => self.collide(at, &node).await,
             _ => NODES.into_iter().for_each(|at| self.power_off(at)),
         }
         // Most events follow at once, so that a power cut finds changes that are not stored yet.
@@ -164,6 +166,28 @@ impl Case {
             self.created
                 .extend(node.engine_network(name).map(|network| network.id));
         }
+    }
+
+    /// Uses one subnet for two networks with containers, on both sides of a partition that then ends.
+    async fn collide(&mut self, at: &'static str, node: &Cluster) {
+        let others = self.nodes.keys().copied().filter(|other| *other != at);
+        let Some(other) = self.rng.choose(&others.collect_vec()) else {
+            return;
+        };
+        self.world.partition([at]);
+        let subnet = format!("10.2.{}.0/24", self.started);
+        for (at, node) in [(at, node), (other, &self.nodes[other].clone())] {
+            let mut names = NAMES.into_iter().filter(|name| self.is_unused(name));
+            let Some(name) = names.next() else { break };
+            self.create(node, name, Some(subnet.parse().unwrap())).await;
+            self.run_in(at, node, name).await;
+        }
+        self.world.heal_all();
+    }
+
+    fn is_unused(&self, name: &str) -> bool {
+        let mut nodes = self.nodes.values();
+        nodes.all(|node| node.engine_network(name).is_none())
     }
 
     /// Creates networks on all nodes at once: all with this name, or each with its own.
@@ -217,9 +241,12 @@ impl Case {
         let names = NAMES
             .into_iter()
             .filter(|name| node.engine_network(name).is_some());
-        let Some(network) = self.rng.choose(&names.collect_vec()) else {
-            return;
-        };
+        if let Some(network) = self.rng.choose(&names.collect_vec()) {
+            self.run_in(at, node, network).await;
+        }
+    }
+
+    async fn run_in(&mut self, at: &'static str, node: &Cluster, network: &'static str) {
         self.started += 1;
         let mut spec = restarting(web_in(&format!("w{}", self.started), network));
         spec.service = None;
@@ -306,7 +333,11 @@ impl Case {
         for (from, to) in self.containers.iter().tuple_combinations() {
             if (from.network, from.addr.net()) == (to.network, to.addr.net()) {
                 let ping = self.world.ping((from.node, &from.name), to.addr.ip()).await;
-                assert!(ping.is_ok(), "{} to {}: {ping:?}", from.name, to.name);
+                let containers = &self.containers;
+                assert!(
+                    ping.is_ok(),
+                    "{from:?} to {to:?}: {ping:?}\n{containers:?}\n{list:?}"
+                );
             }
         }
     }

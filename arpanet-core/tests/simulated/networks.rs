@@ -21,7 +21,6 @@ async fn create(node: &Cluster, name: impl ToString) -> Result<AppNet> {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes minutes in a debug build: run it with --release"]
 async fn has_room_for_4000_networks_outside_of_the_ranges_of_clouds() {
     let (world, first) = one_node().await;
     let mut subnets = BTreeSet::new();

@@ -124,7 +124,8 @@ impl NodeView {
         owner: RangeOwner,
     ) -> impl Iterator<Item = AppNet> {
         let pool = &self.subnets.pool;
-        let parts = pool.parts();
+        let is_full = |part: &AppNet| self.records.networks.is_full(*part, pool.prefix_len());
+        let parts = pool.parts().filter(move |part| !is_full(part));
         parts.flat_map(move |part| self.free_subnets_in(local_node, owner, part, pool.prefix_len()))
     }
 

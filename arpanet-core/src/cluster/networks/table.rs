@@ -11,6 +11,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::admission::address_set::block_of;
 use crate::cluster::multimap::remove_from;
 use crate::cluster::record;
 use crate::network::{Network, NetworkId, NetworkSettings, is_default};
@@ -124,6 +125,8 @@ pub(crate) struct NetworkTable {
     by_name: BTreeMap<String, BTreeSet<NetworkId>>,
     by_net: BTreeMap<AppNet, BTreeSet<NetworkId>>,
     live_by_net: BTreeMap<AppNet, BTreeSet<NetworkId>>,
+    /// The number of keys of `live_by_net`, by /16 and prefix length.
+    live_counts: BTreeMap<(AppNet, u8), usize>,
     last_time: u64,
     changes: TableChanges,
     changed_buckets: BTreeSet<u8>,
@@ -159,10 +162,15 @@ impl NetworkTable {
             .or_default()
             .insert(id);
         self.by_net.entry(entry.net).or_default().insert(id);
+        let was_live = self.live_by_net.contains_key(&entry.net);
         match entry.is_live() {
             true => drop(self.live_by_net.entry(entry.net).or_default().insert(id)),
             false => remove_from(&mut self.live_by_net, &entry.net, &id),
         }
+        let is_live = self.live_by_net.contains_key(&entry.net);
+        let key = (block_of(entry.net), entry.net.cidr().prefix_len());
+        let count = self.live_counts.entry(key).or_default();
+        *count = *count + usize::from(is_live) - usize::from(was_live);
         self.changes.names.insert(entry.name.clone());
         self.changes.nets.insert(entry.net);
         self.changed_buckets.insert(bucket_of(id));
@@ -324,6 +332,12 @@ impl NetworkTable {
     /// Whether an entry that is not removed overlaps `net`.
     pub(crate) fn has_live_overlap(&self, net: AppNet) -> bool {
         self.live_by_net.contains_key(&net) || find_overlapping(&self.live_by_net, net).is_some()
+    }
+
+    /// Whether each subnet of a /16 with this prefix length has an entry that is not removed.
+    pub(crate) fn is_full(&self, block: AppNet, prefix_len: u8) -> bool {
+        let count = self.live_counts.get(&(block, prefix_len));
+        count.is_some_and(|count| count << (32 - prefix_len) == 1 << 16)
     }
 
     /// Iterates over the networks that overlap `net`, or have it as their subnet.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
-use arpanet_node::host;
 use arpanet_node::systemd::{self, run_program, systemctl};
+use arpanet_node::{Paths, host};
 use arpanet_util::file::sync_parent;
 
 use crate::context::CommandContext;
@@ -72,6 +72,19 @@ impl AgentService {
     /// Whether the service starts at boot.
     pub(crate) fn is_enabled(self) -> bool {
         systemctl(&["is-enabled", UNIT_NAME]).is_ok()
+    }
+
+    /// Whether an agent is running, and was not started by the service.
+    pub(crate) async fn has_other_agent(self, paths: &Paths) -> bool {
+        let agent = tokio::net::UnixStream::connect(paths.socket()).await.ok();
+        let Some(pid) = agent.and_then(|agent| agent.peer_cred().ok()?.pid()) else {
+            return false;
+        };
+        // The main process of the service can be a wrapper.
+        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        !cgroups
+            .lines()
+            .any(|cgroup| cgroup.ends_with(&format!("/{UNIT_NAME}")))
     }
 
     /// Whether a package or the operator provides the unit.

@@ -7,6 +7,7 @@ mod engine;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::DockerHostContainers;
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
@@ -20,6 +21,7 @@ use serde::Serialize;
 use self::contexts::DockerContext;
 use self::engine::DaemonChange;
 use super::doctor::{self, Finding};
+use super::resume::{self, ResumeArgs};
 use crate::context::CommandContext;
 use crate::output::print_message;
 use crate::service::{AgentService, UNIT_NAME};
@@ -67,6 +69,8 @@ struct SetupReport {
     changes: Vec<FileChange>,
     /// Whether the systemd service has to be enabled.
     service: bool,
+    /// Whether the service has to take over from an agent that runs without it.
+    handover: bool,
     docker: Option<DaemonChange>,
     contexts: Vec<DockerContext>,
     missing_images: Vec<String>,
@@ -92,6 +96,9 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
         report.missing_images = missing_images(context).await;
         report.changes = plan_files(context, root)?;
         report.service = AgentService::find(context).is_ok_and(|service| !service.is_enabled());
+        if let Ok(service) = AgentService::find(context) {
+            report.handover = service.has_other_agent(&context.paths()).await;
+        }
         if args.docker_api == DockerApiMode::Daemon {
             report.docker =
                 Some(engine::plan(context, root).await?).filter(DaemonChange::is_needed);
@@ -123,6 +130,10 @@ async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> R
         && let Ok(service) = AgentService::find(context)
     {
         service.install()?;
+    }
+    if report.handover {
+        let context = context.clone();
+        run_blocking(move || resume::run(&context, &ResumeArgs::default())).await?;
     }
     if let Some(change) = &report.docker {
         engine::apply(context, change, root).await?;
@@ -274,6 +285,12 @@ fn render(report: &SetupReport) -> String {
         lines.push(format!(
             "{} {UNIT_NAME}, which resumes the node after a reboot",
             verb("enable")
+        ));
+    }
+    if report.handover {
+        lines.push(format!(
+            "{} the agent as {UNIT_NAME}; containers keep running",
+            verb("restart")
         ));
     }
     if let Some(docker) = &report.docker {

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use arpanet_client::HideableSubnet;
-use arpanet_core::{InstanceId, NodeAddr};
+use arpanet_core::InstanceId;
+use arpanet_core::roster::NodeRef;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -39,6 +40,10 @@ pub(crate) enum Command {
     Server(JoinArgs),
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
+    /// Join the cluster again after this node was removed from it
+    ///
+    /// Needs the password. The node keeps its address and name, and its containers keep running. The agent restarts.
+    Rejoin(commands::rejoin::RejoinArgs),
     /// Resume the node of this host, for example after a reboot
     Start(commands::resume::ResumeArgs),
     /// Disconnect the node until its next start; it keeps its address
@@ -117,8 +122,20 @@ pub(crate) enum Command {
     },
     /// Remove a failed node from the cluster, and rotate the cluster key
     Forget {
-        /// The address of the failed node, A.B
-        address: NodeAddr,
+        /// The name or the address of the failed node
+        node: NodeRef,
+    },
+    /// Make a client a server
+    ///
+    /// Works on a boot or server node, and interrupts no container. If all servers are lost, run it with --recover on each remaining node
+    /// instead. That removes the former servers from the cluster, and the new server then needs `arpanet2 passwd`.
+    Promote(commands::roles::PromoteArgs),
+    /// Make a server a client
+    ///
+    /// Works on a boot or server node, and interrupts no container. Another server must be running.
+    Demote {
+        /// The name or the address of the server
+        node: NodeRef,
     },
     /// Rotate the cluster key
     ///
@@ -128,17 +145,17 @@ pub(crate) enum Command {
     /// Change the password of the cluster, and rotate the cluster key
     ///
     /// Works on a boot or server node. Nodes can no longer join with the old password. Existing nodes do not need a password. Root can change it without the
-    /// old one. Not available with weave.
+    /// old one. With weave, it only sets the password of a promoted server.
     Passwd(commands::keys::PasswdArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Return the services of a drained node to DNS
     Undrain {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Run the Docker client for the engine of a node
     Docker(commands::docker::DockerArgs),
@@ -148,8 +165,8 @@ pub(crate) enum Command {
     Kv(commands::kv::KvArgs),
     /// Print the addresses of a node
     Addr {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Simulate several hosts on this machine, with network namespaces
     Lab(commands::lab::LabArgs),

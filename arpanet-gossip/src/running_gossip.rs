@@ -186,7 +186,7 @@ impl RunningGossip {
                 ErrorKind::PermissionDenied,
                 format!("{} was removed from its cluster", self.node),
             )
-            .with_hint("reset this node and join again")
+            .with_hint("arpanet2 rejoin joins the cluster again, and keeps the containers")
         } else {
             Error::new(
                 ErrorKind::Conflict,

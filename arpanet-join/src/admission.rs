@@ -21,6 +21,7 @@ use crate::error::{self, BACKEND};
 use crate::identity::random_bytes;
 use crate::rate_limit::GuessQueue;
 use crate::server::{JoinServer, ServerState};
+use crate::server_probe::client_without_server;
 use crate::{JoinConfig, NodeIdentity, PasswordHash, password_hash};
 
 /// Minimum size of datagrams between members, which contain encrypted gossip or a handshake.
@@ -112,7 +113,7 @@ impl JoinAdmission {
 
     /// Checks whether other nodes send datagrams to this host. Members do that for a while if a node of theirs has lost
     /// its state.
-    async fn detect_existing_cluster(&self) -> Result<()> {
+    async fn detect_existing_cluster(&self, node: &NodeInfo) -> Result<()> {
         let duration = self.config.cluster_detection_time;
         if duration.is_zero() {
             return Ok(());
@@ -143,7 +144,10 @@ impl JoinAdmission {
             }
         };
         match timeout(duration, first_datagram).await {
-            Ok(sender) => Err(error::existing_cluster(sender)),
+            Ok(sender) => Err(match client_without_server(node.node, sender).await {
+                Some(client) => error::existing_cluster_without_server(sender, client),
+                None => error::existing_cluster(sender),
+            }),
             Err(_) => Ok(()),
         }
     }
@@ -177,7 +181,7 @@ impl Admission for JoinAdmission {
         let cluster = ClusterId::from_bytes(*random_bytes()?);
         let key = ClusterKey::new(1, Secret::from_bytes(*random_bytes()?));
         let hashing = password_hash::hash_password(password, self.config.kdf, None);
-        let (password_hash, detection) = tokio::join!(hashing, self.detect_existing_cluster());
+        let (password_hash, detection) = tokio::join!(hashing, self.detect_existing_cluster(node));
         detection?;
         let password_hash = password_hash?;
         let identity = self.identity.public();
@@ -236,12 +240,23 @@ impl Admission for JoinAdmission {
             .to_verifier()
     }
 
+    fn password_verifier(&self) -> Result<Option<PasswordVerifier>> {
+        let password_hash = self.password_hash();
+        password_hash.map(|hash| hash.to_verifier()).transpose()
+    }
+
     async fn serve(&self, membership: &Membership, policy: Arc<dyn AdmissionPolicy>) -> Result<()> {
         if let Some(verifier) = &membership.password_verifier {
             *self.password_hash.lock() = Some(PasswordHash::from_verifier(verifier)?);
         }
+        let entry = membership.roster.holder(membership.local_node.node);
         let password_hash = match (membership.local_node.role.admits(), self.password_hash()) {
-            (false, _) => None,
+            (false, _) => {
+                *self.password_hash.lock() = None;
+                None
+            }
+            // A promoted client receives its hash later.
+            (true, None) if entry.is_some_and(|entry| entry.generation > 1) => None,
             (true, Some(password_hash)) => Some(password_hash),
             (true, None) => {
                 return Err(Error::new(

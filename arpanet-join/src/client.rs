@@ -98,7 +98,7 @@ async fn send_request(
 }
 
 /// Connects from a stable address, because the seed puts the source address into the roster.
-async fn connect(endpoint: SocketAddr) -> std::io::Result<TcpStream> {
+pub(crate) async fn connect(endpoint: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = dual_stack::open_socket(endpoint, socket2::Type::STREAM)?;
     socket.set_nonblocking(true)?;
     TcpSocket::from_std_stream(socket.into())
@@ -138,6 +138,10 @@ async fn run_protocol(
         HelloResponse::NotAdmitting { node, .. } if node != seed.node => {
             return Err(error::wrong_node(seed, node).into());
         }
+        HelloResponse::NotAdmitting {
+            needs_password: true,
+            ..
+        } => return Err(error::seed_without_password(seed).into()),
         HelloResponse::NotAdmitting { servers, .. } => {
             return Err(error::not_admitting(seed, &servers).into());
         }

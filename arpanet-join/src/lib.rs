@@ -13,6 +13,7 @@ mod password_hash;
 mod rate_limit;
 mod sealed_messages;
 mod server;
+mod server_probe;
 mod session;
 mod state;
 mod wire;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arpanet_core::admission::{Membership, MembershipStore, Secret};
+use arpanet_core::admission::{Membership, MembershipStore, Secret, Seed};
 use arpanet_core::blocking::{PersistedValue, SerialExecutor};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{create_dir, file_error, if_exists, remove_file};
 use crate::paths::Paths;
+use crate::peer_search;
 use crate::record_files::{self, RecordFiles};
 use crate::settings::NodeSettings;
 
@@ -46,6 +47,28 @@ impl NodeState {
             unknown_fields,
             ..state
         }))
+    }
+
+    /// Replaces `node.json` durably. No agent may be running.
+    ///
+    /// # Errors
+    /// Same as [`write_json`].
+    pub fn write(&self, paths: &Paths) -> Result<()> {
+        write_with_unknown_fields(&paths.node_file(), self, &self.unknown_fields)
+    }
+
+    /// Returns the other nodes with their last known endpoints, servers first.
+    #[must_use]
+    pub fn seeds(&self, paths: &Paths) -> Vec<Seed> {
+        let last_endpoints = peer_search::last_endpoints(paths);
+        let mut others: Vec<_> = self.membership.roster.holders().collect();
+        others.retain(|holder| holder.node != self.membership.local_node.node);
+        others.sort_by_key(|holder| !holder.role.admits());
+        let seeds = others.into_iter().filter_map(|holder| {
+            let endpoint = last_endpoints.get(&holder.node).copied();
+            Some(Seed::new(holder.node, endpoint.or(holder.endpoint)?))
+        });
+        seeds.collect()
     }
 
     /// Same as [`read`](Self::read), with the networks and drained nodes, which have files of their own.
@@ -123,14 +146,25 @@ where
 }
 
 /// Returns the key pair of this host. The first call generates it.
-pub(crate) fn load_or_create_identity(paths: &Paths) -> Result<NodeIdentity> {
+///
+/// # Errors
+/// Those of [`read_json`] and [`write_json`].
+pub fn load_or_create_identity(paths: &Paths) -> Result<NodeIdentity> {
     if let Some(file) = read_json::<IdentityFile>(&paths.identity_file())? {
         return Ok(NodeIdentity::from_secret(&file.secret));
     }
     let identity = NodeIdentity::generate()?;
-    let secret = identity.secret();
-    write_json(&paths.identity_file(), &IdentityFile { secret })?;
+    write_identity(paths, &identity)?;
     Ok(identity)
+}
+
+/// Replaces the key pair of this host durably.
+///
+/// # Errors
+/// Same as [`write_json`].
+pub fn write_identity(paths: &Paths, identity: &NodeIdentity) -> Result<()> {
+    let secret = identity.secret();
+    write_json(&paths.identity_file(), &IdentityFile { secret })
 }
 
 /// Stores the membership of the node in `node.json`, as a [`NodeState`], and its shared records in files of their own.
@@ -185,7 +219,8 @@ impl MembershipStore for MembershipFile {
             format_version: FormatVersion::default(),
             unknown_fields: self.unknown_fields.clone(),
             membership: membership.clone(),
-            verifier: self.admission.password_hash(),
+            verifier: (self.admission.password_hash())
+                .filter(|_| membership.local_node.role.admits()),
             settings: self.settings.clone(),
         };
         let records = std::mem::take(&mut state.membership.shared_records);

@@ -1,7 +1,7 @@
-//! `arpanet2 nodes`, `addr` and `forget`
+//! `arpanet2 nodes`
 
 use arpanet_client::ListedNode;
-use arpanet_core::{NodeAddr, Result};
+use arpanet_core::Result;
 
 use crate::context::CommandContext;
 use crate::output::{or_dash, table};
@@ -31,30 +31,4 @@ pub(crate) fn render(nodes: &[ListedNode]) -> String {
             ]
         }),
     )
-}
-
-pub(crate) fn addr(context: &CommandContext, node: NodeAddr) -> Result<()> {
-    let addresses = [
-        ("overlay", node.overlay().to_string()),
-        ("docker", node.docker().to_string()),
-        ("discovery", node.discovery().to_string()),
-    ];
-    let object = serde_json::Value::from_iter(addresses.clone());
-    let rows = addresses.map(|(subnet, ip)| vec![subnet.to_owned(), ip]);
-    context.print(&object, |_| table(&["SUBNET", "ADDRESS"], rows))
-}
-
-pub(crate) async fn forget(context: &CommandContext, node: NodeAddr) -> Result<()> {
-    let removal = context.client()?.remove_node(node).await?;
-    context.print(&removal, |removal| {
-        let key = match removal.key_rotated {
-            true => "the cluster key was rotated",
-            false => {
-                "the cluster key did not change, and the removed node has it: see rekey --help"
-            }
-        };
-        format!(
-            "{node} was removed, and {key}; with the password it can join again: see passwd --help"
-        )
-    })
 }

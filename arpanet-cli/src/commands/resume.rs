@@ -58,6 +58,7 @@ pub(crate) fn run(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
     if let Some(peer) = peer {
         block_on(async { context.client()?.find_peer(peer).await })?;
     }
+    block_on(super::rejoin::check_not_removed(context))?;
     print_message("the node is up");
     Ok(())
 }

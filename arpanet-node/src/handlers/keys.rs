@@ -36,15 +36,19 @@ fn explain_unsupported(error: Error) -> Error {
 
 async fn key_rotation(cluster: &Cluster, written: WriteResult) -> Result<KeyRotation> {
     let members = cluster.discovery().members().await?;
-    let down = members
-        .into_iter()
-        .filter(|member| member.state == MemberState::Down);
+    let is_running = |node| {
+        let mut members = members.iter();
+        members.any(|member| member.node == node && member.state != MemberState::Down)
+    };
+    // Stopped nodes are only in the roster.
+    let roster = cluster.discovery().roster().await?;
+    let nodes = roster.holders().map(|holder| holder.node);
     Ok(KeyRotation {
         key_id: cluster
             .membership()
             .await
             .map_or(0, |membership| membership.key.id),
         unacknowledged: written.unacknowledged.into_iter().collect(),
-        down: down.map(|member| member.node).collect(),
+        down: nodes.filter(|node| !is_running(*node)).collect(),
     })
 }

@@ -31,7 +31,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
     let catalog = cluster.catalog().await?;
     let Json(nodes) = list_nodes(State(cluster.clone())).await?;
-    let mut advice = Vec::new();
+    let mut advice = super::roles::advice(cluster).await;
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
         let is_running = matches!(*consul.state().borrow(), AgentState::Running { .. });

@@ -43,7 +43,7 @@ impl std::fmt::Debug for Backup {
 }
 
 /// Returns the state files except the records. `node.json` is last, because it makes the host a member.
-fn state_files(paths: &Paths) -> [PathBuf; 8] {
+fn state_files(paths: &Paths) -> [PathBuf; 9] {
     [
         paths.identity_file(),
         paths.gossip_file(),
@@ -51,6 +51,7 @@ fn state_files(paths: &Paths) -> [PathBuf; 8] {
         paths.registrations_file(),
         paths.hidden_subnets_file(),
         paths.labels_file(),
+        paths.state_dir().join("flags.json"),
         paths.docker_networks_file(),
         paths.node_file(),
     ]

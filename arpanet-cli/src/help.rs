@@ -33,6 +33,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Status",
         &[
             "status --json",
+            "status --check",
             "doctor",
             "why web db",
             "why web db:5432",
@@ -61,6 +62,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Services and networks",
         &[
             "services",
+            "services web",
             "resolve web",
             "register db --ip 10.255.0.1 --port 5432",
             "deregister 0.1:db:10.255.0.1:5432",

@@ -27,8 +27,8 @@ use crate::kv::{KeyQuery, KvChange, LockEvent, REVISION_HEADER};
 use crate::{
     Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, KeyRotation, ListedContainer,
     ListedNetwork, ListedNode, ListedService, LogQuery, NetworkDetails, NetworkRequest,
-    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, UPGRADE_PROTOCOL,
-    WhyQuery,
+    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, StatusDetails,
+    UPGRADE_PROTOCOL, WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,6 +80,11 @@ impl NodeClient {
 impl NodeClient {
     /// Returns the state of the node and its cluster.
     pub async fn status(&self) -> Result<Status> {
+        self.get("/v1/status").await
+    }
+
+    /// Returns the state of the node and its cluster, with the outages of other nodes.
+    pub async fn status_details(&self) -> Result<StatusDetails> {
         self.get("/v1/status").await
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct ResolvConf {
     /// The first comment that marks the file as the output of a program.
     pub(crate) generator_comment: Option<String>,
     pub(crate) search: Vec<String>,
-    ndots: Option<u8>,
+    pub(crate) ndots: Option<u8>,
 }
 
 impl ResolvConf {

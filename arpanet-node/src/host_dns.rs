@@ -16,6 +16,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
 use arpanet_router::HOST_LINK;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -102,7 +103,7 @@ impl HostDns {
     async fn apply(&self, state: &mut HostDnsState) -> Result<Option<Obstacle>> {
         let settings = self.settings.clone();
         let inspect = move || {
-            let text = std::fs::read(RESOLV_CONF).unwrap_or_default();
+            let text = input::read(RESOLV_CONF, MAX_SETTINGS_BYTES).unwrap_or_default();
             let obstacle = settings.find_obstacle(&ResolvConf::from_bytes(&text));
             Ok::<_, Error>((text, obstacle))
         };

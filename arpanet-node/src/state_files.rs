@@ -8,6 +8,7 @@ use arpanet_core::blocking::{PersistedValue, SerialExecutor};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -97,7 +98,9 @@ pub fn read_json<T: DeserializeOwned + Serialize>(path: &Path) -> Result<Option<
 fn read_with_unknown_fields<T: DeserializeOwned + Serialize>(
     path: &Path,
 ) -> Result<Option<(T, UnknownFields)>> {
-    let Some(bytes) = if_exists(std::fs::read(path)).map_err(file_error("read", path))? else {
+    let Some(bytes) =
+        if_exists(input::read(path, MAX_STATE_BYTES)).map_err(file_error("read", path))?
+    else {
         return Ok(None);
     };
     state_format::check_version(&bytes).map_err(|newer| {

@@ -42,6 +42,8 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
                 winner.container, winner.node
             )
         }));
+        let address_problems = cluster.address_problems(container);
+        container.problems.extend(address_problems);
         // The specification has the addresses of the start, without later changes.
         container.spec.nets = Cluster::container_addresses(container)
             .into_iter()

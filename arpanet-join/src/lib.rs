@@ -21,6 +21,6 @@ mod wire;
 pub use self::admission::JoinAdmission;
 pub use self::config::JoinConfig;
 pub use self::identity::{NodeIdentity, Signature, verify};
-pub use self::password_hash::{KdfParams, PasswordHash};
+pub use self::password_hash::{KdfParams, PasswordHash, normalize_password};
 pub use self::state::JoinState;
 pub use self::wire::{PROTOCOL_VERSION, ProtocolVersion};

@@ -50,6 +50,14 @@ pub(crate) struct JoinArgs {
     node: NodeOptions,
 }
 
+impl JoinArgs {
+    /// Whether the arguments are SEED-ADDR SEED-IP PASSWORD.
+    pub(crate) fn has_password_last(&self) -> bool {
+        let is_node = |text: &String| text.parse::<NodeAddr>().is_ok();
+        matches!(self.positional.as_slice(), [first, second, _] if is_node(first) && !is_node(second))
+    }
+}
+
 /// Options of a new node.
 #[derive(Debug, Clone, Args)]
 struct NodeOptions {
@@ -63,16 +71,16 @@ struct NodeOptions {
     #[arg(long, env = "ARPANET2_PORT")]
     port: Option<u16>,
     /// The container runtime [default: docker if its engine is installed, otherwise process]
-    #[arg(long, value_enum, env = "ARPANET2_RUNTIME")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_RUNTIME")]
     runtime: Option<RuntimeKind>,
     /// A set of backends; --overlay, --discovery and --runtime take precedence [default: embedded]
-    #[arg(long, value_enum, env = "ARPANET2_STACK")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_STACK")]
     stack: Option<StackKind>,
     /// The overlay network; all nodes need the same [default: wireguard]
-    #[arg(long, value_enum, env = "ARPANET2_OVERLAY")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_OVERLAY")]
     overlay: Option<OverlayKind>,
     /// The WireGuard implementation [default: auto]
-    #[arg(long, value_enum, env = "ARPANET2_TUNNEL")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_TUNNEL")]
     tunnel: Option<TunnelMode>,
     /// The password of an existing weave network to join; uses the weave router of this host if one is running
     #[arg(
@@ -83,10 +91,10 @@ struct NodeOptions {
     )]
     weave_password: Option<String>,
     /// The service discovery; all nodes need the same [default: gossip]
-    #[arg(long, value_enum, env = "ARPANET2_DISCOVERY")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_DISCOVERY")]
     discovery: Option<DiscoveryKind>,
     /// The DNS server for service names [default: watch]
-    #[arg(long, value_enum, env = "ARPANET2_DNS")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_DNS")]
     dns: Option<DnsKind>,
     /// Stay in the foreground
     #[arg(long)]
@@ -111,6 +119,15 @@ pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
 
 pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Result<()> {
     let (password, seed, seed_ip) = match args.positional.as_slice() {
+        [seed, _, _] if args.has_password_last() => {
+            return Err(usage_error(
+                "the password must precede the address and IP of the seed",
+                &format!(
+                    "use arpanet2 {role} {} PASSWORD {seed} SEED-IP",
+                    args.address
+                ),
+            ));
+        }
         [password, seed, ip] => (Some(password.as_str()), seed, ip),
         [_, seed] if seed.parse::<NodeAddr>().is_ok() => {
             return Err(usage_error(
@@ -127,7 +144,15 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         }
     };
     let node = node_spec(context, args.address, &args.node)?;
-    let seed = seed.parse()?;
+    // Only members know the names of nodes.
+    let seed: NodeAddr = seed.parse().map_err(|error: Error| {
+        match seed.starts_with(char::is_alphabetic) {
+            true => error.with_hint(
+                "the seed needs its address, such as 0.1, not its name; arpanet2 nodes on a member shows it",
+            ),
+            false => error,
+        }
+    })?;
     let endpoint = endpoint::resolve_peer(seed_ip, node.settings.port, node.settings.overlay)?;
     if seed == args.address {
         return Err(usage_error(

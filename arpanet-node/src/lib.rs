@@ -11,6 +11,7 @@ mod bridge_filter;
 mod cleanup;
 mod cluster_detection;
 pub mod config;
+pub mod config_edits;
 mod consul;
 mod consul_settings;
 pub mod created_files;

@@ -203,6 +203,11 @@ impl PeerSearch {
     async fn search_history(&self, node: NodeAddr) {
         let history = self.histories.get().get(&node).cloned().unwrap_or_default();
         self.solicit(node, &history.addresses).await;
+        // The member can have changed its port together with this node.
+        let with_port = |at: &SocketAddr| SocketAddr::new(at.ip(), self.port);
+        let mut moved: Vec<_> = history.addresses.iter().map(with_port).collect();
+        moved.retain(|at| !history.addresses.contains(at));
+        self.solicit(node, &moved).await;
         // Further IPv4 addresses belong to networks that the operator has not chosen for the cluster.
         let has_ipv4 = history.addresses.iter().any(SocketAddr::is_ipv4);
         let mut published = history.published;

@@ -64,8 +64,17 @@ fn applies_or_reports_edits_and_keeps_flags() {
     let messages = restart_with(&lab, "node2", "port = 0\nname = \"db\"");
     assert_contains(&messages, &["port is 53000", "to unset"]);
 
+    // Both nodes change their port while they are down.
+    lab.kill_agent("node2");
+    restart_with(&lab, "node1", "port = 54000");
+    lab.run("node2", "sed -i s/0/54000/ /etc/arpanet2/config.toml");
+    lab.arpanet2("node2", "start");
+    wait_for_text(":54000", endpoint);
+    lab.wait_for_ping("node1", "10.255.0.2");
+
     lab.arpanet2("node2", "reset");
-    lab.arpanet2("node2", &format!("{join} --name db --port 51820"));
+    let join = join.replace(":51820", "");
+    lab.arpanet2("node2", &format!("{join} --name db"));
     assert_eq!(lab.status("node2")["node"]["name"], "db");
 }
 

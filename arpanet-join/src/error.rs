@@ -168,7 +168,7 @@ fn wrong_password(seed: Seed) -> Error {
     let message =
         format!("the password is wrong: node {seed_node} at {endpoint} does not accept it");
     join_error(ErrorKind::Unauthenticated, message)
-        .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd")
+        .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd; if an earlier release has read it from a file, use that file, because invisible characters count there")
 }
 
 /// The seed accepted the password's proof, but can't prove the password itself.

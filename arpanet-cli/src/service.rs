@@ -12,6 +12,7 @@ use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use arpanet_node::systemd::{self, run_program, systemctl};
 use arpanet_node::{Paths, host};
 use arpanet_util::file::sync_parent;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 
 use crate::context::CommandContext;
 
@@ -134,7 +135,7 @@ impl AgentService {
         let mut has_changed = false;
         for (path, text) in files {
             let text = format!("{HEADER}{text}");
-            if fs::read_to_string(path)
+            if input::read_to_string(path, MAX_SETTINGS_BYTES)
                 .ok()
                 .is_none_or(|old| old.starts_with(HEADER) && old != text)
             {
@@ -197,7 +198,7 @@ fn unit_property(name: &str) -> Result<String> {
 }
 
 fn is_generated(path: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADER))
+    input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|text| text.starts_with(HEADER))
 }
 
 /// Rejects a program that another user could replace, or that is in a temporary directory.

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, NEWER_FORMAT_HINT};
 
 use crate::consul::snapshot;
@@ -74,7 +75,8 @@ fn read_state(paths: &Paths) -> Result<Files> {
         if path
             .extension()
             .is_some_and(|extension| extension == "json")
-            && let Some(content) = if_exists(fs::read(&path)).map_err(file_error("read", &path))?
+            && let Some(content) =
+                if_exists(input::read(&path, MAX_STATE_BYTES)).map_err(file_error("read", &path))?
         {
             files.insert(archive_name(paths, &path), content);
         }
@@ -110,7 +112,8 @@ impl Backup {
             return Err(Error::new(ErrorKind::NotFound, message)
                 .with_hint("create the backup on one of the nodes"));
         }
-        let config = if_exists(fs::read(config_file)).map_err(file_error("read", config_file))?;
+        let config = if_exists(input::read(config_file, MAX_SETTINGS_BYTES))
+            .map_err(file_error("read", config_file))?;
         files.extend(config.map(|config| (CONFIG.to_owned(), config)));
         Self::from_files(files)
     }

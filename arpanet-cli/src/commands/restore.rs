@@ -1,6 +1,6 @@
 //! `arpanet2 restore`
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use arpanet_node::config::DEFAULT_CONFIG_FILE;
 use arpanet_node::files::{create_dir, file_error, if_exists};
 use arpanet_node::state_files::NodeState;
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use clap::Args;
 use itertools::Itertools;
 use tokio::time::{Instant, sleep};
@@ -135,7 +136,8 @@ async fn require_replaceable(context: &CommandContext, backup: &Backup, force: b
 fn restore_config(context: &CommandContext, backup: &Backup) -> Result<CommandContext> {
     let path = context.global.config.as_deref();
     let path = path.unwrap_or(Path::new(DEFAULT_CONFIG_FILE));
-    let existing = if_exists(fs::read(path)).map_err(file_error("read", path))?;
+    let existing =
+        if_exists(input::read(path, MAX_SETTINGS_BYTES)).map_err(file_error("read", path))?;
     let existing = existing.unwrap_or_default();
     let Some(saved) = backup.config().filter(|saved| *saved != existing) else {
         return Ok(context.clone());

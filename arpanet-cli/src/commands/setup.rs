@@ -15,6 +15,7 @@ use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use arpanet_node::host;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, StackKind};
 use arpanet_node::state_files::NodeState;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -206,8 +207,8 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
         Some(config) => config.clone(),
         None => root.join(DEFAULT_CONFIG_FILE.trim_start_matches('/')),
     };
-    let existing =
-        if_exists(std::fs::read_to_string(&config)).map_err(file_error("read", &config))?;
+    let existing = input::read(&config, MAX_SETTINGS_BYTES).map(|bytes| input::decode_text(&bytes));
+    let existing = if_exists(existing).map_err(file_error("read", &config))?;
     let text = with_stack(
         existing.as_deref().unwrap_or(CONFIG_TEMPLATE),
         context.config.stack,
@@ -230,7 +231,10 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
 /// Removes the default configuration file, unless the operator has edited it.
 pub(crate) fn remove_config(context: &CommandContext) -> Result<()> {
     let path = Path::new(DEFAULT_CONFIG_FILE);
-    let (None, Ok(text)) = (&context.global.config, std::fs::read_to_string(path)) else {
+    let (None, Ok(text)) = (
+        &context.global.config,
+        input::read_to_string(path, MAX_SETTINGS_BYTES),
+    ) else {
         return Ok(());
     };
     // The comments differ between versions.

@@ -12,6 +12,7 @@ use arpanet_node::files::{file_error, remove_file};
 use arpanet_node::host;
 use arpanet_node::systemd::run_program;
 use arpanet_util::file::{replace_file, sync_parent};
+use arpanet_util::input::{self, MAX_PROGRAM_BYTES};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::stop::shut_down;
@@ -95,7 +96,7 @@ fn lock_upgrades(context: &CommandContext) -> Result<File> {
 /// Copies the new program, and returns its name and version.
 fn stage(file: &Path, staged: &Path) -> Result<String> {
     let hint = "use the file arpanet2 from the archive for this architecture";
-    let content = fs::read(file).map_err(|source| {
+    let content = input::read_file_or_pipe(file, MAX_PROGRAM_BYTES).map_err(|source| {
         usage_error(format!("could not read {}", file.display()), hint).with_source(source)
     })?;
     replace_file(staged, &content, 0o755).map_err(file_error("write", staged))?;

@@ -187,10 +187,14 @@ fn reference_matches_the_template() {
             "the program of `arpanet2 upgrade`",
             input::MAX_PROGRAM_BYTES,
         ),
+        (
+            "the file of `arpanet2 restore`",
+            crate::backup::Backup::MAX_BYTES,
+        ),
     ] {
         writeln!(expected, "| {files} | {} |", format_limit(limit)).unwrap();
     }
-    expected += "\nLarger files are not read. Only `--config`, `--password-file` and `upgrade` accept a pipe, which a program must open within 1 s.\n";
+    expected += "\nLarger files are not read. `--config`, `--password-file` and `upgrade` also accept a pipe, which a program must open within 1 s.\n";
     match std::env::var_os("ARPANET_UPDATE_DOCS") {
         Some(_) => std::fs::write(PATH, expected).unwrap(),
         None => assert!(

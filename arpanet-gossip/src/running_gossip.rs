@@ -192,7 +192,7 @@ impl RunningGossip {
                 ErrorKind::Conflict,
                 format!("the address {} now belongs to {}", self.node, entry.name),
             )
-            .with_hint("reset this node and join with another address")
+            .with_hint("run arpanet2 reset, and join with another address")
         }
     }
 

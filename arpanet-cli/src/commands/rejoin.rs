@@ -2,7 +2,7 @@
 //!
 //! This process runs the join, so a failure leaves the node as it was. The agent then restarts with the new membership.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arpanet_client::Shutdown;
 use arpanet_core::admission::{Admission, Membership, NodeInfo, OwnedRanges, Password, Seed};
@@ -24,7 +24,9 @@ use crate::{block_on, endpoint, node_lookup};
 
 /// Time limit until the restarted node exchanges gossip with its seed.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time limit for Consul, which restarts after 10 s if it has missed the key rotation that follows the join.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(crate) struct RejoinArgs {
@@ -80,6 +82,7 @@ pub(crate) fn run(context: &CommandContext, args: &RejoinArgs) -> Result<()> {
     store_membership(context, readmission)?;
     resume::run(context, &ResumeArgs::default())?;
     block_on(wait_for_contact(context, seed.node))?;
+    block_on(wait_for_catalog(context))?;
     print_message(format!("node {node} is a member of its cluster again"));
     Ok(())
 }
@@ -239,4 +242,20 @@ async fn wait_for_contact(context: &CommandContext, seed: NodeAddr) -> Result<()
         Error::new(ErrorKind::Timeout, message)
             .with_hint("the node keeps trying; arpanet2 doctor checks the firewall of a host")
     })?
+}
+
+/// Waits until the node has the services of the others. The node is a member even if the cluster's Consul has no leader.
+async fn wait_for_catalog(context: &CommandContext) -> Result<()> {
+    let client = context.client()?;
+    let deadline = Instant::now() + CATALOG_TIMEOUT;
+    let spinner = spinner("waiting for the service catalog");
+    while client.status().await?.stale {
+        if Instant::now() >= deadline {
+            spinner.finish_and_clear();
+            print_message("warning: the service catalog is unreachable; see arpanet2 status");
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }

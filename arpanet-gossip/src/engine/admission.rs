@@ -63,7 +63,8 @@ impl GossipEngine {
             return Err(Error::new(
                 ErrorKind::NotFound,
                 format!("there has never been a node {node}"),
-            ));
+            )
+            .with_hint("arpanet2 nodes lists the nodes"));
         };
         if entry.removed {
             return Ok(self.completed_operation());
@@ -72,8 +73,9 @@ impl GossipEngine {
             self.check_can_admit("remove other nodes")?;
             if self.is_alive(node) && self.reported_members.contains_key(&node) {
                 return Err(
-                    Error::new(ErrorKind::Conflict, format!("node {node} is alive"))
-                        .with_hint("stop the node first, or let it remove itself"),
+                    Error::new(ErrorKind::Conflict, format!("node {node} is alive")).with_hint(
+                        "run arpanet2 reset on that node, or stop it first with arpanet2 stop",
+                    ),
                 );
             }
         }

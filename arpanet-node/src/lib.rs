@@ -15,6 +15,7 @@ pub mod config_edits;
 mod consul;
 mod consul_settings;
 pub mod created_files;
+mod descriptor_store;
 mod dns;
 mod dns_clients;
 mod docker_api;

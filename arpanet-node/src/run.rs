@@ -173,6 +173,7 @@ async fn start_node(
     if let Err(error) = parts.operator_state.restore(&parts.cluster).await {
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
     }
+    parts.dns.set_node_ready();
     Ok((parts, listener))
 }
 
@@ -234,6 +235,7 @@ async fn serve_until_shutdown(
         tracing::warn!(%error, "could not record the start of the node");
     }
     let docker_networks = parts.docker_networks.clone();
+    let descriptors = parts.descriptors.clone();
     let _metrics_server = config.metrics_address.map(|addr| {
         metrics::serve(addr, parts.clone()).inspect_err(|error| {
             let warning = error.message_with_causes();
@@ -256,6 +258,10 @@ async fn serve_until_shutdown(
     let shutdown = wait_for_shutdown(&mut receiver).await?;
     systemd::notify(NotifyState::Stopping);
     tracing::info!(?shutdown, "shutting down");
+    match shutdown {
+        Shutdown::Detach => descriptors.keep(),
+        Shutdown::Leave | Shutdown::Reset => descriptors.close(),
+    }
     let result = match shutdown {
         Shutdown::Detach => cluster.stop().await,
         Shutdown::Leave => cluster.leave().await,

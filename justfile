@@ -67,6 +67,11 @@ bench-tunnels *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-tunnels
     target/release/arpanet-tunnels {{ARGS}} target/release/arpanet2
 
+# Counts failed lookups and measures TCP pauses while an agent restarts. ARGS can name other builds. Needs root and Docker.
+bench-restarts *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-restarts
+    target/release/arpanet-restarts {{ARGS}} target/release/arpanet2
+
 # Updates the table and the chart from docs/benchmark.json, without measuring.
 bench-redraw:
     cargo run -p arpanet-bench -- --redraw

@@ -86,7 +86,7 @@ impl NodeParts {
             // systemd starts no container before this service is ready; see docker-scope.conf.
             systemd::notify_ready();
         }
-        let overlay = OverlayParts::build(config, settings, is_engine_starting)?;
+        let overlay = OverlayParts::build(config, settings, &descriptors, is_engine_starting)?;
         let gossip = GossipDiscovery::new(
             GossipConfig::default()
                 .advertise(node.advertise)

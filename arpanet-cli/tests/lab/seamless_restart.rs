@@ -150,6 +150,60 @@ fn the_next_agent_answers_the_queries_of_a_restart() {
 }
 
 #[test]
+fn packets_wait_for_the_next_agent() {
+    let Some(lab) = TestLab::start(2) else { return };
+    lab.arpanet2("node1", "boot 0.1 Apples --tunnel user");
+    lab.arpanet2(
+        "node2",
+        &format!("server 0.2 Apples 0.1 {SEED} --tunnel user"),
+    );
+    let sockets =
+        [("node1", "10.255.0.1:7000"), ("node2", "10.255.0.2:7000")].map(|(host, address)| {
+            let socket = lab
+                .namespace(host)
+                .run(|| UdpSocket::bind(address))
+                .unwrap()
+                .unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+            socket
+        });
+    // More than a tunnel stores for a peer without a session.
+    let numbers: Vec<u8> = (0..100).collect();
+    for hosts in [&["node1"][..], &["node2", "node1"]] {
+        lab.wait_for_ping("node1", "10.255.0.2");
+        hosts.iter().for_each(|host| end_agent(&lab, host, "TERM"));
+        for (from, to) in [(0, 1), (1, 0)] {
+            for number in &numbers {
+                sockets[from]
+                    .send_to(&[*number], sockets[to].local_addr().unwrap())
+                    .unwrap();
+            }
+        }
+        hosts
+            .iter()
+            .for_each(|host| drop(lab.arpanet2(host, "start")));
+        for socket in &sockets {
+            let mut received = vec![0; numbers.len()];
+            for number in received.chunks_mut(1) {
+                socket.recv(number).expect("no packet is lost");
+            }
+            received.sort_unstable();
+            assert_eq!(received, numbers, "{hosts:?}");
+        }
+    }
+
+    // The sockets of another port are closed.
+    end_agent(&lab, "node1", "TERM");
+    lab.run(
+        "node1",
+        r#"sed -i s/"port":51820/"port":51830/ /var/lib/arpanet2/node.json"#,
+    );
+    lab.arpanet2("node1", "start");
+    assert_eq!(lab.run("node1", "ss -Hlnu sport = 51820"), "");
+    lab.wait_for_ping("node1", "10.255.0.2");
+}
+
+#[test]
 fn the_sockets_are_closed_if_no_agent_follows() {
     let Some(lab) = TestLab::start(1) else { return };
     let original = "nameserver 192.168.8.121";

@@ -13,6 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use arpanet_wireguard::DescriptorGuard;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 
@@ -138,6 +139,32 @@ impl DescriptorStore {
         if let Some(holder) = state.holder {
             holder.stop(state.held.keys());
         }
+    }
+}
+
+impl arpanet_wireguard::DescriptorStore for DescriptorStore {
+    fn contains(&self, prefix: &str) -> bool {
+        self.0
+            .lock()
+            .inherited
+            .keys()
+            .any(|name| name.starts_with(prefix))
+    }
+
+    fn take(&self, prefix: &str) -> Vec<OwnedFd> {
+        let mut state = self.0.lock();
+        let taken = state
+            .inherited
+            .extract_if(.., |name, _| name.starts_with(prefix));
+        taken.map(|(_, descriptor)| descriptor).collect()
+    }
+
+    fn hold(&self, name: &str, descriptor: BorrowedFd<'_>) -> DescriptorGuard {
+        Box::new(self.hold(name, descriptor))
+    }
+
+    fn is_kept(&self) -> bool {
+        self.is_kept()
     }
 }
 

@@ -131,8 +131,10 @@ fn summarize_services(all: &[ListedService]) -> String {
 fn is_built_in(service: &ListedService) -> bool {
     let has_built_in_id =
         |one: &ListedInstance| one.id.as_str() == format!("{}:{}", one.node, service.name);
-    BUILT_IN_SERVICES.contains(&service.name.as_str())
-        && service.instances.iter().all(has_built_in_id)
+    let name = service.name.as_str();
+    // Consul registers its servers itself.
+    name == "consul"
+        || (BUILT_IN_SERVICES.contains(&name) && service.instances.iter().all(has_built_in_id))
 }
 
 /// Shortens a list, and omits healthy entries first. Returns a line about the omitted entries, if any.

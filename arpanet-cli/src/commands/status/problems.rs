@@ -82,7 +82,7 @@ pub(super) fn find(details: &StatusDetails) -> Vec<Problem> {
             ProblemKind::NodesDisconnected,
             "nodes that are alive, but do not reply over the overlay",
             disconnected.map(describe).collect(),
-            "a firewall may drop the UDP port of the tunnel, or pings on arpanet0; arpanet2 doctor on those hosts tests the latter",
+            "run arpanet2 doctor on both hosts; if it finds nothing, a firewall between them may drop the port of the tunnel",
         ),
         (
             ProblemKind::ServicesUnavailable,
@@ -111,7 +111,7 @@ pub(super) fn find(details: &StatusDetails) -> Vec<Problem> {
         kind: ProblemKind::CatalogStale,
         message: "the service catalog is unreachable, so the list of services can be outdated"
             .to_owned(),
-        hint: "Consul must run on this host, and on a majority of the servers",
+        hint: "the advice in arpanet2 status names the cause",
     });
     problems.chain(stale).collect()
 }

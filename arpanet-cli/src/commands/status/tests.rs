@@ -23,7 +23,7 @@ fn cluster(size: u8) -> StatusDetails {
         "ready": true, "version": "0.1.0", "cluster": "c",
         "stack": { "overlay": "wireguard", "discovery": "gossip", "runtime": "process" },
         "nodes": Value::from_iter(nodes),
-        "services": (["web", "arpanet2", "docker"].map(service)),
+        "services": (["web", "arpanet2", "consul", "docker"].map(service)),
     });
     serde_json::from_value(status).unwrap()
 }

@@ -59,7 +59,6 @@ fn moves_a_node_to_another_host_and_refuses_to_lose_data() {
     lab.arpanet2("node1", "reset");
     lab.shell("node2", &format!("{BINARY} restore - < {file}"));
     lab.reboot("node2");
-    lab.arpanet2("node2", "start");
     assert_contains(&lab.arpanet2("node2", "networks"), &["shop"]);
     assert_eq!(lab.wait_for_addresses("node2", "db", 1), ["10.255.0.1"]);
     lab.arpanet2("node2", "networks create small");

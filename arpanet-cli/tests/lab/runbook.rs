@@ -125,6 +125,7 @@ fn survives_the_loss_of_the_only_server(lab: TestLab) {
         .lab
         .docker_run_idle("node1", "client", "--network shop");
     operator.expect_connection("node1");
+    operator.lab.docker("node1", "rm -f client");
 
     operator.power_off("node1", "node2");
     operator.wait_for_state("node3", "node1", "down");

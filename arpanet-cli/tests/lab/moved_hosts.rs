@@ -56,11 +56,11 @@ fn finds_nodes_after_all_have_moved() {
     move_hosts(130);
     lab.expect_error("node2", "start --peer 192.168.8.99", 1, &["no member"]);
     lab.arpanet2("node2", "start --peer 192.168.8.130");
-    wait_until_stored("192.168.8.130");
+    wait_until_stored(r#""addresses":["192.168.8.130"#);
 
     move_hosts(140);
     set_name("192.168.8.140");
-    wait_until_stored("192.168.8.140");
+    wait_until_stored(r#""addresses":["192.168.8.140"#);
 
     // Neither the last addresses, nor the first ones, nor the one of the name.
     move_hosts(130);

@@ -145,7 +145,7 @@ pub(crate) enum Command {
     /// Change the password of the cluster, and rotate the cluster key
     ///
     /// Works on a boot or server node. Nodes can no longer join with the old password. Existing nodes do not need a password. Root can change it without the
-    /// old one. With weave, it only sets the password of a promoted server.
+    /// old one. With weave, the key stays the same, and only the password of this server changes.
     Passwd(commands::keys::PasswdArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {

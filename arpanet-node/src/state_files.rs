@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use arpanet_core::admission::{Membership, MembershipStore, Secret, Seed};
 use arpanet_core::blocking::{PersistedValue, SerialExecutor};
+use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_gossip::GossipState;
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
 use arpanet_util::file::replace_file_durably;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
@@ -56,6 +58,27 @@ impl NodeState {
     /// Same as [`write_json`].
     pub fn write(&self, paths: &Paths) -> Result<()> {
         write_with_unknown_fields(&paths.node_file(), self, &self.unknown_fields)
+    }
+
+    /// Whether the stored state shows that this node was removed or replaced. A failed start stores that only in `gossip.json`.
+    #[must_use]
+    pub fn is_removed(&self, paths: &Paths) -> bool {
+        #[derive(Serialize, Deserialize)]
+        struct GossipFile {
+            cluster: ClusterId,
+            state: GossipState,
+        }
+        let membership = &self.membership;
+        let mut roster = membership.roster.clone();
+        if let Ok(Some(file)) = read_json::<GossipFile>(&paths.gossip_file())
+            && file.cluster == membership.cluster
+        {
+            for signed in &file.state.roster {
+                roster.merge(signed.entry().clone());
+            }
+        }
+        let holder = roster.holder(membership.local_node.node);
+        holder.is_none_or(|holder| holder.public_key != membership.public_key)
     }
 
     /// Returns the other nodes with their last known endpoints, servers first.

@@ -35,7 +35,7 @@ pub(crate) async fn passwd(context: &CommandContext, args: PasswdArgs) -> Result
     let rotation = client.change_password(&NewPassword { verifier }).await?;
     context.print(&rotation, |rotation| {
         match rotation.key_id == previous_key {
-            true => "the password was set on this server only, and the cluster key did not change"
+            true => "the password was set on this server only, and the cluster key did not change; other servers keep their passwords"
                 .to_owned(),
             false => render(
                 "the password was changed, and the cluster key rotated",

@@ -26,8 +26,7 @@ impl Cluster {
 
     /// Changes the cluster password, and rotates the cluster key.
     ///
-    /// Members that have acknowledged the change reject the old password. If discovery has no key rotation, only a
-    /// [promoted](Self::promote) server can set a password, which then applies to that server alone.
+    /// Members that have acknowledged the change reject the old password.
     ///
     /// # Errors
     /// Same as [`rekey`](Self::rekey), and those of
@@ -54,21 +53,19 @@ impl Cluster {
         verifier: PasswordVerifier,
     ) -> Result<WriteResult> {
         self.node.check_is_server("change keys")?;
-        let (node, membership) = (&self.node, self.node.current_membership()?);
-        let entry = membership.roster.holder(node.addr);
-        let has_local_password = entry.is_some_and(|entry| entry.generation > 1)
-            && !node.discovery.capabilities().key_rotation
-            && (membership.password_verifier.is_some()
-                || node.admission.password_verifier()?.is_none());
-        match has_local_password {
-            true => self.set_local_password(verifier).await,
-            false => self.rotate_key(Some(verifier)).await,
-        }
+        self.rotate_key(Some(verifier)).await
     }
 
-    /// Sets the password of this server alone, because verifiers reach other servers only with a new key.
-    async fn set_local_password(&self, verifier: PasswordVerifier) -> Result<WriteResult> {
+    /// Sets the password of this server alone, for clusters without key rotation. Other servers keep their passwords.
+    ///
+    /// The password is stored when this returns. With key rotation, use
+    /// [`change_password_verifier`](Self::change_password_verifier), because each new key can replace it.
+    ///
+    /// # Errors
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) on a client node, and those of the store.
+    pub async fn set_local_password(&self, verifier: PasswordVerifier) -> Result<()> {
         let node = &self.node;
+        node.check_is_server("change keys")?;
         let verifier = Some(verifier);
         let _lifecycle = node.lifecycle.lock().await;
         // `flush` retries a failed write, and returns its error.
@@ -77,8 +74,7 @@ impl Cluster {
             |membership| membership.password_verifier.clone_from(&verifier),
         );
         node.serve_admission(&*node.current_membership()?).await?;
-        node.membership.flush().await?;
-        Ok(WriteResult::default())
+        node.membership.flush().await
     }
 
     pub(super) async fn rotate_key(

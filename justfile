@@ -35,6 +35,7 @@ test-systemd:
 # Updates docs/reference/cli.md from the help texts.
 cli-reference:
     ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-cli --lib reference_matches_the_help
+    ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-node --lib reference_matches_the_template
 
 # Draws the output of the demo for the README. Needs root.
 demo-picture:

@@ -139,9 +139,9 @@ pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
     let mut findings = findings(context).await?;
     if context.paths().node_file().exists() {
         findings.extend(egress::findings(context).await.unwrap_or_default());
+        findings.extend(membership::findings(context).await);
     }
     if context.client()?.is_running().await {
-        findings.extend(membership::findings(context).await);
         findings.extend(cluster::findings(context).await);
     }
     context.print(&findings, |findings| render(findings))?;

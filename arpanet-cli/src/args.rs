@@ -4,8 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use arpanet_client::HideableSubnet;
-use arpanet_core::InstanceId;
-use arpanet_core::roster::NodeRef;
+use arpanet_core::{InstanceId, NodeAddr};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -40,12 +39,8 @@ pub(crate) enum Command {
     Server(JoinArgs),
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
-    /// Join the cluster again after this node was removed from it
-    ///
-    /// Needs the password. The node keeps its address and name, and its containers keep running. The agent restarts.
-    Rejoin(commands::rejoin::RejoinArgs),
     /// Resume the node of this host, for example after a reboot
-    Start(commands::resume::ResumeArgs),
+    Start(commands::start::ResumeArgs),
     /// Disconnect the node until its next start; it keeps its address
     Stop,
     /// Leave the cluster and undo all changes to this host
@@ -61,18 +56,14 @@ pub(crate) enum Command {
         /// The new program
         file: PathBuf,
     },
-    /// Save the state and the configuration of this node in a file
-    Backup(commands::backup::BackupArgs),
-    /// Make this host the node that a backup contains, and start it
-    Restore(commands::restore::RestoreArgs),
     /// Show this node and its cluster
-    Status(commands::status::StatusArgs),
+    Status,
     /// Find problems of this host that affect a node
     Doctor,
     /// List the nodes
     Nodes,
     /// List the services
-    Services(commands::services::ListArgs),
+    Services,
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
     /// Print the addresses of a name, one per line
@@ -122,20 +113,8 @@ pub(crate) enum Command {
     },
     /// Remove a failed node from the cluster, and rotate the cluster key
     Forget {
-        /// The name or the address of the failed node
-        node: NodeRef,
-    },
-    /// Make a client a server
-    ///
-    /// Works on a boot or server node, and interrupts no container. If all servers are lost, run it with --recover on each remaining node
-    /// instead. That removes the former servers from the cluster, and the new server then needs `arpanet2 passwd`.
-    Promote(commands::roles::PromoteArgs),
-    /// Make a server a client
-    ///
-    /// Works on a boot or server node, and interrupts no container. Another server must be running.
-    Demote {
-        /// The name or the address of the server
-        node: NodeRef,
+        /// The address of the failed node, A.B
+        address: NodeAddr,
     },
     /// Rotate the cluster key
     ///
@@ -145,17 +124,17 @@ pub(crate) enum Command {
     /// Change the password of the cluster, and rotate the cluster key
     ///
     /// Works on a boot or server node. Nodes can no longer join with the old password. Existing nodes do not need a password. Root can change it without the
-    /// old one. With weave, the key stays the same, and only the password of this server changes.
+    /// old one. Not available with weave.
     Passwd(commands::keys::PasswdArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {
-        /// The name or the address of the node
-        node: NodeRef,
+        /// The address of the node, A.B
+        address: NodeAddr,
     },
     /// Return the services of a drained node to DNS
     Undrain {
-        /// The name or the address of the node
-        node: NodeRef,
+        /// The address of the node, A.B
+        address: NodeAddr,
     },
     /// Run the Docker client for the engine of a node
     Docker(commands::docker::DockerArgs),
@@ -165,8 +144,8 @@ pub(crate) enum Command {
     Kv(commands::kv::KvArgs),
     /// Print the addresses of a node
     Addr {
-        /// The name or the address of the node
-        node: NodeRef,
+        /// The address of the node, A.B
+        address: NodeAddr,
     },
     /// Simulate several hosts on this machine, with network namespaces
     Lab(commands::lab::LabArgs),

@@ -10,7 +10,6 @@ mod fair_semaphore;
 mod fast_path;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
-mod gate;
 mod handler;
 mod index;
 mod listener;

@@ -35,7 +35,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit of the proof, for which the joining node hashes the password, and of each later message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of servers that a client suggests instead of itself.
-pub(crate) const MAX_SUGGESTED_SERVERS: usize = 3;
+const MAX_SUGGESTED_SERVERS: usize = 3;
 
 /// State for new connections. It can change while the server runs.
 #[derive(Debug)]
@@ -195,12 +195,7 @@ impl JoinServer {
         }
         let Some(password_hash) = &state.password_hash else {
             let servers = state.suggested_servers(source);
-            let response = HelloResponse::NotAdmitting {
-                node,
-                servers,
-                needs_password: state.membership.local_node.role.admits(),
-            };
-            send(stream, &response).await?;
+            send(stream, &HelloResponse::NotAdmitting { node, servers }).await?;
             return Ok(None);
         };
         let (pake, message) = start_pake(JoinSide::Seed, password_hash.hash(), hello.node, node);

@@ -13,11 +13,10 @@ use arpanet_gossip::UdpTransport;
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
 use arpanet_router::{PacketTransport, RoutedOverlay, RouterConfig, UNDERLAY_MARK};
 use arpanet_weave::{ExistingRouter, Weave, WeaveConfig, WeaveOverlay};
-use arpanet_wireguard::{WireGuardConfig, WireGuardOverlay, WireGuardTransport};
+use arpanet_wireguard::{WireGuardConfig, WireGuardOverlay};
 use async_trait::async_trait;
 
 use crate::config::HostConfig;
-use crate::descriptor_store::DescriptorStore;
 use crate::host;
 use crate::paths::Paths;
 use crate::settings::{NodeSettings, OverlayKind};
@@ -95,7 +94,6 @@ impl OverlayParts {
     pub(crate) fn build(
         config: &HostConfig,
         settings: &NodeSettings,
-        descriptors: &DescriptorStore,
         is_engine_starting: bool,
     ) -> Result<Self> {
         let router = router_config(config, settings.port);
@@ -103,9 +101,7 @@ impl OverlayParts {
             OverlayKind::Wireguard => {
                 let mut wireguard = WireGuardConfig::new(router).tunnel(settings.tunnel.into());
                 wireguard.tunnel_port = config.tunnel_port;
-                let transport = WireGuardTransport::new(wireguard, &Namespace::current()?)?
-                    .with_descriptor_store(Arc::new(descriptors.clone()));
-                let overlay = Arc::new(WireGuardOverlay::with_transport(transport)?);
+                let overlay = Arc::new(WireGuardOverlay::new(wireguard)?);
                 let datagrams = overlay.transport().datagram_transport();
                 Ok(Self {
                     wireguard: Some(Arc::clone(&overlay)),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_dns::{DnsServer, SearchList};
-use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 
@@ -54,7 +53,7 @@ pub(crate) struct ResolvConf {
     /// The first comment that marks the file as the output of a program.
     pub(crate) generator_comment: Option<String>,
     pub(crate) search: Vec<String>,
-    pub(crate) ndots: Option<u8>,
+    ndots: Option<u8>,
 }
 
 impl ResolvConf {
@@ -64,7 +63,7 @@ impl ResolvConf {
     }
 
     fn read(path: &str) -> Self {
-        Self::from_bytes(&input::read(path, MAX_SETTINGS_BYTES).unwrap_or_default())
+        Self::from_bytes(&std::fs::read(path).unwrap_or_default())
     }
 
     /// Parses a file, except for the agent's entry.
@@ -92,7 +91,7 @@ impl ResolvConf {
     pub(crate) fn for_containers() -> Self {
         let mut config = Self::of_host();
         if config.servers.iter().all(IpAddr::is_loopback)
-            && let Ok(text) = input::read(RESOLVED_CONF, MAX_SETTINGS_BYTES)
+            && let Ok(text) = std::fs::read(RESOLVED_CONF)
         {
             let resolved = Self::from_bytes(&text);
             config.servers = resolved.servers;

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::replace_file;
-use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +46,7 @@ impl RouterRecord {
     /// Reads the record in a directory, if there is one.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
         let path = record_path(directory);
-        let text = match input::read_to_string(&path, MAX_STATE_BYTES) {
+        let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(file_error("read", &path, error)),

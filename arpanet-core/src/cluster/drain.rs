@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::node_view::NodeView;
 use super::{Cluster, record};
-use crate::roster::NodeRef;
-use crate::{NodeAddr, Result};
+use crate::{Error, ErrorKind, NodeAddr, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct DrainVersion {
@@ -58,7 +57,7 @@ impl Cluster {
     /// and the node stays drained after a restart. The change is stored when this returns.
     ///
     /// # Errors
-    /// [`NotFound`](crate::ErrorKind::NotFound) if the node is not in the cluster. After an error of the store, the change applies, but a
+    /// [`ErrorKind::NotFound`] if the node is not in the cluster. After an error of the store, the change applies, but a
     /// power failure can undo it.
     pub async fn drain(&self, node: NodeAddr) -> Result<()> {
         self.set_drained(node, true).await
@@ -75,9 +74,9 @@ impl Cluster {
     async fn set_drained(&self, node: NodeAddr, drained: bool) -> Result<()> {
         {
             let mut view = self.node.view();
-            // A stopped node is only in the roster.
-            if !view.members.contains_key(&node) && view.roster.holder(node).is_none() {
-                return Err(NodeRef::Address(node).not_found());
+            if !view.members.contains_key(&node) {
+                let message = format!("there is no node {node} in the cluster");
+                return Err(Error::new(ErrorKind::NotFound, message));
             }
             view.check_can_share()?;
             let current = view.drain_version(node);

@@ -11,5 +11,4 @@ mod large;
 #[path = "../nodes/mod.rs"]
 mod nodes;
 mod replication;
-mod roles;
 mod world;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arpanet_consul::ConsulAgent;
 use arpanet_core::admission::{ClusterKey, ClusterKeys};
+use arpanet_core::roster::Role;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +29,7 @@ const KEY_OVERLAP: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ConsulKeyRotation {
     agent: Arc<ConsulAgent>,
+    role: Role,
     /// Notified after each rotation.
     rotated: Arc<Notify>,
     current_key: ClusterKey,
@@ -40,11 +42,13 @@ impl ConsulKeyRotation {
     /// Creates the rotation for a Consul agent that has started with `current_key`.
     pub(super) const fn new(
         agent: Arc<ConsulAgent>,
+        role: Role,
         current_key: ClusterKey,
         rotated: Arc<Notify>,
     ) -> Self {
         Self {
             agent,
+            role,
             rotated,
             current_key,
             is_rotated: true,
@@ -78,7 +82,7 @@ impl ConsulKeyRotation {
     /// Can be cancelled at any time. The next call continues.
     async fn run_pending(&mut self) {
         if !self.is_rotated {
-            match self.agent.is_server().await {
+            match self.role.admits() {
                 true => self.rotate_all_agents().await,
                 false => self.rotate_own_agent().await,
             }
@@ -88,9 +92,7 @@ impl ConsulKeyRotation {
         if !self.former_keys.is_empty() {
             sleep(KEY_OVERLAP).await;
         }
-        while let Some(former) = self.former_keys.last()
-            && self.agent.is_server().await
-        {
+        while let Some(former) = self.former_keys.last() {
             match self.agent.remove_key(former, &self.current_key).await {
                 Ok(()) => {
                     self.former_keys.pop();

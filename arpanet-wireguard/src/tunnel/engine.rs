@@ -62,9 +62,9 @@ pub(super) struct TunnelEngine {
     pub(super) counters: DropCounters,
     pub(super) mtu: u16,
     pub(super) index_table: IndexTable,
-    pub(super) key: PrivateKey,
+    key: PrivateKey,
     cookie_checker: Mutex<CookieChecker>,
-    pub(super) timestamps: Mutex<TimestampSource>,
+    timestamps: Mutex<TimestampSource>,
     peer_map: RwLock<PeerMap>,
     is_stopping: AtomicBool,
     /// Becomes readable when the tunnel stops, and stays so.
@@ -271,8 +271,7 @@ impl TunnelEngine {
         now: BootInstant,
     ) {
         let is_newer_than = |current: Option<&Arc<Keypair>>| {
-            keypair.can_send()
-                && current.is_none_or(|current| current.created_at < keypair.created_at)
+            current.is_none_or(|current| current.created_at < keypair.created_at)
         };
         let send_path = peer.send_path();
         let is_newer = is_newer_than(send_path.keypair.as_ref());
@@ -368,7 +367,7 @@ impl TunnelEngine {
             .then_some(())
     }
 
-    pub(super) fn add_keypair(
+    fn add_keypair(
         &self,
         peer: &Arc<TunnelPeer>,
         state: &mut PeerHandshakes,
@@ -476,7 +475,7 @@ impl TunnelEngine {
         }
     }
 
-    pub(super) fn all_peers(&self) -> Vec<Arc<TunnelPeer>> {
+    fn all_peers(&self) -> Vec<Arc<TunnelPeer>> {
         self.peer_map().by_key.values().cloned().collect()
     }
 

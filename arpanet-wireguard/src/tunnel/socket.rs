@@ -64,14 +64,14 @@ pub(super) fn enlarge_buffers(udp: &UdpSocket) {
     }
 }
 
-/// Opens or closes sockets on the port of the first one, so that there are `count`. The kernel assigns each sender to one of them, so
+/// Opens more sockets on the port of `first`, so that there are `count`. The kernel assigns each sender to one of them, so
 /// datagrams stay in order. Other programs can't bind the port unless they share it too.
 pub(super) fn bind_shared_sockets(
-    mut sockets: Vec<UdpSocket>,
+    first: UdpSocket,
     namespace: &Namespace,
     count: usize,
 ) -> io::Result<Vec<UdpSocket>> {
-    sockets.truncate(count);
+    let mut sockets = vec![first];
     if count > 1 {
         setsockopt(&sockets[0], sockopt::ReusePort, &true)?;
     }

@@ -221,10 +221,9 @@ impl NodeInner {
         let mut tokens = Vec::new();
         for request in requests {
             if let NetRequest::Named(name) = request
-                && let Some(network) = view.requested_network(name)
+                && let Some(net) = view.find_network(name)
             {
-                let (net, name) = (network.net, network.name.clone());
-                tokens.push(view.bind(net, &name)?);
+                tokens.push(view.bind(net, name.as_str())?);
             }
         }
         Ok(tokens)

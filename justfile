@@ -35,6 +35,7 @@ test-systemd:
 # Updates docs/reference/cli.md from the help texts.
 cli-reference:
     ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-cli --lib reference_matches_the_help
+    ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-node --lib reference_matches_the_template
 
 # Draws the output of the demo for the README. Needs root.
 demo-picture:
@@ -66,6 +67,11 @@ bench-costs *ARGS:
 bench-tunnels *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-tunnels
     target/release/arpanet-tunnels {{ARGS}} target/release/arpanet2
+
+# Counts failed lookups and measures TCP pauses while an agent restarts. ARGS can name other builds. Needs root and Docker.
+bench-restarts *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-restarts
+    target/release/arpanet-restarts {{ARGS}} target/release/arpanet2
 
 # Updates the table and the chart from docs/benchmark.json, without measuring.
 bench-redraw:

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use arpanet_client::HideableSubnet;
-use arpanet_core::{InstanceId, NodeAddr};
+use arpanet_core::InstanceId;
+use arpanet_core::roster::NodeRef;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -39,8 +40,12 @@ pub(crate) enum Command {
     Server(JoinArgs),
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
+    /// Join the cluster again after this node was removed from it
+    ///
+    /// Needs the password. The node keeps its address and name, and its containers keep running. The agent restarts.
+    Rejoin(commands::rejoin::RejoinArgs),
     /// Resume the node of this host, for example after a reboot
-    Start(commands::start::ResumeArgs),
+    Start(commands::resume::ResumeArgs),
     /// Disconnect the node until its next start; it keeps its address
     Stop,
     /// Leave the cluster and undo all changes to this host
@@ -56,14 +61,18 @@ pub(crate) enum Command {
         /// The new program
         file: PathBuf,
     },
+    /// Save the state and the configuration of this node in a file
+    Backup(commands::backup::BackupArgs),
+    /// Make this host the node that a backup contains, and start it
+    Restore(commands::restore::RestoreArgs),
     /// Show this node and its cluster
-    Status,
+    Status(commands::status::StatusArgs),
     /// Find problems of this host that affect a node
     Doctor,
     /// List the nodes
     Nodes,
     /// List the services
-    Services,
+    Services(commands::services::ListArgs),
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
     /// Print the addresses of a name, one per line
@@ -113,8 +122,20 @@ pub(crate) enum Command {
     },
     /// Remove a failed node from the cluster, and rotate the cluster key
     Forget {
-        /// The address of the failed node, A.B
-        address: NodeAddr,
+        /// The name or the address of the failed node
+        node: NodeRef,
+    },
+    /// Make a client a server
+    ///
+    /// Works on a boot or server node, and interrupts no container. If all servers are lost, run it with --recover on each remaining node
+    /// instead. That removes the former servers from the cluster, and the new server then needs `arpanet2 passwd`.
+    Promote(commands::roles::PromoteArgs),
+    /// Make a server a client
+    ///
+    /// Works on a boot or server node, and interrupts no container. Another server must be running.
+    Demote {
+        /// The name or the address of the server
+        node: NodeRef,
     },
     /// Rotate the cluster key
     ///
@@ -124,17 +145,17 @@ pub(crate) enum Command {
     /// Change the password of the cluster, and rotate the cluster key
     ///
     /// Works on a boot or server node. Nodes can no longer join with the old password. Existing nodes do not need a password. Root can change it without the
-    /// old one. Not available with weave.
+    /// old one. With weave, the key stays the same, and only the password of this server changes.
     Passwd(commands::keys::PasswdArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Return the services of a drained node to DNS
     Undrain {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Run the Docker client for the engine of a node
     Docker(commands::docker::DockerArgs),
@@ -144,8 +165,8 @@ pub(crate) enum Command {
     Kv(commands::kv::KvArgs),
     /// Print the addresses of a node
     Addr {
-        /// The address of the node, A.B
-        address: NodeAddr,
+        /// The name or the address of the node
+        node: NodeRef,
     },
     /// Simulate several hosts on this machine, with network namespaces
     Lab(commands::lab::LabArgs),

@@ -99,3 +99,19 @@ impl CommandContext {
         (context, directory)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn reference_lists_the_variables_of_all_flags() {
+        let page = include_str!("../../docs/reference/configuration.md");
+        let mut commands = vec![crate::help::command()];
+        while let Some(command) = commands.pop() {
+            for variable in command.get_arguments().filter_map(clap::Arg::get_env) {
+                let variable = format!("`{}`", variable.display());
+                assert!(page.contains(&variable), "{variable}");
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_node::files::{file_error, if_exists};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
@@ -69,7 +70,9 @@ pub(crate) async fn find_credentials(
     let Some(file) = docker_config_dir().map(|directory| directory.join("config.json")) else {
         return Ok(None);
     };
-    let Some(text) = if_exists(std::fs::read(&file)).map_err(file_error("read", &file))? else {
+    let Some(text) =
+        if_exists(input::read(&file, MAX_SETTINGS_BYTES)).map_err(file_error("read", &file))?
+    else {
         return Ok(None);
     };
     let config = serde_json::from_slice(&text);

@@ -8,6 +8,9 @@ use arpanet_core::{Error, ErrorKind};
 use clap::error::ContextKind;
 use itertools::Itertools;
 use owo_colors::{OwoColorize, Style};
+use tracing::Level;
+
+use crate::output::journal;
 
 const DEFAULT_HINT: &str = "--help shows the valid arguments";
 
@@ -28,22 +31,30 @@ pub fn print_error(error: &Error, is_json: bool) -> ExitCode {
 }
 
 fn print_report(report: &ErrorReport, is_json: bool) {
-    let mut stderr = anstream::stderr().lock();
+    let mut text = match is_json {
+        true => serde_json::to_string_pretty(report).unwrap_or_default() + "\n",
+        false => render(report),
+    }
+    .into_bytes();
+    if !is_json && journal::is_stderr() {
+        text = journal::with_priority(Level::ERROR, &text);
+    }
     // Errors are ignored, because there is no other place to report them.
-    if is_json {
-        let json = serde_json::to_string_pretty(report).unwrap_or_default();
-        let _ = writeln!(stderr, "{json}");
-        return;
-    }
+    let _ = anstream::stderr().lock().write_all(&text);
+}
+
+fn render(report: &ErrorReport) -> String {
     let label = "error".style(Style::new().red().bold());
-    let _ = writeln!(stderr, "{label}: {}", report.message);
-    for cause in &report.causes {
-        let _ = writeln!(stderr, "caused by: {cause}");
-    }
-    if let Some(hint) = &report.hint {
-        let label = "hint".style(Style::new().cyan().bold());
-        let _ = writeln!(stderr, "{label}: {hint}");
-    }
+    let mut lines = vec![format!("{label}: {}", report.message)];
+    lines.extend(
+        report
+            .causes
+            .iter()
+            .map(|cause| format!("caused by: {cause}")),
+    );
+    let label = "hint".style(Style::new().cyan().bold());
+    lines.extend(report.hint.iter().map(|hint| format!("{label}: {hint}")));
+    lines.join("\n") + "\n"
 }
 
 /// Prints an error of the argument parser.

@@ -17,6 +17,7 @@ mod help;
 mod launch;
 mod layer_progress;
 mod log_file;
+mod node_lookup;
 mod node_name;
 pub mod output;
 mod password;
@@ -81,9 +82,10 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
         Command::Boot(args) => commands::start::boot(&context, args),
         Command::Server(args) => commands::start::join(&context, args, Role::Server),
         Command::Client(args) => commands::start::join(&context, args, Role::Client),
-        Command::Start(args) => commands::start::resume(&context, &args),
+        Command::Rejoin(args) => commands::rejoin::run(&context, &args),
+        Command::Start(args) => commands::resume::run(&context, &args),
+        Command::Restore(args) => commands::restore::run(&context, &args),
         Command::Docker(args) => commands::docker::run(&context, &args),
-        Command::Addr { address } => commands::nodes::addr(&context, address),
         Command::Completions { shell } => help::print_completions(shell),
         Command::Man { out } => help::print_manual(out.as_deref()),
         Command::Agent { foreground } => return commands::agent::run(&context, foreground),
@@ -98,11 +100,12 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Stop => commands::stop::stop(context).await,
         Command::Reset { yes } => commands::stop::reset(context, yes).await,
         Command::Upgrade { file } => commands::upgrade::run(context, &file).await,
+        Command::Backup(args) => commands::backup::run(context, &args).await,
         Command::SaveRecords => volatile_records::save(context).await,
-        Command::Status => commands::status::run(context).await,
+        Command::Status(args) => return commands::status::run(context, &args).await,
         Command::Doctor => return commands::doctor::run(context).await,
         Command::Nodes => commands::nodes::list(context).await,
-        Command::Services => commands::services::list(context).await,
+        Command::Services(args) => commands::services::list(context, &args).await,
         Command::Networks(args) => commands::networks::run(context, args).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,
         Command::Why(args) => commands::why::run(context, args).await,
@@ -118,11 +121,14 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Detach(args) => context.client()?.detach(&args.name, args.ip).await,
         Command::Expose { subnet } => context.client()?.expose(subnet).await,
         Command::Hide { subnet } => context.client()?.hide(subnet).await,
-        Command::Forget { address } => commands::nodes::forget(context, address).await,
+        Command::Addr { node } => commands::addr::run(context, &node).await,
+        Command::Forget { node } => commands::forget::run(context, &node).await,
+        Command::Promote(args) => commands::roles::promote(context, &args).await,
+        Command::Demote { node } => commands::roles::demote(context, &node).await,
         Command::Rekey => commands::keys::rekey(context).await,
         Command::Passwd(args) => commands::keys::passwd(context, args).await,
-        Command::Drain { address } => context.client()?.drain(address).await,
-        Command::Undrain { address } => context.client()?.undrain(address).await,
+        Command::Drain { node } => commands::drain::run(context, &node, true).await,
+        Command::Undrain { node } => commands::drain::run(context, &node, false).await,
         Command::Consul(args) => return commands::consul::run(context, &args).await,
         Command::Kv(args) => return commands::kv::run(context, args).await,
         Command::Demo => commands::demo::run(context).await,

@@ -1,5 +1,7 @@
 //! Prints results on standard output, and everything else on standard error.
 
+pub(crate) mod journal;
+
 use std::io::Write;
 use std::time::Duration;
 

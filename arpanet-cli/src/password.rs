@@ -1,12 +1,18 @@
 //! Reads the password of the cluster.
 
 use std::io::IsTerminal;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use arpanet_core::admission::Password;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_join::normalize_password;
+use arpanet_util::input::{self, MAX_SECRET_BYTES};
 use clap::Args;
 use console::Term;
+
+use crate::error_output::usage_error;
+use crate::output::print_message;
 
 pub(crate) const PASSWORD_VARIABLE: &str = "ARPANET2_PASSWORD";
 /// The argument that reads the password from standard input.
@@ -21,25 +27,39 @@ pub(crate) struct PasswordOptions {
 }
 
 /// Reads the password of an existing cluster: from the argument, a file, the environment, or the terminal.
+///
+/// The password is not normalized, because a join tries both forms.
 pub(crate) fn read_password(argument: Option<&str>, options: &PasswordOptions) -> Result<Password> {
     choose_source(argument, options, || {
         prompt("password of the cluster (not shown): ")
     })
 }
 
-/// Like [`read_password`] for a new password, which is entered twice on the terminal.
+/// Like [`read_password`] for a new password, which is entered twice on the terminal, and normalized.
 pub(crate) fn read_new_password(
     argument: Option<&str>,
     options: &PasswordOptions,
 ) -> Result<Password> {
-    choose_source(argument, options, || {
+    let given = choose_source(argument, options, || {
         let password = prompt("new password of the cluster (not shown): ")?;
         if prompt("repeat the password: ")? == password {
             return Ok(password);
         }
         let message = "the two passwords differ";
         Err(Error::new(ErrorKind::InvalidInput, message))
-    })
+    })?;
+    let password = normalize_password(&given).ok_or_else(|| {
+        usage_error(
+            "the password has only spaces or invisible characters",
+            "choose a password with letters or digits",
+        )
+    })?;
+    if password.expose() != given.expose() {
+        print_message(
+            "note: the password was normalized: a byte order mark and spaces at its ends are not part of it, and accents are composed (NFC)",
+        );
+    }
+    Ok(password)
 }
 
 fn choose_source(
@@ -47,22 +67,45 @@ fn choose_source(
     options: &PasswordOptions,
     prompt: impl FnOnce() -> Result<String>,
 ) -> Result<Password> {
-    let text = match (argument, &options.password_file) {
-        (Some(STDIN_ARGUMENT), _) => std::io::read_to_string(std::io::stdin())
+    let bytes = match (argument, &options.password_file) {
+        (Some(STDIN_ARGUMENT), _) => input::read_stream(std::io::stdin(), MAX_SECRET_BYTES)
             .map_err(|source| read_error("standard input", source))?,
-        (Some(text), _) => text.to_owned(),
-        (None, Some(path)) => std::fs::read_to_string(path)
+        (Some(text), _) => text.into(),
+        (None, Some(path)) => input::read_file_or_pipe(path, MAX_SECRET_BYTES)
             .map_err(|source| read_error(&path.display().to_string(), source))?,
-        (None, None) => match std::env::var(PASSWORD_VARIABLE) {
-            Ok(text) => text,
-            Err(_) if std::io::stdin().is_terminal() && Term::stderr().is_term() => prompt()?,
-            Err(_) => {
-                return Err(
-                    Error::new(ErrorKind::InvalidInput, "there is no password").with_hint(
-                        "use --password-file FILE, the argument - for standard input, or the variable ARPANET2_PASSWORD",
-                    ),
-                );
+        (None, None) => match std::env::var_os(PASSWORD_VARIABLE) {
+            Some(text) => text.into_vec(),
+            None if std::io::stdin().is_terminal() && Term::stderr().is_term() => prompt()?.into(),
+            None => {
+                return Err(usage_error(
+                    "there is no password",
+                    "use --password-file FILE, the argument - for standard input, or the variable ARPANET2_PASSWORD",
+                ));
             }
+        },
+    };
+    let password = decode(&bytes)?;
+    if let lines @ 2.. = password.expose().trim().lines().count() {
+        print_message(format!(
+            "warning: the password has {lines} lines, and all of them are part of it"
+        ));
+    }
+    Ok(password)
+}
+
+/// Decodes a password. UTF-8 keeps its byte order mark, which can be part of the password of an existing cluster.
+fn decode(bytes: &[u8]) -> Result<Password> {
+    let text = match std::str::from_utf8(bytes) {
+        // UTF-16 without a byte order mark can be valid UTF-8, but ends with a NUL or starts with one.
+        Ok(text) if !text.starts_with('\0') && !text.ends_with('\0') => text.to_owned(),
+        utf8 => match input::decode_text(bytes) {
+            text if utf8.is_err() && text.contains(char::REPLACEMENT_CHARACTER) => {
+                return Err(usage_error(
+                    "the password is neither UTF-8 nor UTF-16 text",
+                    "save it in the encoding UTF-8",
+                ));
+            }
+            text => text,
         },
     };
     // Files and pipes usually end with a newline.
@@ -71,7 +114,8 @@ fn choose_source(
 
 fn read_error(place: &str, source: std::io::Error) -> Error {
     let message = format!("could not read the password from {place}");
-    Error::new(ErrorKind::InvalidInput, message).with_source(source)
+    let hint = "use a readable file that contains only the password";
+    usage_error(message, hint).with_source(source)
 }
 
 fn prompt(question: &str) -> Result<String> {
@@ -80,4 +124,23 @@ fn prompt(question: &str) -> Result<String> {
         .write_str(question)
         .and_then(|()| terminal.read_secure_line())
         .map_err(|source| read_error("the terminal", source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decodes_files_of_other_systems() {
+        for (bytes, expected) in [
+            (&b"Apples\r\n\r\n"[..], "Apples"),
+            (b"\xFF\xFEA\0\xE9\0\r\0\n\0", "A\u{e9}"),
+            (b"A\0b\0\n\0", "Ab"),
+            (b"\xEF\xBB\xBFApples \n", "\u{feff}Apples "),
+        ] {
+            assert_eq!(decode(bytes).unwrap().expose(), expected);
+        }
+        let error = decode(b"Caf\xE9s\n").unwrap_err();
+        assert!(error.to_string().contains("UTF-8"), "{error}");
+    }
 }

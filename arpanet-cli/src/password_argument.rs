@@ -7,12 +7,18 @@ use std::process::Command;
 
 use clap::Parser;
 
-use crate::args::Cli;
+use crate::args::{self, Cli};
 use crate::password::STDIN_ARGUMENT;
 
 /// Runs this program again with the password on standard input if it is an argument, because all users of a host can read the
 /// arguments of its processes. Returns if there is nothing to hide, or after an error.
 pub(crate) fn hide_password_argument(cli: &Cli) {
+    // The command rejects these arguments at once, and needs all of them to explain why.
+    if let args::Command::Server(join) | args::Command::Client(join) = &cli.command
+        && join.has_password_last()
+    {
+        return;
+    }
     let Some(password) = cli.command.password_argument() else {
         return;
     };

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
-use arpanet_node::host;
 use arpanet_node::systemd::{self, run_program, systemctl};
+use arpanet_node::{Paths, host};
 use arpanet_util::file::sync_parent;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 
 use crate::context::CommandContext;
 
@@ -74,6 +75,19 @@ impl AgentService {
         systemctl(&["is-enabled", UNIT_NAME]).is_ok()
     }
 
+    /// Whether an agent is running, and was not started by the service.
+    pub(crate) async fn has_other_agent(self, paths: &Paths) -> bool {
+        let agent = tokio::net::UnixStream::connect(paths.socket()).await.ok();
+        let Some(pid) = agent.and_then(|agent| agent.peer_cred().ok()?.pid()) else {
+            return false;
+        };
+        // The main process of the service can be a wrapper.
+        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        !cgroups
+            .lines()
+            .any(|cgroup| cgroup.ends_with(&format!("/{UNIT_NAME}")))
+    }
+
     /// Whether a package or the operator provides the unit.
     fn is_provided(self) -> Result<bool> {
         let path = unit_property("FragmentPath")?;
@@ -121,7 +135,7 @@ impl AgentService {
         let mut has_changed = false;
         for (path, text) in files {
             let text = format!("{HEADER}{text}");
-            if fs::read_to_string(path)
+            if input::read_to_string(path, MAX_SETTINGS_BYTES)
                 .ok()
                 .is_none_or(|old| old.starts_with(HEADER) && old != text)
             {
@@ -184,7 +198,7 @@ fn unit_property(name: &str) -> Result<String> {
 }
 
 fn is_generated(path: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADER))
+    input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|text| text.starts_with(HEADER))
 }
 
 /// Rejects a program that another user could replace, or that is in a temporary directory.

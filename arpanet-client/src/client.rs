@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use arpanet_core::cluster::NamedNetwork;
+use arpanet_core::cluster::{MembershipProblem, NamedNetwork, RemovalReport, RoleChange};
 use arpanet_core::kv::Key;
 use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, NetRequest, PullRequest};
 use arpanet_core::{
@@ -27,8 +27,8 @@ use crate::kv::{KeyQuery, KvChange, LockEvent, REVISION_HEADER};
 use crate::{
     Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, KeyRotation, ListedContainer,
     ListedNetwork, ListedNode, ListedService, LogQuery, NetworkDetails, NetworkRequest,
-    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, UPGRADE_PROTOCOL,
-    WhyQuery,
+    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, StatusDetails,
+    UPGRADE_PROTOCOL, WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,6 +83,11 @@ impl NodeClient {
         self.get("/v1/status").await
     }
 
+    /// Returns the state of the node and its cluster, with the outages of other nodes.
+    pub async fn status_details(&self) -> Result<StatusDetails> {
+        self.get("/v1/status").await
+    }
+
     /// Lists the nodes.
     pub async fn nodes(&self) -> Result<Vec<ListedNode>> {
         self.get("/v1/nodes").await
@@ -102,6 +107,34 @@ impl NodeClient {
     pub async fn remove_node(&self, node: NodeAddr) -> Result<NodeRemoval> {
         self.json(self.request(Method::DELETE, &format!("/v1/nodes/{node}")))
             .await
+    }
+
+    /// Same as [`remove_node`](Self::remove_node), with more details in the result.
+    pub async fn forget(&self, node: NodeAddr) -> Result<RemovalReport> {
+        self.json(self.request(Method::DELETE, &format!("/v1/nodes/{node}")))
+            .await
+    }
+
+    /// Makes a client a server; see [`Cluster::promote`](arpanet_core::Cluster::promote).
+    pub async fn promote(&self, node: NodeAddr) -> Result<RoleChange> {
+        self.post(&format!("/v1/nodes/{node}/promote"), &()).await
+    }
+
+    /// Makes a server a client; see [`Cluster::demote`](arpanet_core::Cluster::demote).
+    pub async fn demote(&self, node: NodeAddr) -> Result<RoleChange> {
+        self.post(&format!("/v1/nodes/{node}/demote"), &()).await
+    }
+
+    /// Confirms that a client replaces the lost servers; see
+    /// [`Cluster::confirm_recovery`](arpanet_core::Cluster::confirm_recovery).
+    pub async fn confirm_recovery(&self, node: NodeAddr, ignore_down: bool) -> Result<RoleChange> {
+        let path = format!("/v1/nodes/{node}/recover?ignore_down={ignore_down}");
+        self.post(&path, &()).await
+    }
+
+    /// Lists the problems of this node's membership, the most severe first.
+    pub async fn membership_problems(&self) -> Result<Vec<MembershipProblem>> {
+        self.get("/v1/membership-problems").await
     }
 
     /// Removes the services of a node from DNS. Its containers keep running.
@@ -358,7 +391,7 @@ impl NodeClient {
         response.json().await.map_err(unreadable_response)
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.json(self.request(Method::GET, path)).await
     }
 

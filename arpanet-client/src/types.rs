@@ -1,5 +1,7 @@
 //! Requests and responses of the API, as JSON. Field names are part of the interface.
 
+mod status_details;
+
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -13,7 +15,11 @@ use arpanet_core::why::TraceStep;
 use arpanet_core::{AppNet, InstanceId, NodeAddr, NodeName, ServiceName, Tag};
 use serde::{Deserialize, Serialize};
 
+pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
+
+/// The [reason](ListedInstance::reason) of an instance or container that receives no traffic only because its node is drained.
+pub const DRAINED_REASON: &str = "drained";
 
 /// The header of an exec request that contains an [`ExecSpec`](arpanet_core::runtime::ExecSpec) as JSON.
 pub const EXEC_HEADER: &str = "arpanet2-exec";
@@ -101,7 +107,7 @@ pub struct ListedNode {
     pub version: Option<String>,
     /// Its address on the underlay, if known.
     pub endpoint: Option<SocketAddr>,
-    /// The last measured round-trip time over the overlay, in milliseconds.
+    /// The last measured round-trip time over the overlay, in milliseconds. `None` while it does not respond.
     pub rtt_ms: Option<f64>,
     /// The MTU of the path to it, in bytes, if that is less than the MTU of the overlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,7 +136,7 @@ pub struct ListedInstance {
     pub node: NodeAddr,
     /// Whether DNS returns it.
     pub health: Health,
-    /// The reason if it is unhealthy. Only its own node knows it.
+    /// The reason if it is unhealthy. Only its own node knows why a check fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -239,6 +245,8 @@ pub struct ListedContainer {
     #[serde(flatten)]
     pub container: Container,
     /// The result of its health checks and the one of its engine. `None` if it has no checks or does not run.
+    ///
+    /// On a drained node, a container that would receive traffic is failing with [`DRAINED_REASON`].
     pub combined_health: Option<ContainerHealth>,
     /// Addresses from which it reaches all hosts and Docker APIs of the cluster.
     #[serde(default)]
@@ -299,7 +307,7 @@ pub struct NodeRemoval {
 pub struct WhyQuery {
     /// An address, a node, a service, or a container of the node.
     pub from: String,
-    /// The same.
+    /// The same, or any other name. It can have a port, as in `db:5432` and `dns:53/udp`, or be a URL.
     pub to: String,
 }
 
@@ -312,7 +320,7 @@ pub struct Diagnosis {
     pub to: Option<Ipv4Addr>,
     /// The steps, up to the one that fails.
     pub steps: Vec<TraceStep>,
-    /// Whether packets arrive.
+    /// Whether packets arrive, at the port if there is one. If this is false and no step stops, the node could not test it.
     pub is_reachable: bool,
 }
 

@@ -8,11 +8,9 @@ use arpanet_core::admission::Membership;
 use arpanet_core::discovery::{
     Discovery, DiscoveryCapabilities, Instance, Member, Selector, ServiceSummary, WriteResult,
 };
-use arpanet_core::roster::Role;
 use arpanet_core::watch::Watch;
 use arpanet_core::{InstanceId, NodeAddr, Result, ServiceName};
 use async_trait::async_trait;
-use tokio::sync::Mutex;
 
 use crate::agent::ConsulAgent;
 use crate::discovery::ConsulDiscovery;
@@ -26,7 +24,6 @@ use crate::discovery::ConsulDiscovery;
 pub struct ManagedConsul {
     agent: Arc<ConsulAgent>,
     discovery: ConsulDiscovery,
-    role: Mutex<Option<Role>>,
     is_removed: AtomicBool,
 }
 
@@ -37,7 +34,6 @@ impl ManagedConsul {
         Self {
             agent,
             discovery,
-            role: Mutex::default(),
             is_removed: AtomicBool::new(false),
         }
     }
@@ -54,7 +50,6 @@ impl Discovery for ManagedConsul {
     }
 
     async fn start(&self, membership: &Membership) -> Result<()> {
-        *self.role.lock().await = Some(membership.local_node.role);
         self.is_removed.store(false, Ordering::Relaxed);
         self.agent.start(membership).await?;
         self.discovery.start(membership).await
@@ -110,9 +105,8 @@ impl Discovery for ManagedConsul {
                 Ok(())
             }
         };
-        let role = self.role.lock().await.take();
-        let leaves_cluster =
-            role == Some(Role::Client) || self.is_removed.swap(false, Ordering::Relaxed);
+        let is_client = self.agent.node().await.is_some() && !self.agent.is_server().await;
+        let leaves_cluster = is_client || self.is_removed.swap(false, Ordering::Relaxed);
         let stopped = match leaves_cluster {
             true => self.agent.leave().await,
             false => self.agent.stop().await,

@@ -185,7 +185,7 @@ impl ApiRequest<'_> {
         }
     }
 
-    async fn fetch_bytes(&self) -> Result<QueryResult<Vec<u8>>> {
+    pub(crate) async fn fetch_bytes(&self) -> Result<QueryResult<Vec<u8>>> {
         if !self.is_retried {
             return self.attempt().await;
         }

@@ -11,8 +11,8 @@ mod consul_cluster;
 mod locks;
 #[path = "live/nodes.rs"]
 mod nodes;
-#[path = "live/recovery.rs"]
-mod recovery;
+#[path = "live/snapshots.rs"]
+mod snapshots;
 
 use std::sync::Arc;
 

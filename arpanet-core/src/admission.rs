@@ -19,7 +19,7 @@ use zeroize::{Zeroize, Zeroizing};
 pub use self::address_set::AddressSet;
 pub use self::ipam_state::{IpamState, OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
 pub use self::shared_records::SharedRecords;
-use crate::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
+use crate::roster::{ClusterId, NodePublicKey, RecoveryConfirmation, Role, Roster, RosterEntry};
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
 /// The first bytes of a datagram that searches for a moved member. It does not show that the receiver has ever been a member.
@@ -276,6 +276,9 @@ pub struct Membership {
     /// The networks and drained nodes of the cluster; empty for a new node.
     #[serde(default, skip_serializing_if = "SharedRecords::is_empty")]
     pub shared_records: SharedRecords,
+    /// The recovery that this node's operator has confirmed, until it is complete or a server returns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryConfirmation>,
 }
 
 impl Membership {
@@ -297,6 +300,7 @@ impl Membership {
             ipam: IpamState::default(),
             password_verifier: None,
             shared_records: SharedRecords::default(),
+            recovery: None,
         }
     }
 
@@ -406,6 +410,15 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
             "this admission backend",
             "change the password",
         ))
+    }
+
+    /// Returns the verifier of the current password, for a client that becomes a server. Returns `None` if this node
+    /// has no verifier.
+    ///
+    /// # Errors
+    /// [`Internal`](crate::ErrorKind::Internal) if the verifier cannot be encoded.
+    fn password_verifier(&self) -> Result<Option<PasswordVerifier>> {
+        Ok(None)
     }
 
     /// Starts to admit other nodes, or on a client, to reject them with an explanation.

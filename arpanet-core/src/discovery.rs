@@ -19,7 +19,7 @@ use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
-use crate::roster::{Role, Roster, RosterEntry};
+use crate::roster::{RecoveryConfirmation, Role, Roster, RosterEntry};
 use crate::watch::Watch;
 use crate::{
     AppNet, Error, ExactName, HostName, InstanceId, NodeAddr, NodeName, Result, ServiceName, Tag,
@@ -421,6 +421,7 @@ pub trait Discovery: fmt::Debug + Send + Sync + 'static {
 
     /// Adds a new node to the roster, unless its address or name is taken. A second call with the same entry succeeds.
     ///
+    /// An entry from [`RosterEntry::with_next_role`] changes the role of a member.
     /// Waits at most two seconds for members that do not respond.
     ///
     /// # Errors
@@ -444,6 +445,33 @@ pub trait Discovery: fmt::Debug + Send + Sync + 'static {
     /// [`Conflict`](crate::ErrorKind::Conflict) if another node is removed while it is alive.
     /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown node.
     async fn remove_member(&self, node: NodeAddr) -> Result<()>;
+
+    /// Sets the client that this node accepts as a server without the signature of a server. `None` accepts no client.
+    ///
+    /// # Errors
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) if the backend has no recovery.
+    async fn expect_recovery(&self, confirmation: Option<RecoveryConfirmation>) -> Result<()> {
+        let _ = confirmation;
+        Err(Error::unsupported(self.name(), "recover without a server"))
+    }
+
+    /// Makes this client a server, and removes all other servers. A second call does nothing.
+    ///
+    /// Only members that [expect](Discovery::expect_recovery) this recovery accept it.
+    ///
+    /// # Errors
+    /// [`Conflict`](crate::ErrorKind::Conflict) if a server is alive.
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) if the backend has no recovery.
+    async fn recover(&self) -> Result<()> {
+        Err(Error::unsupported(self.name(), "recover without a server"))
+    }
+
+    /// Returns entries that clients have signed, each with its signer. They are authentic, but change no roster.
+    ///
+    /// An entry reports either the removal of this node, or a recovery of its signer that this node does not expect.
+    async fn reported_entries(&self) -> Result<Vec<(NodeAddr, RosterEntry)>> {
+        Ok(Vec::new())
+    }
 
     /// Replaces the cluster's key without interrupting communication. With a verifier, the password changes, too.
     ///

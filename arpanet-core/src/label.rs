@@ -8,7 +8,7 @@
 //! | `arpanet.port` | port of the service | `80` |
 //! | `arpanet.tags` | tags of the instance | `v2,blue` |
 //! | `arpanet.check` | health check: `http:/PATH`, `http:PORT/PATH`, `tcp`, `tcp:PORT` or `cmd:COMMAND` | `http:/health` |
-//! | `arpanet.check.interval`, `arpanet.check.timeout` | interval and time limit of the check; defaults: 10 s and 3 s | `500ms`, `5s`, `1m` |
+//! | `arpanet.check.interval`, `arpanet.check.timeout` | interval and time limit of the check; defaults: 10 s and 3 s | `500ms`, `5s`, `1m30s` |
 //! | `arpanet.check.rise`, `arpanet.check.fall` | consecutive passes or failures that change the status; defaults: 1 and 3 | `2` |
 //! | `arpanet.check.start` | time after the start in which failures are ignored; default: 30 s | `2m` |
 //! | `arpanet.plugin` | makes the container a plugin with this node's address in that block | `241` |
@@ -19,6 +19,8 @@
 //!
 //! These settings grant privileges. Runtimes therefore accept them only from the user who starts the container, never
 //! from its image.
+
+mod unknown;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -87,6 +89,8 @@ pub struct LabelConfig {
     pub plugin: Option<PluginBlock>,
     /// A description of each invalid setting. The other settings remain valid.
     pub problems: Vec<String>,
+    /// The problem that prevents a requested health check. Such a container counts as failing.
+    pub invalid_check: Option<String>,
 }
 
 impl LabelConfig {
@@ -127,22 +131,46 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
     };
     let nets = parser.nets(weave_cidr.unwrap_or_default());
     let service = parser.service();
-    let checks = parser.check(service.as_ref()).into_iter().collect();
+    let check = parser.check(service.as_ref());
+    let is_invalid = check.is_none() && labels.contains_key(CHECK);
+    // The probe is parsed last.
+    let mut invalid_check = parser.problems.last().filter(|_| is_invalid).cloned();
     let plugin = parser.parse_one(PLUGIN, |text| {
         let block = text.parse().ok().and_then(PluginBlock::new);
         block.ok_or_else(|| invalid("a plugin subnet is a number from 241 to 252"))
     });
+    for label in labels.keys().filter_map(|name| unknown::find(name)) {
+        if label.is_misspelling_of(CHECK) && check.is_none() {
+            invalid_check.get_or_insert_with(|| label.to_string());
+        }
+        parser.problems.push(label.to_string());
+    }
     LabelConfig {
         nets,
         service,
-        checks,
+        checks: check.into_iter().collect(),
         plugin,
         problems: parser.problems,
+        invalid_check,
     }
 }
 
 fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message)
+}
+
+/// Limits the length of a text in a problem, and escapes its control characters.
+fn shorten(text: &str) -> String {
+    const MAX_CHARACTERS: usize = 200;
+    let mut short = String::new();
+    for letter in text.chars().take(MAX_CHARACTERS) {
+        match letter.is_control() {
+            true => short.extend(letter.escape_default()),
+            false => short.push(letter),
+        }
+    }
+    short.extend(text.chars().nth(MAX_CHARACTERS).map(|_| '…'));
+    short
 }
 
 struct LabelParser<'a> {
@@ -152,12 +180,16 @@ struct LabelParser<'a> {
 
 impl<'a> LabelParser<'a> {
     fn get(&self, label: &str) -> Option<&'a str> {
-        self.labels.get(label).map(|value| value.trim())
+        let value = self.labels.get(label)?.trim();
+        // In a list of a Compose file, and in the file of `--label-file`, quotes become part of the value.
+        let unquoted = |quote: char| value.strip_prefix(quote)?.strip_suffix(quote);
+        Some(unquoted('"').or(unquoted('\'')).map_or(value, str::trim))
     }
 
     fn report(&mut self, name: &str, value: impl fmt::Display, error: &Error) {
         let hint = error.hint().map(|hint| format!(" ({hint})"));
         let hint = hint.unwrap_or_default();
+        let (value, error) = (shorten(&value.to_string()), shorten(&error.to_string()));
         self.problems
             .push(format!("{name}={value} is invalid: {error}{hint}"));
     }
@@ -219,10 +251,7 @@ impl<'a> LabelParser<'a> {
     }
 
     fn service(&mut self) -> Option<ServiceRequest> {
-        let port = self.parse_one(PORT, |text| match text.parse() {
-            Ok(0) | Err(_) => Err(invalid("a port is a number from 1 to 65535")),
-            Ok(port) => Ok(port),
-        });
+        let port = self.parse_one(PORT, parse_port);
         let text = self.get(TAGS).unwrap_or_default();
         let tags: Vec<Tag> = self.parse_list(TAGS, text, ',', str::parse);
         self.require(SERVICE, &[PORT, TAGS]);
@@ -323,25 +352,32 @@ fn parse_count(text: &str) -> Result<NonZeroU32> {
     count.ok_or_else(|| invalid("the value must be a number from 1 to 100"))
 }
 
-/// Parses a duration such as `500ms`, `5s`, `1m` or plain seconds, from 100 ms to one hour.
-fn parse_duration(text: &str) -> Result<Duration> {
-    let split = text
-        .find(|letter: char| !letter.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let scale = match unit {
-        "ms" => Some(1),
-        "s" | "" => Some(1_000),
-        "m" => Some(60_000),
-        _ => None,
+/// Parses a port, with or without a protocol as in Docker: `80` or `80/tcp`.
+fn parse_port(text: &str) -> Result<u16> {
+    let text = text.to_ascii_lowercase();
+    let number = text.strip_suffix("/tcp").or(text.strip_suffix("/udp"));
+    match number.unwrap_or(&text).parse() {
+        Ok(0) | Err(_) => Err(invalid("a port is a number from 1 to 65535")),
+        Ok(port) => Ok(port),
+    }
+}
+
+/// Parses a duration of a health check, such as `500ms`, `1.5s`, `1m30s` or a number of seconds.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`] for another text, and outside of 100 ms to one hour.
+pub fn parse_duration(text: &str) -> Result<Duration> {
+    let duration = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(&text.to_ascii_lowercase()).ok(),
     };
-    let millis = scale
-        .zip(number.parse::<u64>().ok())
-        .and_then(|(scale, number)| number.checked_mul(scale))
-        .filter(|millis| (100..=3_600_000).contains(millis));
-    millis.map(Duration::from_millis).ok_or_else(|| {
-        invalid("the value must be a duration from 100ms to 60m").with_hint("as in 500ms, 5s or 1m")
-    })
+    let range = Duration::from_millis(100)..=Duration::from_secs(3_600);
+    duration
+        .filter(|duration| range.contains(duration))
+        .ok_or_else(|| {
+            invalid("the value must be a duration from 100ms to 60m")
+                .with_hint("as in 500ms, 5s or 1m30s")
+        })
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The roster: the nodes of a cluster and the holders of its node addresses. Nodes merge their rosters to agree on it.
 
+mod node_ref;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -7,6 +9,7 @@ use std::str::FromStr;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+pub use self::node_ref::NodeRef;
 use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
@@ -99,8 +102,8 @@ pub struct RosterEntry {
     pub public_key: NodePublicKey,
     /// The endpoint on the underlay at the time of admission. For alive nodes, gossip has the current one.
     pub endpoint: Option<SocketAddr>,
-    /// Counts the holders of this address: 1 for the first, one more for each removal and replacement. The highest
-    /// generation wins.
+    /// Counts the holders of this address: 1 for the first, one more for each removal, replacement and change of
+    /// the role. The highest generation wins.
     pub generation: u32,
     /// Lamport timestamp of the admission. In the same generation, the lowest one wins.
     pub logical_time: u64,
@@ -137,6 +140,16 @@ impl RosterEntry {
         self
     }
 
+    /// Returns the entry that replaces this one when its node gets another role.
+    #[must_use]
+    pub fn with_next_role(&self, role: Role) -> Self {
+        Self {
+            role,
+            generation: self.generation.saturating_add(1),
+            ..self.clone()
+        }
+    }
+
     /// Whether this entry takes precedence over another one for the same address.
     fn supersedes(&self, other: &Self) -> bool {
         let precedence = |entry: &Self| {
@@ -149,6 +162,25 @@ impl RosterEntry {
             )
         };
         precedence(self) > precedence(other)
+    }
+}
+
+/// The consent of a node's operator that a client becomes a server, because all servers are lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecoveryConfirmation {
+    /// The address of the client.
+    pub node: NodeAddr,
+    /// The client's generation, so that the confirmation is valid for one promotion only.
+    pub generation: u32,
+}
+
+impl From<&RosterEntry> for RecoveryConfirmation {
+    fn from(client: &RosterEntry) -> Self {
+        Self {
+            node: client.node,
+            generation: client.generation,
+        }
     }
 }
 
@@ -199,6 +231,11 @@ impl Roster {
         self.entries.values().filter(|entry| !entry.removed)
     }
 
+    /// Iterates over the nodes that admit others, sorted by address.
+    pub fn servers(&self) -> impl Iterator<Item = &RosterEntry> {
+        self.holders().filter(|entry| entry.role.admits())
+    }
+
     /// Iterates over all entries including removed nodes. This is the data to replicate.
     pub fn entries(&self) -> impl Iterator<Item = &RosterEntry> {
         self.entries.values()
@@ -237,7 +274,7 @@ impl Roster {
         Some(entry)
     }
 
-    /// Counts removed nodes and replaced holders. The count never decreases when rosters are merged.
+    /// Counts removed nodes, replaced holders and changed roles. The count never decreases when rosters are merged.
     #[must_use]
     pub fn removal_count(&self) -> u64 {
         self.entries()

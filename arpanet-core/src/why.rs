@@ -1,7 +1,7 @@
 //! Explains why a name or an address is reachable or not, as a list of steps.
 //!
 //! [`trace_name`] and [`trace_packet`] are pure functions of the node's knowledge, a [`NetworkSnapshot`]. The command
-//! `arpanet2 why` combines their result with a real packet.
+//! `arpanet2 why` combines their result with a real lookup and real packets.
 //!
 //! ```
 //! use arpanet_core::why::{self, NetworkSnapshot};
@@ -359,8 +359,8 @@ impl PathTrace<'_> {
             ))?,
             None => self.push(TraceStep::stops(
                 TraceStage::Member,
-                format!("node {node} is not a member"),
-                "arpanet2 nodes lists all members",
+                format!("node {node} is stopped, or is not a member"),
+                "arpanet2 nodes lists all nodes; arpanet2 start resumes a stopped one on its host",
             ))?,
         }
         Some(node)

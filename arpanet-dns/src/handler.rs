@@ -14,6 +14,7 @@ use crate::client::{DnsClient, EngineResolver};
 use crate::encoding::{DnsTransport, ResponseLimit, encode, format_error, parse_query, truncate};
 use crate::fair_semaphore::FairPermit;
 use crate::fast_path::ResponseBuffer;
+use crate::gate::Gate;
 use crate::index::Index;
 use crate::query_name::Domain;
 use crate::upstream::{Upstreams, query_engine};
@@ -37,6 +38,7 @@ pub(crate) struct QueryHandler {
     upstream_timeout: Duration,
     /// The server of the forward zone, if there is one.
     pub(crate) delegate: Upstreams,
+    pub(crate) gate: Gate,
 }
 
 /// The result of handling a message.
@@ -69,6 +71,7 @@ impl QueryHandler {
             engine_upstreams: RwLock::new(Arc::new(Upstreams::new(Vec::new(), config.timeout))),
             upstream_timeout: config.timeout,
             delegate: Upstreams::new(delegate, config.timeout),
+            gate: Gate::default(),
         })
     }
 

@@ -10,6 +10,7 @@ mod fair_semaphore;
 mod fast_path;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod gate;
 mod handler;
 mod index;
 mod listener;

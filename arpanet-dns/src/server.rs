@@ -265,6 +265,20 @@ impl DnsServer {
         self.handler.resolve(name).await
     }
 
+    /// Stops receiving datagrams and connections until [`resume`](Self::resume). They wait in their sockets, from which another
+    /// process can receive them. This also applies to sockets that are added later.
+    ///
+    /// Returns when the queries in progress have been answered. If it is cancelled, the server stays paused.
+    pub async fn pause(&self) {
+        self.handler.gate.set_paused(true);
+        self.handler.gate.wait_until_idle().await;
+    }
+
+    /// Ends a [`pause`](Self::pause). Does nothing if the server is not paused.
+    pub fn resume(&self) {
+        self.handler.gate.set_paused(false);
+    }
+
     /// Stops the server and closes its sockets. A second call does nothing.
     pub async fn stop(&self) {
         let mut tasks =

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
+use crate::gate::GatePass;
 use crate::handler::HandledQuery;
 use crate::listener::DnsListener;
 
@@ -22,7 +23,14 @@ pub(crate) async fn serve(socket: TcpListener, listener: Arc<DnsListener>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        match socket.accept().await {
+        let gate = &listener.handler.gate;
+        gate.wait_for_paused(false).await;
+        let accepted = tokio::select! {
+            biased;
+            () = gate.wait_for_paused(true) => continue,
+            accepted = socket.accept() => accepted,
+        };
+        match accepted {
             Ok((stream, peer)) => {
                 let client_ip = listener.with_client(peer.ip(), |client| client.ip());
                 // Closes excess connections of a client immediately. In the kernel's queue, they would delay those of other
@@ -31,10 +39,11 @@ pub(crate) async fn serve(socket: TcpListener, listener: Arc<DnsListener>) {
                     tracing::debug!(%peer, "rejecting a DNS connection: the client has too many");
                     continue;
                 };
-                let listener = Arc::clone(&listener);
+                let (listener, pass) = (Arc::clone(&listener), gate.pass());
                 connections.spawn(async move {
                     let _slot = permit;
-                    if let Err(error) = handle_connection(stream, peer.ip(), &listener).await {
+                    if let Err(error) = handle_connection(stream, peer.ip(), &listener, pass).await
+                    {
                         tracing::trace!(%error, %peer, "a DNS connection was closed");
                     }
                 });
@@ -47,11 +56,14 @@ pub(crate) async fn serve(socket: TcpListener, listener: Arc<DnsListener>) {
     }
 }
 
+/// Keeps `pass` until the first response. Clients must expect that a server closes a connection after that (RFC 7766).
 async fn handle_connection(
     mut stream: TcpStream,
     source: IpAddr,
     listener: &DnsListener,
+    pass: GatePass,
 ) -> std::io::Result<()> {
+    let mut pass = Some(pass);
     let mut message = Vec::new();
     let mut buffer = ResponseBuffer::default();
     loop {
@@ -88,5 +100,6 @@ async fn handle_connection(
         frame.extend_from_slice(&length.to_be_bytes());
         frame.extend_from_slice(&response);
         timeout(IDLE_TIMEOUT, stream.write_all(&frame)).await??;
+        pass.take();
     }
 }

@@ -8,6 +8,7 @@ use tokio::net::UdpSocket;
 use crate::batch::DatagramBatch;
 use crate::encoding::DnsTransport;
 use crate::fast_path::ResponseBuffer;
+use crate::gate::GatePass;
 use crate::handler::HandledQuery;
 use crate::listener::DnsListener;
 
@@ -20,8 +21,9 @@ pub(crate) async fn serve(socket: Arc<UdpSocket>, listener: Arc<DnsListener>) {
             tracing::error!(%error, "a DNS socket failed");
             return;
         }
+        let pass = listener.handler.gate.enter().await;
         match batch.receive(&socket) {
-            Ok(()) => handle_batch(&socket, &listener, &mut batch, &mut buffer),
+            Ok(()) => handle_batch(&socket, &listener, &mut batch, &mut buffer, pass),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
             // The kernel reports that an earlier response could not be delivered.
             Err(error) => tracing::trace!(%error, "can't receive DNS queries"),
@@ -36,6 +38,7 @@ fn handle_batch(
     listener: &Arc<DnsListener>,
     batch: &mut DatagramBatch,
     buffer: &mut ResponseBuffer,
+    pass: GatePass,
 ) {
     for number in 0..batch.len() {
         let (message, source) = batch.query(number);
@@ -57,7 +60,9 @@ fn handle_batch(
                 };
                 // A pending query must not keep the port in use after the server has stopped.
                 let (socket, listener) = (Arc::downgrade(socket), Arc::clone(listener));
+                let pass = pass.clone();
                 tokio::spawn(async move {
+                    let _pass = pass;
                     let response = listener
                         .handler
                         .forward(*query, permit, listener.engine())

@@ -1,10 +1,10 @@
 //! The network settings of a Docker engine, which its API does not report.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -48,8 +48,15 @@ impl EngineSettings {
             return Self::default();
         };
         let read = |path: &Path| -> Value {
-            let bytes = fs::read(engine.local_path(path)).unwrap_or_default();
-            serde_json::from_slice(&bytes).unwrap_or_default()
+            let bytes = input::read(engine.local_path(path), MAX_SETTINGS_BYTES);
+            if let Err(error) = &bytes
+                && error.kind() == std::io::ErrorKind::FileTooLarge
+            {
+                tracing::warn!(%error, path = %path.display(), "ignoring the settings of Docker");
+            }
+            // Docker accepts a byte order mark.
+            let text = input::decode_text(&bytes.unwrap_or_default());
+            serde_json::from_str(&text).unwrap_or_default()
         };
         let file = engine.config_file();
         let mut settings = Self::parse(&read(&file), engine.command_line());

@@ -1,13 +1,13 @@
 //! Labels that were changed after the container was created. Docker does not support this, so the changes are stored in a file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::{create_dir_durably, replace_file_durably};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 
 use crate::error::{backend_error, file_error};
 
@@ -35,7 +35,7 @@ impl LabelStore {
     }
 
     fn read(path: &Path) -> Result<ChangesByContainer> {
-        match fs::read(path) {
+        match input::read(path, MAX_STATE_BYTES) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
                 let message = format!("the state file {} is corrupt", path.display());
                 backend_error(ErrorKind::Corrupt, message)
@@ -146,7 +146,7 @@ mod tests {
     fn names_a_corrupt_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("labels.json");
-        fs::write(&path, "[1]").unwrap();
+        std::fs::write(&path, "[1]").unwrap();
         let error = LabelStore::open(Some(path)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         assert!(error.to_string().contains("labels.json"));

@@ -11,6 +11,7 @@ use arpanet_core::discovery::{
     Discovery, DiscoveryCapabilities, Health, Instance, Member, Record, RecordKey, Selector,
     ServiceSummary, WriteResult, summarize,
 };
+use arpanet_core::roster::RecoveryConfirmation;
 use arpanet_core::watch::Watch;
 use arpanet_core::{
     DatagramTransport, Error, ErrorKind, InstanceId, NodeAddr, Result, Roster, RosterEntry,
@@ -342,6 +343,22 @@ impl Discovery for GossipDiscovery {
         result
             .await
             .map_err(|error| with_context("remove a member", error))
+    }
+
+    async fn expect_recovery(&self, confirmation: Option<RecoveryConfirmation>) -> Result<()> {
+        let driver = &self.running_member()?.driver;
+        driver.call(|engine, now| engine.expect_recovery(now, confirmation))
+    }
+
+    async fn recover(&self) -> Result<()> {
+        self.run_operation("recover", GossipEngine::recover)
+            .await
+            .map(drop)
+    }
+
+    async fn reported_entries(&self) -> Result<Vec<(NodeAddr, RosterEntry)>> {
+        let driver = &self.running()?.driver;
+        driver.call(|engine, _| engine.reported_entries())
     }
 
     async fn rotate_key(&self, password_verifier: Option<PasswordVerifier>) -> Result<WriteResult> {

@@ -11,6 +11,8 @@
 //! Replayed messages do no harm. A request reveals only which key a member has, and only this member can decrypt the
 //! answer. A grant of a key that is not newer has no effect.
 
+mod sealed_entries;
+
 use std::fmt;
 
 use arpanet_core::admission::{ClusterKey, PasswordVerifier};
@@ -26,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
+pub(crate) use self::sealed_entries::SealedEntries;
 use crate::link::diffie_hellman;
 use crate::record::Signature;
 use crate::seal::MAGIC;
@@ -46,6 +49,8 @@ pub(crate) enum KeyMessage {
     Request(KeyRequest),
     /// Contains a newer key.
     Grant(KeyGrant),
+    /// Contains roster entries that the recipient has missed: its own removal, or the promotion of the sender.
+    Entries(SealedEntries),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -349,7 +354,7 @@ mod tests {
                     Some(KeyMessage::Request(request)) => {
                         request.is_signed_by(&CLUSTER, &public_key(1))
                     }
-                    None => false,
+                    Some(KeyMessage::Entries(_)) | None => false,
                 };
                 assert!(!is_valid, "bit {bit}");
             }

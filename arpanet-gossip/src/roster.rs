@@ -1,13 +1,14 @@
 //! The replicated roster, in which every entry is signed.
 //!
-//! An entry is valid if a member that admits others has signed it. A node can also sign its own removal. The initial
+//! An entry is valid if a member that admits others has signed it. A node can also sign its own removal, and a
+//! client its own promotion in a recovery that the receiver expects. The initial
 //! entries come from the join or the local disk and are trusted without a signature. [`Roster`] decides which of two
 //! valid entries wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arpanet_core::roster::{ClusterId, MergeResult, NodePublicKey};
+use arpanet_core::roster::{ClusterId, MergeResult, NodePublicKey, RecoveryConfirmation, Role};
 use arpanet_core::{NodeAddr, Roster, RosterEntry};
 use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
@@ -112,6 +113,9 @@ pub(crate) struct SignedRoster {
     roster: Arc<Roster>,
     signed_entries: BTreeMap<NodeAddr, SignedEntry>,
     pending_entries: Vec<SignedEntry>,
+    expected_recovery: Option<RecoveryConfirmation>,
+    /// The last report of each client, with the public key that has signed it.
+    reports: BTreeMap<NodeAddr, (NodePublicKey, SignedEntry)>,
     hash: u64,
     removal_count: u64,
 }
@@ -130,10 +134,20 @@ impl SignedRoster {
             roster: Arc::new(roster),
             signed_entries: BTreeMap::new(),
             pending_entries: Vec::new(),
+            expected_recovery: None,
+            reports: BTreeMap::new(),
             hash: 0,
             removal_count: 0,
         };
         for signed_entry in signed_entries {
+            // The signer may be gone, while members that were away can still verify its signature.
+            if signed_entry.entry.node == local_node && signed_roster.contains(&signed_entry.entry)
+            {
+                signed_roster
+                    .signed_entries
+                    .insert(local_node, signed_entry);
+                continue;
+            }
             signed_roster.merge(signed_entry);
             while signed_roster.merge_next_pending().is_some() {}
         }
@@ -155,6 +169,8 @@ impl SignedRoster {
             roster,
             signed_entries: BTreeMap::new(),
             pending_entries: Vec::new(),
+            expected_recovery: None,
+            reports: BTreeMap::new(),
             hash,
             removal_count,
         }
@@ -164,21 +180,84 @@ impl SignedRoster {
         &self.roster
     }
 
-    /// Returns an entry with its signature. If there is none, a node that admits others signs the entry itself,
-    /// because it trusts its roster.
+    /// Whether the roster has this entry, apart from its endpoint.
+    fn contains(&self, entry: &RosterEntry) -> bool {
+        let existing = self.roster.entry(entry.node).cloned();
+        existing.is_some_and(|existing| existing.with_endpoint(entry.endpoint) == *entry)
+    }
+
+    /// Returns an entry with its signature. If there is none, or its signer was demoted, a node that admits others
+    /// signs the entry itself, because it trusts its roster.
     pub(crate) fn signed_entry(&self, node: NodeAddr, key: &SigningKey) -> Option<SignedEntry> {
-        if let Some(signed_entry) = self.signed_entries.get(&node) {
-            return Some(signed_entry.clone());
-        }
-        let entry = self.roster.entry(node)?.clone();
+        let stored = self.signed_entries.get(&node);
+        let is_usable = |signed: &SignedEntry| {
+            let signer = self.roster.holder(signed.signer);
+            node == self.local_node || signer.is_none_or(|signer| signer.role.admits())
+        };
         let own_public_key = NodePublicKey::from_bytes(key.verifying_key().to_bytes());
-        let admits = self
-            .roster
-            .holder(self.local_node)
-            .is_some_and(|local_node| {
-                local_node.role.admits() && local_node.public_key == own_public_key
-            });
-        admits.then(|| SignedEntry::sign(&self.cluster, entry, self.local_node, key))
+        let admits = || {
+            self.roster
+                .holder(self.local_node)
+                .is_some_and(|local_node| {
+                    local_node.role.admits() && local_node.public_key == own_public_key
+                })
+        };
+        match stored.is_some_and(is_usable) || !admits() {
+            true => stored.cloned(),
+            false => self.sign(node, key),
+        }
+    }
+
+    /// Signs the current entry of an address, without storing the signature.
+    fn sign(&self, node: NodeAddr, key: &SigningKey) -> Option<SignedEntry> {
+        let entry = self.roster.entry(node)?.clone();
+        Some(SignedEntry::sign(
+            &self.cluster,
+            entry,
+            self.local_node,
+            key,
+        ))
+    }
+
+    /// Returns the entry of an address for its former holder: with the stored signature, and with that of this node,
+    /// because the former holder may not know the signer.
+    pub(crate) fn removal_proofs(&self, node: NodeAddr, key: &SigningKey) -> Vec<SignedEntry> {
+        let stored = self.signed_entries.get(&node).cloned();
+        let stored = stored.filter(|stored| stored.signer != self.local_node);
+        stored.into_iter().chain(self.sign(node, key)).collect()
+    }
+
+    /// Sets the recovery to accept. Returns the promotion if it has arrived before.
+    pub(crate) fn expect_recovery(
+        &mut self,
+        confirmation: Option<RecoveryConfirmation>,
+    ) -> Option<SignedEntry> {
+        self.expected_recovery = confirmation;
+        let (_, report) = self.reports.get(&confirmation?.node)?;
+        Some(report.clone())
+    }
+
+    /// Iterates over the reports that still differ from the roster, each with its signer.
+    pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeAddr, &RosterEntry)> {
+        let reports = self.reports.values().filter(|(public_key, report)| {
+            let signer = self.roster.holder(report.signer);
+            signer.is_some_and(|signer| signer.public_key == *public_key)
+                && self.is_newer(&report.entry)
+        });
+        reports.map(|(_, report)| (report.signer, &report.entry))
+    }
+
+    fn is_newer(&self, entry: &RosterEntry) -> bool {
+        let existing = self.roster.entry(entry.node);
+        existing.is_some_and(|existing| existing.generation < entry.generation)
+    }
+
+    /// Whether an entry takes this node's address from it.
+    fn evicts_local_node(&self, entry: &RosterEntry) -> bool {
+        let local = self.roster.holder(self.local_node);
+        entry.node == self.local_node
+            && self.is_newer(entry)
+            && local.is_some_and(|local| entry.removed || local.public_key != entry.public_key)
     }
 
     pub(crate) fn signed_entries(&self) -> impl Iterator<Item = &SignedEntry> {
@@ -232,6 +311,8 @@ impl SignedRoster {
                 signed_entry.signer == node
                     && signed_entry.entry.node != node
                     && node != self.local_node
+                    // Members that do not know this node can verify only the signature of another node.
+                    && signed_entry.entry.node != self.local_node
             })
             .map(|signed_entry| signed_entry.entry.clone())
             .collect();
@@ -297,7 +378,13 @@ impl SignedRoster {
                 EntryMerge::UnknownSigner
             };
         };
-        if !(signer.role.admits() || is_self_removal)
+        let promotion = signer.with_next_role(Role::Server);
+        let is_recovery = promotion.with_endpoint(signed.entry.endpoint) == signed.entry;
+        let is_authorized = signer.role.admits()
+            || is_self_removal
+            || (is_recovery && self.expected_recovery == Some(signer.into()));
+        let is_report = is_recovery || self.evicts_local_node(&signed.entry);
+        if !(is_authorized || is_report)
             || !signed.signature.is_valid(
                 &signer.public_key,
                 &entry_signed_bytes(&self.cluster, &signed.entry, signed.signer),
@@ -305,10 +392,16 @@ impl SignedRoster {
         {
             return EntryMerge::InvalidSignature;
         }
+        if !is_authorized {
+            let report = (signer.public_key, signed.clone());
+            self.reports.insert(signed.signer, report);
+            return EntryMerge::InvalidSignature;
+        }
         let has_valid_signature = self
             .signed_entries
             .get(&signed.entry.node)
-            .is_some_and(|signed_entry| self.roster.holder(signed_entry.signer).is_some());
+            .and_then(|signed_entry| self.roster.holder(signed_entry.signer))
+            .is_some_and(|signer| signer.role.admits());
         match Arc::make_mut(&mut self.roster).merge(signed.entry.clone()) {
             MergeResult::Applied => {
                 self.signed_entries
@@ -316,7 +409,9 @@ impl SignedRoster {
                 EntryMerge::Accepted
             }
             MergeResult::Unchanged => {
-                if is_known && !has_valid_signature {
+                let is_own_signature =
+                    signed.signer == self.local_node && signed.entry.node == self.local_node;
+                if is_known && !has_valid_signature && !is_own_signature {
                     self.signed_entries
                         .insert(signed.entry.node, signed.clone());
                 }

@@ -186,13 +186,13 @@ impl RunningGossip {
                 ErrorKind::PermissionDenied,
                 format!("{} was removed from its cluster", self.node),
             )
-            .with_hint("reset this node and join again")
+            .with_hint("arpanet2 rejoin joins the cluster again, and keeps the containers")
         } else {
             Error::new(
                 ErrorKind::Conflict,
                 format!("the address {} now belongs to {}", self.node, entry.name),
             )
-            .with_hint("reset this node and join with another address")
+            .with_hint("run arpanet2 reset, and join with another address")
         }
     }
 

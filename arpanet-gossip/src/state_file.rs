@@ -8,6 +8,7 @@ use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +59,7 @@ impl StateFile {
         cluster: ClusterId,
         public_key: NodePublicKey,
     ) -> Result<GossipState> {
-        let bytes = match std::fs::read(&self.path) {
+        let bytes = match input::read(&self.path, MAX_STATE_BYTES) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == IoKind::NotFound => return Ok(GossipState::default()),
             Err(source) => return Err(io_error(&self.path, "can't be read", source)),

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::roster::NodePublicKey;
 use bytes::Bytes;
 
 use crate::record::MAX_RECORDS_PER_NODE;
@@ -31,6 +32,7 @@ const MAX_RANGES_AFTER_GAP: usize = 32;
 /// The records of one owner.
 #[derive(Debug, Clone, Default)]
 struct OwnerRecords {
+    public_key: Option<NodePublicKey>,
     generation: u32,
     watermark: u64,
     records: BTreeMap<String, StoredRecord>,
@@ -113,13 +115,24 @@ pub(crate) struct RecordStore {
 }
 
 impl RecordStore {
-    /// Sets the generation of an owner. Removes the records of another generation and returns these changes.
-    pub(crate) fn set_generation(&mut self, owner: NodeAddr, generation: u32) -> Changes {
+    /// Sets the generation of an owner. Removes the records of another public key and returns these changes.
+    pub(crate) fn set_generation(
+        &mut self,
+        owner: NodeAddr,
+        generation: u32,
+        public_key: NodePublicKey,
+    ) -> Changes {
         let known = self.owners.entry(owner).or_default();
         if known.generation == generation {
             return Changes::new();
         }
+        if known.public_key == Some(public_key) {
+            // The node has another role or name, and its containers must stay reachable.
+            Arc::make_mut(known).generation = generation;
+            return Changes::new();
+        }
         let replacement = OwnerRecords {
+            public_key: Some(public_key),
             generation,
             ..OwnerRecords::default()
         };

@@ -27,7 +27,7 @@ fn record(key: &str, version: u64, value: Option<&str>) -> SignedRecord {
 
 fn store() -> RecordStore {
     let mut store = RecordStore::default();
-    store.set_generation(owner(), 1);
+    store.set_generation(owner(), 1, NodePublicKey::from_bytes([1; 32]));
     store
 }
 
@@ -163,10 +163,13 @@ fn rejects_a_delta_with_one_invalid_signature() {
 }
 
 #[test]
-fn drops_the_records_of_an_earlier_generation() {
+fn drops_the_records_of_an_earlier_holder() {
     let mut sink = store();
     sink.insert_local(owner(), record("a", 9 << 32, Some("1")), NOW);
-    assert_eq!(sink.set_generation(owner(), 2), [("a".to_owned(), None)]);
+    let [same, other] = [[1; 32], [2; 32]].map(NodePublicKey::from_bytes);
+    assert_eq!(sink.set_generation(owner(), 2, same), []);
+    let changes = sink.set_generation(owner(), 3, other);
+    assert_eq!(changes, [("a".to_owned(), None)]);
     assert_eq!(sink.watermark(owner()), 0);
     let old = delta_up_to(1, Vec::new());
     assert_eq!(sink.apply_unverified(&old), DeltaResult::OtherGeneration);

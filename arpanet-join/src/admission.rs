@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arpanet_core::admission::{
     Admission, AdmissionPolicy, ClusterKey, Membership, NodeInfo, Password, PasswordVerifier,
@@ -13,7 +14,7 @@ use arpanet_util::dual_stack;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::{self, AdmissionRequest};
@@ -21,7 +22,13 @@ use crate::error::{self, BACKEND};
 use crate::identity::random_bytes;
 use crate::rate_limit::GuessQueue;
 use crate::server::{JoinServer, ServerState};
+use crate::server_probe::client_without_server;
 use crate::{JoinConfig, NodeIdentity, PasswordHash, password_hash};
+
+/// Time in which members stop sending datagrams to a node that was reset or forgotten.
+const REMOVAL_TIME: Duration = Duration::from_secs(4);
+/// Members contact a lost node at least twice in this time.
+const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum size of datagrams between members, which contain encrypted gossip or a handshake.
 const MIN_DATAGRAM_BYTES: usize = 32;
@@ -112,7 +119,7 @@ impl JoinAdmission {
 
     /// Checks whether other nodes send datagrams to this host. Members do that for a while if a node of theirs has lost
     /// its state.
-    async fn detect_existing_cluster(&self) -> Result<()> {
+    async fn detect_existing_cluster(&self, node: &NodeInfo) -> Result<()> {
         let duration = self.config.cluster_detection_time;
         if duration.is_zero() {
             return Ok(());
@@ -126,26 +133,20 @@ impl JoinAdmission {
             // The port is in use, which is reported when the tunnel starts.
             return Ok(());
         };
-        let mut datagram = [0; MIN_DATAGRAM_BYTES];
-        let first_datagram = async {
-            loop {
-                match socket.recv_from(&mut datagram).await {
-                    // Shorter datagrams can't come from a member.
-                    Ok((MIN_DATAGRAM_BYTES, sender))
-                        if !datagram.starts_with(&SOLICITATION_PREFIX) =>
-                    {
-                        return dual_stack::canonical(sender);
-                    }
-                    Ok(_) => {}
-                    // An ICMP error, for example. No datagrams are expected after it.
-                    Err(_) => std::future::pending().await,
-                }
-            }
+        let Ok(mut sender) = timeout(duration, next_sender(&socket)).await else {
+            return Ok(());
         };
-        match timeout(duration, first_datagram).await {
-            Ok(sender) => Err(error::existing_cluster(sender)),
-            Err(_) => Ok(()),
+        let started = Instant::now();
+        while started.elapsed() < REMOVAL_TIME {
+            match timeout(MAX_CONTACT_INTERVAL, next_sender(&socket)).await {
+                Ok(next) => sender = next,
+                Err(_) => return Ok(()),
+            }
         }
+        Err(match client_without_server(node.node, sender).await {
+            Some(client) => error::existing_cluster_without_server(sender, client),
+            None => error::existing_cluster(sender),
+        })
     }
 
     fn bind(&self) -> Result<(TcpListener, SocketAddr)> {
@@ -171,13 +172,29 @@ impl JoinAdmission {
     }
 }
 
+/// Waits for a datagram that can come from a member of a cluster, and returns its sender.
+async fn next_sender(socket: &UdpSocket) -> SocketAddr {
+    let mut datagram = [0; MIN_DATAGRAM_BYTES];
+    loop {
+        match socket.recv_from(&mut datagram).await {
+            // Shorter datagrams can't come from a member.
+            Ok((MIN_DATAGRAM_BYTES, sender)) if !datagram.starts_with(&SOLICITATION_PREFIX) => {
+                return dual_stack::canonical(sender);
+            }
+            Ok(_) => {}
+            // An ICMP error, for example. No datagrams are expected after it.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
 #[async_trait]
 impl Admission for JoinAdmission {
     async fn create_cluster(&self, password: &Password, node: &NodeInfo) -> Result<Membership> {
         let cluster = ClusterId::from_bytes(*random_bytes()?);
         let key = ClusterKey::new(1, Secret::from_bytes(*random_bytes()?));
         let hashing = password_hash::hash_password(password, self.config.kdf, None);
-        let (password_hash, detection) = tokio::join!(hashing, self.detect_existing_cluster());
+        let (password_hash, detection) = tokio::join!(hashing, self.detect_existing_cluster(node));
         detection?;
         let password_hash = password_hash?;
         let identity = self.identity.public();
@@ -236,12 +253,23 @@ impl Admission for JoinAdmission {
             .to_verifier()
     }
 
+    fn password_verifier(&self) -> Result<Option<PasswordVerifier>> {
+        let password_hash = self.password_hash();
+        password_hash.map(|hash| hash.to_verifier()).transpose()
+    }
+
     async fn serve(&self, membership: &Membership, policy: Arc<dyn AdmissionPolicy>) -> Result<()> {
         if let Some(verifier) = &membership.password_verifier {
             *self.password_hash.lock() = Some(PasswordHash::from_verifier(verifier)?);
         }
+        let entry = membership.roster.holder(membership.local_node.node);
         let password_hash = match (membership.local_node.role.admits(), self.password_hash()) {
-            (false, _) => None,
+            (false, _) => {
+                *self.password_hash.lock() = None;
+                None
+            }
+            // A promoted client receives its hash later.
+            (true, None) if entry.is_some_and(|entry| entry.generation > 1) => None,
             (true, Some(password_hash)) => Some(password_hash),
             (true, None) => {
                 return Err(Error::new(

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use arpanet_core::Result;
 use arpanet_core::admission::{Membership, NodeInfo, Password, Seed};
 use arpanet_core::roster::ClusterId;
+use arpanet_core::{ErrorKind, Result};
 use arpanet_util::dual_stack;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -77,7 +77,27 @@ pub(crate) async fn withdraw(config: &JoinConfig, request: &AdmissionRequest<'_>
         .map_err(|error| error::to_error(request.seed, error))
 }
 
+/// Sends a request with the normalized password, and then with the given one: a cluster can have a password that is not normalized.
 async fn send_request(
+    config: &JoinConfig,
+    request: &AdmissionRequest<'_>,
+) -> Result<CompletedExchange> {
+    if let Some(password) = &password_hash::normalize_password(request.password)
+        && password.expose() != request.password.expose()
+    {
+        let normalized = AdmissionRequest {
+            password,
+            ..*request
+        };
+        match send_once(config, &normalized).await {
+            Err(error) if error.kind() == ErrorKind::Unauthenticated => {}
+            result => return result,
+        }
+    }
+    send_once(config, request).await
+}
+
+async fn send_once(
     config: &JoinConfig,
     request: &AdmissionRequest<'_>,
 ) -> Result<CompletedExchange> {
@@ -98,7 +118,7 @@ async fn send_request(
 }
 
 /// Connects from a stable address, because the seed puts the source address into the roster.
-async fn connect(endpoint: SocketAddr) -> std::io::Result<TcpStream> {
+pub(crate) async fn connect(endpoint: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = dual_stack::open_socket(endpoint, socket2::Type::STREAM)?;
     socket.set_nonblocking(true)?;
     TcpSocket::from_std_stream(socket.into())
@@ -138,6 +158,10 @@ async fn run_protocol(
         HelloResponse::NotAdmitting { node, .. } if node != seed.node => {
             return Err(error::wrong_node(seed, node).into());
         }
+        HelloResponse::NotAdmitting {
+            needs_password: true,
+            ..
+        } => return Err(error::seed_without_password(seed).into()),
         HelloResponse::NotAdmitting { servers, .. } => {
             return Err(error::not_admitting(seed, &servers).into());
         }

@@ -69,6 +69,21 @@ pub(crate) fn existing_cluster(sender: SocketAddr) -> Error {
     ))
 }
 
+/// Another cluster considers this host a member, and has no server that could admit or remove it.
+pub(crate) fn existing_cluster_without_server(sender: SocketAddr, client: NodeAddr) -> Error {
+    existing_cluster(sender).with_hint(format!(
+        "that cluster has no running server; {}; then join it: arpanet2 server A.B {client} {}",
+        recovery_hint(client),
+        sender.ip()
+    ))
+}
+
+fn recovery_hint(client: NodeAddr) -> String {
+    format!(
+        "if all servers are lost for good, run on each remaining node: arpanet2 promote {client} --recover"
+    )
+}
+
 /// The connection failed.
 pub(crate) fn connect_failed(seed: Seed, source: io::Error) -> Error {
     let endpoint = tcp_endpoint(seed.endpoint);
@@ -153,7 +168,7 @@ fn wrong_password(seed: Seed) -> Error {
     let message =
         format!("the password is wrong: node {seed_node} at {endpoint} does not accept it");
     join_error(ErrorKind::Unauthenticated, message)
-        .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd")
+        .with_hint("use the password of the first boot command, or the one set by arpanet2 passwd; if an earlier release has read it from a file, use that file, because invisible characters count there")
 }
 
 /// The seed accepted the password's proof, but can't prove the password itself.
@@ -182,10 +197,19 @@ pub(crate) fn not_admitting(seed: Seed, servers: &[(NodeAddr, SocketAddr)]) -> E
         let separator = if index == 0 { ": " } else { ", " };
         let _ = write!(hint, "{separator}{node} at {endpoint}");
     }
+    let _ = write!(hint, "; {}", recovery_hint(seed.node));
     let seed_node = seed.node;
     let endpoint = tcp_endpoint(seed.endpoint);
     let message = format!("node {seed_node} at {endpoint} is a client and admits nobody");
     join_error(ErrorKind::PermissionDenied, message).with_hint(hint)
+}
+
+/// The seed has become a server without receiving a password hash.
+pub(crate) fn seed_without_password(seed: Seed) -> Error {
+    let (node, endpoint) = (seed.node, tcp_endpoint(seed.endpoint));
+    let message = format!("the server {node} at {endpoint} has no password yet");
+    join_error(ErrorKind::PermissionDenied, message)
+        .with_hint(format!("set one on {node}: arpanet2 passwd"))
 }
 
 /// The seed has rejected the proof because of too many wrong guesses.

@@ -5,6 +5,7 @@ use arpanet_core::admission::{Password, PasswordVerifier, Secret};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
+use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
 
 use crate::identity::random_bytes;
@@ -152,6 +153,35 @@ impl PasswordHash {
     }
 }
 
+/// Returns a password as people type it, or `None` if nothing would remain of it.
+///
+/// Removes spaces, byte order marks and zero-width spaces at both ends, and carriage returns before line feeds. As in RFC 8265, all
+/// kinds of spaces become ASCII spaces, and accents are composed (NFC). A join tries this form first, and then the given one.
+///
+/// ```
+/// use arpanet_core::admission::Password;
+/// let saved = Password::new("\u{feff}Cafe\u{301}s ")?;
+/// assert_eq!(arpanet_join::normalize_password(&saved).unwrap().expose(), "Caf\u{e9}s");
+/// # Ok::<(), arpanet_core::Error>(())
+/// ```
+#[must_use]
+pub fn normalize_password(password: &Password) -> Option<Password> {
+    let is_invisible = |letter: char| {
+        letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}' | '\u{2060}')
+    };
+    let text = password.expose().trim_matches(is_invisible);
+    // NFC triples the length at most. Growing the buffer would leave copies of the password in memory.
+    let mut normalized = Zeroizing::new(String::with_capacity(3 * text.len()));
+    for letter in text.nfc() {
+        if letter == '\n' && normalized.ends_with('\r') {
+            normalized.pop();
+        }
+        let is_space = letter.is_whitespace() && !letter.is_control();
+        normalized.push(if is_space { ' ' } else { letter });
+    }
+    Password::new(normalized.as_str()).ok()
+}
+
 /// Hashes a password on a blocking thread. Without a salt, a new one is generated. If the future is dropped, the hash
 /// completes and its result is discarded.
 pub(crate) async fn hash_password(
@@ -188,6 +218,20 @@ mod tests {
         ];
         assert!(different.iter().all(|other| other.hash != hash.hash));
         assert!(format!("{hash:?}").contains("(secret)"));
+    }
+
+    #[test]
+    fn normalizes_only_what_people_cannot_see() {
+        let normalize = |text: &str| normalize_password(&Password::new(text).unwrap());
+        for (text, expected) in [
+            ("\u{feff} Apples\t\u{a0}\u{200b}\r\n", "Apples"),
+            ("Cafe\u{301}\u{a0}au  lait", "Caf\u{e9} au  lait"),
+            ("two\r\nlines", "two\nlines"),
+            ("\"\u{fb01}\tA\"", "\"\u{fb01}\tA\""),
+        ] {
+            assert_eq!(normalize(text).unwrap().expose(), expected);
+        }
+        assert!(normalize("\u{feff} ").is_none());
     }
 
     #[test]

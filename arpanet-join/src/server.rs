@@ -35,7 +35,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit of the proof, for which the joining node hashes the password, and of each later message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of servers that a client suggests instead of itself.
-const MAX_SUGGESTED_SERVERS: usize = 3;
+pub(crate) const MAX_SUGGESTED_SERVERS: usize = 3;
 
 /// State for new connections. It can change while the server runs.
 #[derive(Debug)]
@@ -195,7 +195,12 @@ impl JoinServer {
         }
         let Some(password_hash) = &state.password_hash else {
             let servers = state.suggested_servers(source);
-            send(stream, &HelloResponse::NotAdmitting { node, servers }).await?;
+            let response = HelloResponse::NotAdmitting {
+                node,
+                servers,
+                needs_password: state.membership.local_node.role.admits(),
+            };
+            send(stream, &response).await?;
             return Ok(None);
         };
         let (pake, message) = start_pake(JoinSide::Seed, password_hash.hash(), hello.node, node);

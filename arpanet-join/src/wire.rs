@@ -94,6 +94,9 @@ pub(crate) enum HelloResponse {
     NotAdmitting {
         node: NodeAddr,
         servers: Vec<(NodeAddr, SocketAddr)>,
+        /// Whether the seed is a server that has no password hash yet.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        needs_password: bool,
     },
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::api_error::report_errors_as_json;
 use crate::handlers::{
-    addresses, cluster, containers, images, keys, kv, networks, services, status, why,
+    addresses, cluster, containers, images, keys, kv, networks, roles, services, status, why,
 };
 use crate::metrics;
 use crate::node_builder::NodeParts;
@@ -38,6 +38,10 @@ pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>
             "/v1/nodes/{node}/drain",
             post(cluster::drain).delete(cluster::undrain),
         )
+        .route("/v1/nodes/{node}/promote", post(roles::promote))
+        .route("/v1/nodes/{node}/demote", post(roles::demote))
+        .route("/v1/nodes/{node}/recover", post(roles::recover))
+        .route("/v1/membership-problems", get(roles::list_problems))
         .route("/v1/peers", post(cluster::find_peer))
         .route("/v1/family-mismatch", get(cluster::family_mismatch))
         .route("/v1/key", post(keys::rotate))

@@ -4,7 +4,7 @@
 //! the LAN are dropped ([`bridge_filter`](crate::bridge_filter)).
 
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use arpanet_dns::DnsServer;
 use arpanet_netlink::{
     ChangeMonitor, Namespace, Netlink, TransportProtocol, process_using_address,
 };
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{SockRef, Socket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::bridge_filter::{accept_only_from, local_links};
+use crate::descriptor_store::DescriptorStore;
+use crate::dns::{HeldSockets, open_sockets};
 use crate::resolv_conf::DNS_PORT;
 
 /// Retry interval for a port that is in use, and for errors of the engine. Neither sends an event when it recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// TCP connections that can wait for their acceptance.
-const BACKLOG: i32 = 128;
 
 /// Makes a [`DnsServer`] listen on the bridge while the bridge exists.
 #[derive(Debug)]
@@ -34,9 +34,11 @@ pub(crate) struct BridgeDns {
     runtime: Arc<dyn Runtime>,
     server: Arc<DnsServer>,
     context: SubsystemContext,
+    descriptors: DescriptorStore,
     served_address: watch::Sender<Option<Ipv4Addr>>,
     /// The sockets of the server, to update their filters.
     sockets: Vec<Socket>,
+    held_sockets: Option<HeldSockets>,
     last_warning: Option<String>,
 }
 
@@ -45,14 +47,17 @@ impl BridgeDns {
         runtime: Arc<dyn Runtime>,
         server: Arc<DnsServer>,
         context: SubsystemContext,
+        descriptors: DescriptorStore,
         served_address: watch::Sender<Option<Ipv4Addr>>,
     ) -> Self {
         Self {
             runtime,
             server,
             context,
+            descriptors,
             served_address,
             sockets: Vec::new(),
+            held_sockets: None,
             last_warning: None,
         }
     }
@@ -105,13 +110,14 @@ impl BridgeDns {
             return Ok(true);
         }
         let links = local_links(&host.links().await?);
-        let listening = bind_sockets(ip, &links).and_then(|([udp, tcp], clones)| {
-            self.server.listen(udp.into(), tcp.into())?;
-            Ok(clones)
+        let listening = bind_sockets(&self.descriptors, ip, &links).and_then(|sockets| {
+            self.server.listen(sockets.udp, sockets.tcp)?;
+            self.sockets = sockets.clones.into();
+            self.held_sockets = Some(sockets.held);
+            Ok(())
         });
         match listening {
-            Ok(clones) => {
-                self.sockets = clones.into();
+            Ok(()) => {
                 tracing::info!(%ip, "DNS listens on Docker's bridge");
                 self.last_warning = None;
                 self.served_address.send_replace(Some(ip));
@@ -170,26 +176,33 @@ async fn update_filters(
     }
 }
 
+struct BridgeSockets {
+    udp: UdpSocket,
+    tcp: TcpListener,
+    /// Handles for later updates of the filters.
+    clones: [Socket; 2],
+    held: HeldSockets,
+}
+
 /// Binds a UDP socket and a TCP listener that accept packets only from these links. Works also before the bridge has the address.
-/// The second pair of handles is for later updates of the filters.
-fn bind_sockets(ip: Ipv4Addr, links: &[u32]) -> Result<([Socket; 2], [Socket; 2])> {
+fn bind_sockets(
+    descriptors: &DescriptorStore,
+    ip: Ipv4Addr,
+    links: &[u32],
+) -> Result<BridgeSockets> {
     let addr = SocketAddrV4::new(ip, DNS_PORT);
-    let bind = |kind, protocol| -> std::io::Result<Socket> {
-        let socket = Socket::new(Domain::IPV4, kind, Some(protocol))?;
-        socket.set_freebind_v4(true)?;
-        if protocol == Protocol::TCP {
-            socket.set_reuse_address(true)?;
-        }
-        accept_only_from(&SockRef::from(&socket), links)?;
-        socket.bind(&addr.into())?;
-        Ok(socket)
-    };
     let bind_both = || {
-        let udp = bind(Type::DGRAM, Protocol::UDP)?;
-        let tcp = bind(Type::STREAM, Protocol::TCP)?;
-        tcp.listen(BACKLOG)?;
-        let clones = [udp.try_clone()?, tcp.try_clone()?];
-        Ok(([udp, tcp], clones))
+        let ((udp, tcp), held) = open_sockets(descriptors, addr.into(), |socket| {
+            socket.set_freebind_v4(true)?;
+            accept_only_from(&SockRef::from(socket), links)
+        })?;
+        let clones = [udp.try_clone()?.into(), tcp.try_clone()?.into()];
+        Ok(BridgeSockets {
+            udp,
+            tcp,
+            clones,
+            held,
+        })
     };
     bind_both().map_err(|source: std::io::Error| {
         let process = [TransportProtocol::Udp, TransportProtocol::Tcp]

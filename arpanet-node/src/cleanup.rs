@@ -3,9 +3,10 @@
 use arpanet_core::Result;
 
 use crate::HostConfig;
+use crate::descriptor_store::holder;
 use crate::{consul, host_dns, network_driver, node_builder, overlay};
 
-/// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: Docker networks, Consul, DNS
+/// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: open sockets, Docker networks, Consul, DNS
 /// settings of host and containers, links, routes and rules. State files remain.
 ///
 /// The caller must hold the [agent lock](crate::agent_lock). A second call does nothing.
@@ -13,6 +14,7 @@ use crate::{consul, host_dns, network_driver, node_builder, overlay};
 /// # Errors
 /// The first step that fails. Later steps are skipped.
 pub async fn clean_up(config: &HostConfig) -> Result<()> {
+    drop(holder::take_descriptors(&config.paths()));
     network_driver::remove_driver(config).await?;
     arpanet_consul::agent::stop_process(&config.paths().consul_dir()).await?;
     consul::container::remove_container(config).await?;

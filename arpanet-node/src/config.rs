@@ -1,5 +1,8 @@
 //! The settings of a host, from `config.toml`.
 
+pub(crate) mod file;
+mod values;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -7,7 +10,7 @@ use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use arpanet_docker::DockerConfig;
 use serde::Deserialize;
 
-use crate::network_config::{NetworkConfig, without_network_settings};
+use crate::network_config::{self, NetworkConfig};
 use crate::paths::Paths;
 use crate::settings::{DiscoveryKind, DnsKind, OverlayKind, RuntimeKind, StackKind, TunnelMode};
 
@@ -98,37 +101,23 @@ pub enum LogFormat {
     Json,
 }
 
-/// Reads this file, or [`DEFAULT_CONFIG_FILE`]. Without that, the text is empty.
-pub(crate) fn read_config(path: Option<&Path>) -> Result<(&Path, String)> {
-    let is_required = path.is_some();
-    let path = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG_FILE));
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok((path, text)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
-            Ok((path, String::new()))
-        }
-        Err(error) => {
-            let message = format!("could not read {}", path.display());
-            Err(Error::new(ErrorKind::InvalidInput, message).with_source(error))
-        }
-    }
-}
-
-pub(crate) fn invalid_config(path: &Path, source: toml::de::Error) -> Error {
-    let message = format!("{} is not a valid configuration", path.display());
-    Error::new(ErrorKind::InvalidInput, message).with_source(source)
-}
-
 impl HostConfig {
-    /// Reads this file, or [`DEFAULT_CONFIG_FILE`] if that exists.
+    /// Reads this file, or [`DEFAULT_CONFIG_FILE`] if that exists. Accepts more spellings than `Deserialize`, such as capital letters.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] for a file that is unreadable or invalid.
+    /// [`ErrorKind::InvalidInput`] for a file that is unreadable, invalid, or larger than 1 MiB.
     pub fn load(path: Option<&Path>) -> Result<Self> {
-        let (path, text) = read_config(path)?;
-        NetworkConfig::parse(path, &text)?;
-        toml::from_str(&without_network_settings(&text))
-            .map_err(|source| invalid_config(path, source))
+        file::load(
+            path,
+            |_| true,
+            |mut settings| {
+                NetworkConfig::from_settings(&settings)?;
+                settings.retain(|key, _| !network_config::KEYS.contains(&key));
+                settings.try_into().map_err(|error: toml::de::Error| {
+                    Error::new(ErrorKind::InvalidInput, Error::sanitize(error.message()))
+                })
+            },
+        )
     }
 
     /// The files of this host's node.
@@ -184,3 +173,6 @@ impl HostConfig {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

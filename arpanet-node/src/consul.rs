@@ -8,6 +8,7 @@ pub mod container;
 mod installation;
 mod key_rotation;
 mod rejoin;
+pub(crate) mod snapshot;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -159,6 +160,8 @@ impl Subsystem for ConsulSubsystem {
             let warn = |error: &Error| context.warn(error.to_string());
             tasks.spawn(forward_port(from, to, self.users, &warn));
         }
+        let (agent, discovery) = (Arc::clone(&self.agent), Arc::clone(&context.discovery));
+        tasks.spawn(async move { agent.follow_roster(&*discovery).await });
         let members = context.discovery.watch_members().await?;
         let rotated = Arc::new(Notify::new());
         let rejoin = rejoin_servers(Arc::clone(&self.agent), node, members, Arc::clone(&rotated));
@@ -167,7 +170,7 @@ impl Subsystem for ConsulSubsystem {
             Ok(keys) => {
                 let key = context.membership.key.clone();
                 let agent = Arc::clone(&self.agent);
-                let rotation = ConsulKeyRotation::new(agent, info.role, key, rotated);
+                let rotation = ConsulKeyRotation::new(agent, key, rotated);
                 tasks.spawn(rotation.follow(keys));
             }
             // The key never changes.

@@ -6,6 +6,7 @@ use std::path::Path;
 use arpanet_consul::AclToken;
 use arpanet_consul::agent::AgentTls;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::input::{self, MAX_SECRET_BYTES};
 
 use crate::config::HostConfig;
 
@@ -53,7 +54,10 @@ fn read_token(path: &Path) -> Result<AclToken> {
         let message = format!("{} {problem}", path.display());
         Error::new(ErrorKind::InvalidInput, message)
     };
-    let read = || Ok((std::fs::metadata(path)?, std::fs::read_to_string(path)?));
+    let read = || {
+        let text = input::decode_text(&input::read(path, MAX_SECRET_BYTES)?);
+        Ok((std::fs::metadata(path)?, text))
+    };
     let (metadata, text) =
         read().map_err(|source: std::io::Error| invalid("is unreadable").with_source(source))?;
     let mode = metadata.permissions().mode() & 0o777;

@@ -36,6 +36,7 @@ impl CreatedFiles {
         Self::missing([
             paths.log_file(),
             paths.lock_file(),
+            paths.exclusive_lock_file(),
             paths.state_dir().to_owned(),
             paths.run_dir().to_owned(),
         ])

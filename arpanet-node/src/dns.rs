@@ -6,9 +6,14 @@
 //! - in the router namespace, for hosts and for containers that are attached by labels
 //! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::bridge_dns))
 //! - on the loopback interface of hosts without systemd-resolved ([`host_dns`](crate::host_dns))
+//!
+//! All sockets stay open during a restart ([`descriptor_store`](crate::descriptor_store)).
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+mod sockets;
+
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::blocking::SerialExecutor;
@@ -18,18 +23,28 @@ use arpanet_dns::{DnsConfig, DnsServer};
 use arpanet_netlink::Namespace;
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
+pub(crate) use self::sockets::{HeldSockets, open_sockets};
 use crate::HostConfig;
 use crate::bridge_dns::BridgeDns;
 use crate::consul::AnonymousAccess;
+use crate::descriptor_store::DescriptorStore;
 use crate::dns_clients;
 use crate::host_dns::{HostDns, HostDnsSettings, remove_entry};
 use crate::overlay::RouterHost;
 use crate::resolv_conf::{self, DNS_PORT};
 use crate::sandbox_dns::SandboxDns;
 use crate::settings::DnsKind;
+
+/// Time for which the queries of a restart wait for complete data. Clients wait for 5 s, and a starting engine may need DNS.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a restart waits for the responses of other servers.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after the start by which all inherited sockets are in use, unless their container or address is gone.
+const INHERITED_SOCKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves DNS on 169.254.1.1 for containers, and on 10.253.A.B for hosts.
 #[derive(Debug)]
@@ -39,7 +54,10 @@ pub(crate) struct ClusterDns {
     resolv_conf_writes: SerialExecutor,
     router: Arc<dyn RouterHost>,
     runtime: Arc<dyn Runtime>,
+    descriptors: DescriptorStore,
+    is_node_ready: watch::Sender<bool>,
     server: Mutex<Option<Arc<DnsServer>>>,
+    router_sockets: Mutex<Vec<HeldSockets>>,
     sandboxes: Mutex<Option<Arc<SandboxDns>>>,
     bridge_address: watch::Sender<Option<Ipv4Addr>>,
     tasks: Mutex<JoinSet<()>>,
@@ -54,6 +72,7 @@ impl ClusterDns {
         host_config: &HostConfig,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
+        descriptors: DescriptorStore,
         has_acls: bool,
     ) -> Self {
         Self {
@@ -62,12 +81,20 @@ impl ClusterDns {
             resolv_conf_writes: SerialExecutor::default(),
             router,
             runtime,
+            descriptors,
+            is_node_ready: watch::Sender::default(),
             server: Mutex::new(None),
+            router_sockets: Mutex::default(),
             sandboxes: Mutex::new(None),
             bridge_address: watch::Sender::default(),
             tasks: Mutex::default(),
             anonymous_access: has_acls.then(AnonymousAccess::default),
         }
+    }
+
+    /// Reports that all local instances are registered, so that the queries which waited during a restart can be answered.
+    pub(crate) fn set_node_ready(&self) {
+        self.is_node_ready.send_replace(true);
     }
 
     /// Returns a recommendation to the operator, if any.
@@ -117,34 +144,45 @@ impl Subsystem for ClusterDns {
         }
         let router = self.router.router_namespace().await?;
         let node = context.membership.local_node.node;
-        let sockets = [ROUTER_ADDRESS, node.discovery()]
-            .map(|ip| bind_sockets(&router, ip))
-            .into_iter()
-            .collect::<Result<Vec<_>>>()?;
         let discovery = Arc::clone(&context.discovery);
-        let server = DnsServer::start(self.config.clone(), discovery, sockets).await?;
+        let server = DnsServer::start(self.config.clone(), discovery, Vec::new()).await?;
+        if self.descriptors.has_inherited() {
+            server.pause().await;
+        }
+        let listen = |ip| listen_in_router(&server, &self.descriptors, &router, ip);
+        *self.router_sockets.lock() = vec![listen(ROUTER_ADDRESS)?, listen(node.discovery())?];
         let server = Arc::new(server);
         *self.server.lock() = Some(Arc::clone(&server));
         let bridge = BridgeDns::new(
             Arc::clone(&self.runtime),
             Arc::clone(&server),
             context.clone(),
+            self.descriptors.clone(),
             self.bridge_address.clone(),
         );
         let sandboxes = Arc::new(SandboxDns::new(
             Arc::clone(&server),
             context.clone(),
+            self.descriptors.clone(),
             self.host_config.docker_config().socket,
         ));
         *self.sandboxes.lock() = Some(Arc::clone(&sandboxes));
+        let (clients_loaded, first_clients) = oneshot::channel();
         let clients = dns_clients::update_clients(
             Arc::clone(&self.runtime),
             Arc::clone(&server),
             sandboxes,
             self.host_config.docker_config().socket,
             self.host_config.upstreams.is_none(),
+            clients_loaded,
         );
         let mut tasks = self.tasks.lock();
+        tasks.spawn(complete_restart(
+            Arc::clone(&server),
+            self.descriptors.clone(),
+            self.is_node_ready.subscribe(),
+            first_clients,
+        ));
         let (mut foreign, hiding) = (context.foreign_subnets(), Arc::clone(&server));
         tasks.spawn(async move {
             foreign.mark_changed();
@@ -167,6 +205,7 @@ impl Subsystem for ClusterDns {
                         settings,
                         server,
                         writes,
+                        descriptors: self.descriptors.clone(),
                     }
                     .run(changed_files),
                 )
@@ -184,12 +223,21 @@ impl Subsystem for ClusterDns {
     }
 
     async fn stop(&self) -> Result<()> {
+        let server = self.server.lock().take();
+        let is_restart = self.descriptors.is_kept();
+        if let Some(server) = server.as_ref().filter(|_| is_restart) {
+            // After a timeout, the remaining clients repeat their queries.
+            let _ = timeout(PAUSE_TIMEOUT, server.pause()).await;
+        }
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
-        remove_entry_or_warn(&self.resolv_conf_writes).await;
+        // The holder removes the entry if no agent follows.
+        if !is_restart {
+            remove_entry_or_warn(&self.resolv_conf_writes).await;
+        }
+        self.router_sockets.lock().clear();
         self.sandboxes.lock().take();
         self.bridge_address.send_replace(None);
-        let server = self.server.lock().take();
         if let Some(server) = server {
             server.stop().await;
         }
@@ -206,11 +254,37 @@ async fn remove_entry_or_warn(writes: &SerialExecutor) {
     }
 }
 
-fn bind_sockets(router: &Namespace, ip: Ipv4Addr) -> Result<(UdpSocket, TcpListener)> {
+/// Answers the queries that have waited, once the answers are complete. Then closes the inherited descriptors that nothing uses.
+async fn complete_restart(
+    server: Arc<DnsServer>,
+    descriptors: DescriptorStore,
+    mut is_node_ready: watch::Receiver<bool>,
+    first_clients: oneshot::Receiver<()>,
+) {
+    let mut wait_for_node = async || drop(is_node_ready.wait_for(|is_ready| *is_ready).await);
+    let has_all_data = async {
+        let _ = first_clients.await;
+        wait_for_node().await;
+    };
+    let _ = timeout(READY_TIMEOUT, has_all_data).await;
+    server.resume();
+    wait_for_node().await;
+    sleep(INHERITED_SOCKET_TIMEOUT).await;
+    descriptors.close_inherited();
+}
+
+fn listen_in_router(
+    server: &DnsServer,
+    descriptors: &DescriptorStore,
+    router: &Namespace,
+    ip: Ipv4Addr,
+) -> Result<HeldSockets> {
     let addr = SocketAddr::from((ip, DNS_PORT));
-    let sockets = router.run(|| Ok((UdpSocket::bind(addr)?, TcpListener::bind(addr)?)))?;
-    sockets.map_err(|source: std::io::Error| {
+    let sockets = router.run(|| open_sockets(descriptors, addr, |_| Ok(())))?;
+    let ((udp, tcp), held) = sockets.map_err(|source| {
         let message = format!("DNS could not listen on {addr} in the router namespace");
         Error::new(ErrorKind::Unavailable, message).with_source(source)
-    })
+    })?;
+    server.listen(udp, tcp)?;
+    Ok(held)
 }

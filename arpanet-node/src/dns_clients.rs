@@ -12,19 +12,22 @@ use arpanet_core::watch::Change;
 use arpanet_core::{Cluster, ContainerName, Runtime};
 use arpanet_dns::{DnsServer, SearchList};
 use arpanet_docker::EngineSettings;
+use tokio::sync::oneshot;
 
 use crate::resolv_conf::DNS_PORT;
 use crate::sandbox_dns::{InspectedClient, SandboxDns};
 
 /// Updates the DNS server until the runtime ends the watch. Without `sets_upstreams`, the server keeps the upstream resolvers of its
-/// configuration.
+/// configuration. Drops `clients_loaded` when the server has the first list of containers.
 pub(crate) async fn update_clients(
     runtime: Arc<dyn Runtime>,
     server: Arc<DnsServer>,
     sandboxes: Arc<SandboxDns>,
     engine_socket: PathBuf,
     sets_upstreams: bool,
+    clients_loaded: oneshot::Sender<()>,
 ) {
+    let mut clients_loaded = Some(clients_loaded);
     let load_settings = async || {
         let mut settings = match runtime.name() {
             "docker" => EngineSettings::fetch(&engine_socket).await,
@@ -58,6 +61,7 @@ pub(crate) async fn update_clients(
             server.set_client_networks(ip, client.as_ref().map(|client| client.networks.clone()));
             sandboxes.set_inspected(ip, client);
         }
+        clients_loaded.take();
     }
 }
 

@@ -8,6 +8,7 @@ use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::{ApiCertificates, ServerTls};
 use arpanet_util::file::replace_file_unsynced;
+use arpanet_util::input::{self, MAX_SECRET_BYTES};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -117,7 +118,7 @@ fn client_key(
     files: &DockerClientFiles,
     certificates: &ApiCertificates,
 ) -> Result<Zeroizing<String>> {
-    let existing = std::fs::read_to_string(files.key()).map(Zeroizing::new);
+    let existing = input::read_to_string(files.key(), MAX_SECRET_BYTES).map(Zeroizing::new);
     match existing {
         Ok(key) if certificates.client(&key, expiry()).is_ok() => Ok(key),
         _ => ApiCertificates::client_key(),

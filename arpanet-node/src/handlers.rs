@@ -7,6 +7,7 @@ pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod networks;
+pub(crate) mod roles;
 pub(crate) mod services;
 pub(crate) mod status;
 pub(crate) mod why;

@@ -1,13 +1,12 @@
 //! Lets programs of the host resolve the names in the cluster's domain.
 //!
 //! systemd-resolved gets a route for the domain on the link `arpanet0`, which disappears with the link. On other hosts, a loopback address
-//! of the agent becomes the first server in `/etc/resolv.conf`, unless there is an [`Obstacle`]. Without an agent, that address rejects
-//! queries at once, so resolvers use the next server without a delay.
+//! of the agent becomes the first server in `/etc/resolv.conf`, unless there is an [`Obstacle`]. Queries to that address wait during a
+//! restart. Without an agent, it rejects them, so resolvers use the next server without a delay.
 
 mod entry;
 mod obstacle;
 
-use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
 use arpanet_router::HOST_LINK;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -24,6 +24,8 @@ pub(crate) use self::entry::remove_entry;
 pub(crate) use self::obstacle::HostDnsSettings;
 use self::obstacle::Obstacle;
 use crate::HostConfig;
+use crate::descriptor_store::DescriptorStore;
+use crate::dns::open_sockets;
 use crate::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
 use crate::systemd::run_program;
 
@@ -57,6 +59,7 @@ pub(crate) struct HostDns {
     pub(crate) server: Arc<DnsServer>,
     /// Orders the changes of `resolv.conf`, which continue after a cancellation.
     pub(crate) writes: SerialExecutor,
+    pub(crate) descriptors: DescriptorStore,
 }
 
 #[derive(Debug, Default)]
@@ -102,7 +105,7 @@ impl HostDns {
     async fn apply(&self, state: &mut HostDnsState) -> Result<Option<Obstacle>> {
         let settings = self.settings.clone();
         let inspect = move || {
-            let text = std::fs::read(RESOLV_CONF).unwrap_or_default();
+            let text = input::read(RESOLV_CONF, MAX_SETTINGS_BYTES).unwrap_or_default();
             let obstacle = settings.find_obstacle(&ResolvConf::from_bytes(&text));
             Ok::<_, Error>((text, obstacle))
         };
@@ -128,14 +131,17 @@ impl HostDns {
         if !state.listener.is_empty() {
             return Ok(());
         }
-        let addr = (AGENT_ADDRESS, DNS_PORT);
-        let (udp, tcp) = UdpSocket::bind(addr)
-            .and_then(|udp| Ok((udp, TcpListener::bind(addr)?)))
-            .map_err(|source| {
+        let addr = (AGENT_ADDRESS, DNS_PORT).into();
+        let ((udp, tcp), held) =
+            open_sockets(&self.descriptors, addr, |_| Ok(())).map_err(|source| {
                 let message = format!("DNS could not listen on {AGENT_ADDRESS}");
                 Error::new(ErrorKind::Unavailable, message).with_source(source)
             })?;
-        state.listener.spawn(self.server.serve_host(udp, tcp)?);
+        let serve = self.server.serve_host(udp, tcp)?;
+        state.listener.spawn(async move {
+            let _held = held;
+            serve.await;
+        });
         Ok(())
     }
 

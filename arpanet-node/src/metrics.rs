@@ -1,17 +1,18 @@
 //! Metrics in the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use arpanet_core::discovery::{Health, MemberState};
-use arpanet_core::{Error, ErrorKind};
+use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
+use arpanet_core::{Error, ErrorKind, ServiceName};
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -27,8 +28,42 @@ use crate::node_builder::NodeParts;
 /// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
 const MAX_CONNECTIONS: usize = 16;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a service without instances is reported as 0. The limit bounds the series of clusters with short-lived services.
+const SERVICE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Shared by the API and the metrics address. A process runs one agent.
+static REPORTED_SERVICES: Mutex<ReportedServices> = Mutex::new(ReportedServices(BTreeMap::new()));
 
 type Labels = Vec<(&'static str, String)>;
+
+/// The last time at which each service was reported with an instance.
+struct ReportedServices(BTreeMap<ServiceName, Instant>);
+
+impl ReportedServices {
+    /// Returns both series of each current or former service, because alerts do not fire for a series that has vanished.
+    fn gauges(&mut self, current: &[ServiceSummary], now: Instant) -> Family<Labels, Gauge> {
+        self.0
+            .extend(current.iter().map(|summary| (summary.service.clone(), now)));
+        self.0
+            .retain(|_, reported_at| now.duration_since(*reported_at) < SERVICE_RETENTION);
+        let gauges = Family::<Labels, Gauge>::default();
+        let set = |service: &ServiceName, passing: usize, total: usize| {
+            for (is_passing, count) in [(true, passing), (false, total - passing)] {
+                let labels = vec![
+                    ("service", service.to_string()),
+                    ("passing", is_passing.to_string()),
+                ];
+                let count = i64::try_from(count).unwrap_or(i64::MAX);
+                gauges.get_or_create(&labels).set(count);
+            }
+        };
+        self.0.keys().for_each(|service| set(service, 0, 0));
+        for summary in current {
+            set(&summary.service, summary.passing, summary.total);
+        }
+        gauges
+    }
+}
 
 /// Serves only `/metrics` on a TCP address, until the result is dropped. The host may get the address later.
 pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHandle<()>, Error> {
@@ -94,18 +129,8 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
                 .set(round_trip.as_secs_f64());
         }
     }
-    let instances = Family::<Labels, Gauge>::default();
-    for instance in catalog
-        .instances
-        .iter()
-        .filter(|instance| instance.is_service())
-    {
-        let label = vec![
-            ("service", instance.service.to_string()),
-            ("passing", (instance.health == Health::Passing).to_string()),
-        ];
-        instances.get_or_create(&label).inc();
-    }
+    let services = summarize(&catalog.instances);
+    let instances = REPORTED_SERVICES.lock().gauges(&services, Instant::now());
     let mut registry = Registry::with_prefix("arpanet2");
     registry.register(
         "member_up",
@@ -162,4 +187,26 @@ fn gossip_rejections(state: &NodeParts) -> Family<Labels, Counter> {
             .inc_by(count.as_u64().unwrap_or_default());
     }
     family
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_a_former_service_as_zero_for_a_limited_time() {
+        let web = serde_json::json!({ "service": "web", "passing": 2, "total": 3 });
+        let web = serde_json::from_value(web).unwrap();
+        let (mut reported, start) = (ReportedServices(BTreeMap::new()), Instant::now());
+        let mut counts = |current: &[ServiceSummary], elapsed| {
+            let gauges = reported.gauges(current, start + elapsed);
+            ["true", "false"].map(|passing| {
+                let labels = vec![("service", "web".into()), ("passing", passing.into())];
+                gauges.get(&labels).map(|gauge| gauge.get())
+            })
+        };
+        assert_eq!(counts(&[web], Duration::ZERO), [Some(2), Some(1)]);
+        assert_eq!(counts(&[], SERVICE_RETENTION / 2), [Some(0), Some(0)]);
+        assert_eq!(counts(&[], SERVICE_RETENTION), [None, None]);
+    }
 }

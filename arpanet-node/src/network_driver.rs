@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::HostConfig;
+use crate::descriptor_store::holder;
 use crate::dns::ClusterDns;
 use crate::host_network::HostNetworkSubsystem;
 use crate::paths::Paths;
@@ -293,8 +294,8 @@ pub(crate) async fn ensure_proxy(paths: &Paths) -> Result<()> {
         }
         sleep(Duration::from_millis(5)).await;
     }
-    // Reaps the process if it ends before the agent.
-    tokio::task::spawn_blocking(move || proxy.wait());
+    // Reaps the process if it ends before the agent. The agent's end would wait for a blocking task of the runtime.
+    let _ = std::thread::Builder::new().spawn(move || proxy.wait());
     Ok(())
 }
 
@@ -309,11 +310,25 @@ async fn watch_proxy(paths: Paths) {
 
 /// Runs the plugin proxy. Its arguments are the plugin socket, the agent's socket, the journal, and the version.
 ///
+/// With other arguments, the agent uses this function for the process that keeps its sockets open during a restart.
+///
 /// # Errors
 /// [`ErrorKind::InvalidInput`] for a wrong number of arguments, and errors of the sockets.
 pub async fn run_plugin_proxy(args: &[OsString]) -> Result<()> {
     // Leaves the session of the agent. Fails if the process already leads one.
     let _ = nix::unistd::setsid();
+    if let [role, state_dir, run_dir] = args
+        && role == holder::ARGUMENT
+    {
+        let paths = Paths::new(state_dir.into(), run_dir.into());
+        let hold = move || {
+            holder::run(&paths).map_err(|source| {
+                Error::new(ErrorKind::Unavailable, "could not hold the agent's sockets")
+                    .with_source(source)
+            })
+        };
+        return run_blocking(hold).await;
+    }
     let [plugin_socket, agent_socket, journal, version] = args else {
         return Err(Error::new(
             ErrorKind::InvalidInput,

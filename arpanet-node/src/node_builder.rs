@@ -20,6 +20,7 @@ use crate::address_families::FamilyTable;
 use crate::cluster_detection::detection_time;
 use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
 use crate::consul::{ConsulBackend, ConsulInstallation, consul_image};
+use crate::descriptor_store::DescriptorStore;
 use crate::dns::ClusterDns;
 use crate::docker_api::DockerApiSubsystem;
 use crate::docker_certificates::DockerCertificates;
@@ -41,6 +42,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(crate) struct NodeParts {
     pub(crate) cluster: Cluster,
+    pub(crate) descriptors: DescriptorStore,
     pub(crate) dns: Arc<ClusterDns>,
     pub(crate) host_network: Arc<HostNetworkSubsystem>,
     pub(crate) operator_state: Arc<OperatorState>,
@@ -68,6 +70,10 @@ impl NodeParts {
     ) -> Result<Self> {
         let is_new = state.is_none();
         let (paths, settings) = (config.paths(), &node.settings);
+        let descriptors = DescriptorStore::open(&paths);
+        if is_new {
+            descriptors.close_inherited();
+        }
         let operator_state = Arc::new(OperatorState::open(&paths)?);
         let identity = load_or_create_identity(&paths)?;
         let mut is_engine_starting = false;
@@ -80,7 +86,7 @@ impl NodeParts {
             // systemd starts no container before this service is ready; see docker-scope.conf.
             systemd::notify_ready();
         }
-        let overlay = OverlayParts::build(config, settings, is_engine_starting)?;
+        let overlay = OverlayParts::build(config, settings, &descriptors, is_engine_starting)?;
         let gossip = GossipDiscovery::new(
             GossipConfig::default()
                 .advertise(node.advertise)
@@ -118,6 +124,7 @@ impl NodeParts {
             config,
             overlay.router.clone(),
             runtime.clone(),
+            descriptors.clone(),
             has_acls,
         );
         let dns = Arc::new(dns);
@@ -217,6 +224,7 @@ impl NodeParts {
         built_cluster.get_or_init(|| cluster.clone());
         Ok(Self {
             cluster,
+            descriptors,
             dns,
             host_network,
             operator_state,

@@ -13,10 +13,11 @@ use arpanet_gossip::UdpTransport;
 use arpanet_netlink::{Namespace, TransportProtocol, UndoLog, process_using_port};
 use arpanet_router::{PacketTransport, RoutedOverlay, RouterConfig, UNDERLAY_MARK};
 use arpanet_weave::{ExistingRouter, Weave, WeaveConfig, WeaveOverlay};
-use arpanet_wireguard::{WireGuardConfig, WireGuardOverlay};
+use arpanet_wireguard::{WireGuardConfig, WireGuardOverlay, WireGuardTransport};
 use async_trait::async_trait;
 
 use crate::config::HostConfig;
+use crate::descriptor_store::DescriptorStore;
 use crate::host;
 use crate::paths::Paths;
 use crate::settings::{NodeSettings, OverlayKind};
@@ -94,6 +95,7 @@ impl OverlayParts {
     pub(crate) fn build(
         config: &HostConfig,
         settings: &NodeSettings,
+        descriptors: &DescriptorStore,
         is_engine_starting: bool,
     ) -> Result<Self> {
         let router = router_config(config, settings.port);
@@ -101,7 +103,9 @@ impl OverlayParts {
             OverlayKind::Wireguard => {
                 let mut wireguard = WireGuardConfig::new(router).tunnel(settings.tunnel.into());
                 wireguard.tunnel_port = config.tunnel_port;
-                let overlay = Arc::new(WireGuardOverlay::new(wireguard)?);
+                let transport = WireGuardTransport::new(wireguard, &Namespace::current()?)?
+                    .with_descriptor_store(Arc::new(descriptors.clone()));
+                let overlay = Arc::new(WireGuardOverlay::with_transport(transport)?);
                 let datagrams = overlay.transport().datagram_transport();
                 Ok(Self {
                     wireguard: Some(Arc::clone(&overlay)),

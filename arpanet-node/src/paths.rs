@@ -178,6 +178,16 @@ impl Paths {
     pub(crate) fn lock_file(&self) -> PathBuf {
         self.run_dir.join("agent.lock")
     }
+
+    /// The lock that a running agent does not share with the holder of its descriptors.
+    pub(crate) fn exclusive_lock_file(&self) -> PathBuf {
+        self.run_dir.join("exclusive.lock")
+    }
+
+    /// The socket on which the next agent takes the descriptors of the previous one.
+    pub(crate) fn holder_socket(&self) -> PathBuf {
+        self.run_dir.join("fds.sock")
+    }
 }
 
 /// The certificates with which a Docker client connects to the Docker APIs of the cluster, in the layout of `DOCKER_CERT_PATH`.

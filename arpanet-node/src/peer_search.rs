@@ -36,7 +36,7 @@ use crate::files::remove_file;
 use crate::paths::Paths;
 use crate::settings::OverlayKind;
 use crate::start_protocol::NodeSpec;
-use crate::state_files::open_persisted;
+use crate::state_files::{open_persisted, read_json};
 use crate::underlay_addresses::addresses_with_links;
 
 /// The record with a node's advertised `HOST:PORT`.
@@ -66,6 +66,16 @@ struct PeerHistory {
     /// The addresses that the member has published last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     published: Vec<SocketAddr>,
+}
+
+/// Returns the last verified address of each member. A damaged file counts as empty.
+pub(crate) fn last_endpoints(paths: &Paths) -> BTreeMap<NodeAddr, SocketAddr> {
+    let histories: Option<BTreeMap<NodeAddr, PeerHistory>> =
+        read_json(&paths.peers_file()).unwrap_or_default();
+    let histories = histories.into_iter().flatten();
+    histories
+        .filter_map(|(node, history)| Some((node, *history.addresses.first()?)))
+        .collect()
 }
 
 /// Searches for unreachable members. Clones share their state.
@@ -193,6 +203,11 @@ impl PeerSearch {
     async fn search_history(&self, node: NodeAddr) {
         let history = self.histories.get().get(&node).cloned().unwrap_or_default();
         self.solicit(node, &history.addresses).await;
+        // The member can have changed its port together with this node.
+        let with_port = |at: &SocketAddr| SocketAddr::new(at.ip(), self.port);
+        let mut moved: Vec<_> = history.addresses.iter().map(with_port).collect();
+        moved.retain(|at| !history.addresses.contains(at));
+        self.solicit(node, &moved).await;
         // Further IPv4 addresses belong to networks that the operator has not chosen for the cluster.
         let has_ipv4 = history.addresses.iter().any(SocketAddr::is_ipv4);
         let mut published = history.published;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_dns::{DnsServer, SearchList};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 
@@ -53,7 +54,7 @@ pub(crate) struct ResolvConf {
     /// The first comment that marks the file as the output of a program.
     pub(crate) generator_comment: Option<String>,
     pub(crate) search: Vec<String>,
-    ndots: Option<u8>,
+    pub(crate) ndots: Option<u8>,
 }
 
 impl ResolvConf {
@@ -63,7 +64,7 @@ impl ResolvConf {
     }
 
     fn read(path: &str) -> Self {
-        Self::from_bytes(&std::fs::read(path).unwrap_or_default())
+        Self::from_bytes(&input::read(path, MAX_SETTINGS_BYTES).unwrap_or_default())
     }
 
     /// Parses a file, except for the agent's entry.
@@ -91,7 +92,7 @@ impl ResolvConf {
     pub(crate) fn for_containers() -> Self {
         let mut config = Self::of_host();
         if config.servers.iter().all(IpAddr::is_loopback)
-            && let Ok(text) = std::fs::read(RESOLVED_CONF)
+            && let Ok(text) = input::read(RESOLVED_CONF, MAX_SETTINGS_BYTES)
         {
             let resolved = Self::from_bytes(&text);
             config.servers = resolved.servers;

@@ -19,7 +19,9 @@ use crate::files::{create_dir, file_error};
 use crate::node_builder::NodeParts;
 use crate::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
 use crate::state_files::NodeState;
-use crate::{HostConfig, NetworkConfig, Paths, agent_lock, api, host, metrics, systemd};
+use crate::{
+    HostConfig, NetworkConfig, Paths, agent_lock, api, config_edits, host, metrics, systemd,
+};
 
 /// Limit for blocking tasks when the agent ends.
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +36,7 @@ const MIN_DESCRIPTORS: u64 = 8_192;
 ///
 /// Must run outside of an async runtime, because it creates its own. Reports the result of the start by
 /// [`StartupEvent::Ready`] or [`StartupEvent::Failed`]. After a failed first start, no files remain.
+/// A member first applies [edits of its configuration](crate::config_edits), and reports them as warnings.
 /// Raises the process's limit of file descriptors to 8,192 if it is lower.
 ///
 /// # Errors
@@ -91,7 +94,12 @@ fn raise_descriptor_limit() {
 }
 
 /// Returns the node to start. Only members can resume, and only other hosts can boot or join.
-fn node_spec(task: &StartTask, state: Option<&NodeState>) -> Result<NodeSpec> {
+async fn node_spec(
+    config: &HostConfig,
+    task: &StartTask,
+    state: Option<&mut NodeState>,
+    on_event: &impl Fn(StartupEvent),
+) -> Result<NodeSpec> {
     let Some(state) = state else {
         let (StartTask::Boot { node } | StartTask::Join { node, .. }) = task else {
             let message = "this host is not a member of a cluster";
@@ -110,12 +118,12 @@ fn node_spec(task: &StartTask, state: Option<&NodeState>) -> Result<NodeSpec> {
         return Err(Error::new(ErrorKind::AlreadyExists, message)
             .with_hint("arpanet2 start resumes the node, and arpanet2 reset removes it"));
     }
-    Ok(NodeSpec {
-        address: info.node,
-        name: info.name.clone(),
-        advertise: info.advertise,
-        settings: state.settings.clone(),
-    })
+    let (node, warnings) = config_edits::apply_edits(config, state).await;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+        on_event(StartupEvent::Warning(warning));
+    }
+    Ok(node)
 }
 
 async fn run_node(
@@ -125,8 +133,8 @@ async fn run_node(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let paths = config.paths();
-    let state = NodeState::read_with_records(&paths)?;
-    let node = node_spec(&request.task, state.as_ref())?;
+    let mut state = NodeState::read_with_records(&paths)?;
+    let node = node_spec(config, &request.task, state.as_mut(), on_event).await?;
     create_dir(paths.state_dir(), 0o700)?;
     // They can contain former cluster keys.
     if let Err(error) = arpanet_util::file::remove_temporary_files(paths.state_dir()) {
@@ -135,8 +143,10 @@ async fn run_node(
     let was_member = state.is_some();
     let created_files = CreatedFiles::by_agent(&paths);
     let started = start_node(config, networks, &node, request, state, on_event).await;
-    if started.is_err() && !was_member {
-        created_files.remove(&paths);
+    match &started {
+        _ if was_member => {}
+        Ok(_) => config_edits::record_flags(config, &node),
+        Err(_) => created_files.remove(&paths),
     }
     let result = match started {
         Ok((parts, listener)) => serve_until_shutdown(config, parts, listener, on_event).await,
@@ -163,6 +173,7 @@ async fn start_node(
     if let Err(error) = parts.operator_state.restore(&parts.cluster).await {
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
     }
+    parts.dns.set_node_ready();
     Ok((parts, listener))
 }
 
@@ -224,6 +235,7 @@ async fn serve_until_shutdown(
         tracing::warn!(%error, "could not record the start of the node");
     }
     let docker_networks = parts.docker_networks.clone();
+    let descriptors = parts.descriptors.clone();
     let _metrics_server = config.metrics_address.map(|addr| {
         metrics::serve(addr, parts.clone()).inspect_err(|error| {
             let warning = error.message_with_causes();
@@ -246,6 +258,10 @@ async fn serve_until_shutdown(
     let shutdown = wait_for_shutdown(&mut receiver).await?;
     systemd::notify(NotifyState::Stopping);
     tracing::info!(?shutdown, "shutting down");
+    match shutdown {
+        Shutdown::Detach => descriptors.keep(),
+        Shutdown::Leave | Shutdown::Reset => descriptors.close(),
+    }
     let result = match shutdown {
         Shutdown::Detach => cluster.stop().await,
         Shutdown::Leave => cluster.leave().await,

@@ -1,8 +1,8 @@
 //! Serves DNS at 127.0.0.11 in the containers of the network driver. A sandbox is Docker's term for a container's network namespace.
 //!
 //! Docker redirects 127.0.0.11:53 to its own resolver, which knows only the containers of this host. An nftables rule in the sandbox runs
-//! earlier, and redirects the port to sockets of the agent. The rule outlives the agent: during a restart, lookups fail instead of returning
-//! wrong addresses.
+//! earlier, and redirects the port to sockets of the agent. The rule outlives the agent: without one, lookups wait or fail instead of
+//! returning wrong addresses.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,6 +27,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::descriptor_store::DescriptorStore;
+use crate::dns::{HeldSockets, open_sockets};
 use crate::resolv_conf::DNS_PORT;
 
 const RESOLVER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -36,7 +38,6 @@ const AGENT_ADDRESS: SocketAddrV4 = SocketAddrV4::new(RESOLVER_IP, 61053);
 const BYPASS_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 /// Docker's rule has the priority -100.
 const RULE_PRIORITY: i32 = -110;
-const BACKLOG: i32 = 128;
 /// After Docker has created a sandbox, it needs many times this interval to configure it and start the process.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Time after which a missing sandbox is polled at the retry interval. It is probably a leftover of a crash.
@@ -55,6 +56,7 @@ pub(crate) struct InspectedClient {
 pub(crate) struct SandboxDns {
     server: Arc<DnsServer>,
     context: SubsystemContext,
+    descriptors: DescriptorStore,
     engine_socket: PathBuf,
     state: Mutex<SandboxTable>,
 }
@@ -98,11 +100,13 @@ impl SandboxDns {
     pub(crate) fn new(
         server: Arc<DnsServer>,
         context: SubsystemContext,
+        descriptors: DescriptorStore,
         engine_socket: PathBuf,
     ) -> Self {
         Self {
             server,
             context,
+            descriptors,
             engine_socket,
             state: Mutex::default(),
         }
@@ -148,6 +152,7 @@ impl SandboxDns {
             let serve = serve(
                 Arc::clone(&self.server),
                 self.context.clone(),
+                self.descriptors.clone(),
                 self.engine_socket.clone(),
                 path.to_owned(),
                 receiver,
@@ -173,6 +178,7 @@ impl SandboxDns {
 async fn serve(
     server: Arc<DnsServer>,
     context: SubsystemContext,
+    descriptors: DescriptorStore,
     engine_socket: PathBuf,
     path: PathBuf,
     client: watch::Receiver<ContainerClient>,
@@ -197,12 +203,13 @@ async fn serve(
     };
     let engine = Arc::new(DockerResolver(namespace));
     loop {
-        let namespace = engine.0.clone();
-        let sockets = run_blocking(move || listen(&namespace)).await;
+        let (namespace, descriptors) = (engine.0.clone(), descriptors.clone());
+        let sockets = run_blocking(move || listen(&namespace, &descriptors)).await;
         let is_first_attempt = attempt.take().is_some();
         let serve = async {
+            let (sockets, _held) = sockets?;
             server
-                .serve_container(sockets?, client.clone(), Arc::clone(&engine) as _)
+                .serve_container(sockets, client.clone(), Arc::clone(&engine) as _)
                 .await
         };
         if let Err(error) = serve.await
@@ -239,12 +246,13 @@ fn redirect_table() -> Table {
 }
 
 /// Opens the agent's sockets in a sandbox, and redirects 127.0.0.11:53 to them.
-fn listen(namespace: &Namespace) -> Result<(UdpSocket, TcpListener)> {
-    let sockets = namespace.run(|| {
-        let tcp = bind(Type::STREAM, AGENT_ADDRESS)?;
-        tcp.listen(BACKLOG)?;
-        Ok((bind(Type::DGRAM, AGENT_ADDRESS)?.into(), tcp.into()))
-    })?;
+fn listen(
+    namespace: &Namespace,
+    descriptors: &DescriptorStore,
+) -> Result<((UdpSocket, TcpListener), HeldSockets)> {
+    // The loopback interface can still be down.
+    let configure = |socket: &Socket| socket.set_freebind_v4(true);
+    let sockets = namespace.run(|| open_sockets(descriptors, AGENT_ADDRESS.into(), configure))?;
     let sockets = sockets.map_err(|source: io::Error| {
         Error::new(
             ErrorKind::Unavailable,

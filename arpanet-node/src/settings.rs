@@ -4,7 +4,7 @@ use arpanet_weave::RouterPassword;
 use arpanet_wireguard::TunnelKind;
 use serde::{Deserialize, Serialize};
 
-/// The settings with which a node booted or joined. They apply until it leaves the cluster.
+/// The settings with which a node booted or joined. [Edits of the configuration](crate::config_edits) change some of them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSettings {
     /// The port for joins (TCP), gossip and the WireGuard implementation of the agent (UDP).

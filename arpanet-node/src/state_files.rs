@@ -3,11 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arpanet_core::admission::{Membership, MembershipStore, Secret};
+use arpanet_core::admission::{Membership, MembershipStore, Secret, Seed};
 use arpanet_core::blocking::{PersistedValue, SerialExecutor};
+use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_gossip::GossipState;
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -16,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{create_dir, file_error, if_exists, remove_file};
 use crate::paths::Paths;
+use crate::peer_search;
 use crate::record_files::{self, RecordFiles};
 use crate::settings::NodeSettings;
 
@@ -48,6 +52,49 @@ impl NodeState {
         }))
     }
 
+    /// Replaces `node.json` durably. No agent may be running.
+    ///
+    /// # Errors
+    /// Same as [`write_json`].
+    pub fn write(&self, paths: &Paths) -> Result<()> {
+        write_with_unknown_fields(&paths.node_file(), self, &self.unknown_fields)
+    }
+
+    /// Whether the stored state shows that this node was removed or replaced. A failed start stores that only in `gossip.json`.
+    #[must_use]
+    pub fn is_removed(&self, paths: &Paths) -> bool {
+        #[derive(Serialize, Deserialize)]
+        struct GossipFile {
+            cluster: ClusterId,
+            state: GossipState,
+        }
+        let membership = &self.membership;
+        let mut roster = membership.roster.clone();
+        if let Ok(Some(file)) = read_json::<GossipFile>(&paths.gossip_file())
+            && file.cluster == membership.cluster
+        {
+            for signed in &file.state.roster {
+                roster.merge(signed.entry().clone());
+            }
+        }
+        let holder = roster.holder(membership.local_node.node);
+        holder.is_none_or(|holder| holder.public_key != membership.public_key)
+    }
+
+    /// Returns the other nodes with their last known endpoints, servers first.
+    #[must_use]
+    pub fn seeds(&self, paths: &Paths) -> Vec<Seed> {
+        let last_endpoints = peer_search::last_endpoints(paths);
+        let mut others: Vec<_> = self.membership.roster.holders().collect();
+        others.retain(|holder| holder.node != self.membership.local_node.node);
+        others.sort_by_key(|holder| !holder.role.admits());
+        let seeds = others.into_iter().filter_map(|holder| {
+            let endpoint = last_endpoints.get(&holder.node).copied();
+            Some(Seed::new(holder.node, endpoint.or(holder.endpoint)?))
+        });
+        seeds.collect()
+    }
+
     /// Same as [`read`](Self::read), with the networks and drained nodes, which have files of their own.
     pub(crate) fn read_with_records(paths: &Paths) -> Result<Option<Self>> {
         let Some(mut state) = Self::read(paths)? else {
@@ -74,7 +121,9 @@ pub fn read_json<T: DeserializeOwned + Serialize>(path: &Path) -> Result<Option<
 fn read_with_unknown_fields<T: DeserializeOwned + Serialize>(
     path: &Path,
 ) -> Result<Option<(T, UnknownFields)>> {
-    let Some(bytes) = if_exists(std::fs::read(path)).map_err(file_error("read", path))? else {
+    let Some(bytes) =
+        if_exists(input::read(path, MAX_STATE_BYTES)).map_err(file_error("read", path))?
+    else {
         return Ok(None);
     };
     state_format::check_version(&bytes).map_err(|newer| {
@@ -123,14 +172,25 @@ where
 }
 
 /// Returns the key pair of this host. The first call generates it.
-pub(crate) fn load_or_create_identity(paths: &Paths) -> Result<NodeIdentity> {
+///
+/// # Errors
+/// Those of [`read_json`] and [`write_json`].
+pub fn load_or_create_identity(paths: &Paths) -> Result<NodeIdentity> {
     if let Some(file) = read_json::<IdentityFile>(&paths.identity_file())? {
         return Ok(NodeIdentity::from_secret(&file.secret));
     }
     let identity = NodeIdentity::generate()?;
-    let secret = identity.secret();
-    write_json(&paths.identity_file(), &IdentityFile { secret })?;
+    write_identity(paths, &identity)?;
     Ok(identity)
+}
+
+/// Replaces the key pair of this host durably.
+///
+/// # Errors
+/// Same as [`write_json`].
+pub fn write_identity(paths: &Paths, identity: &NodeIdentity) -> Result<()> {
+    let secret = identity.secret();
+    write_json(&paths.identity_file(), &IdentityFile { secret })
 }
 
 /// Stores the membership of the node in `node.json`, as a [`NodeState`], and its shared records in files of their own.
@@ -185,7 +245,8 @@ impl MembershipStore for MembershipFile {
             format_version: FormatVersion::default(),
             unknown_fields: self.unknown_fields.clone(),
             membership: membership.clone(),
-            verifier: self.admission.password_hash(),
+            verifier: (self.admission.password_hash())
+                .filter(|_| membership.local_node.role.admits()),
             settings: self.settings.clone(),
         };
         let records = std::mem::take(&mut state.membership.shared_records);

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use nix::mount::{MsFlags, mount};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::sethostname;
@@ -42,7 +43,7 @@ pub(crate) fn mount_container_files(
     if let Some(name) = &spec_file.spec.name {
         sethostname(name.as_str()).map_err(|error| io_error("cannot set the host name", error))?;
     }
-    let host_resolv_conf = fs::read(RESOLV_CONF);
+    let host_resolv_conf = input::read(RESOLV_CONF, MAX_SETTINGS_BYTES);
     let root = id_map.to_host(0);
     for path in PRIVATE_DIRS {
         mount_empty_dir(

@@ -13,6 +13,7 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::{create_dir_durably, replace_file_durably, sync_parent};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::process::ProcessIdentity;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
@@ -304,7 +305,8 @@ fn to_json(value: &impl Serialize) -> Result<Vec<u8>> {
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let bytes = fs::read(path).map_err(|error| file_error("cannot be read", path, error))?;
+    let bytes = input::read(path, MAX_STATE_BYTES)
+        .map_err(|error| file_error("cannot be read", path, error))?;
     serde_json::from_slice(&bytes).map_err(|error| {
         backend_error(
             ErrorKind::Corrupt,

@@ -55,7 +55,7 @@ impl Router {
         let router_net = setup_interfaces(config, &host, &undo_log, node, mtu).await?;
         container_links::delete_incomplete_links(&router_net).await?;
         let snapshot = host.snapshot().await?;
-        let mut state = Self::read_kernel_state(&uplink, &router_net).await?;
+        let mut state = Self::read_kernel_state(node, &uplink, &router_net).await?;
         state.mtu = mtu;
         state.claim_inputs.resolvers.clone_from(&config.resolvers);
         let claim_routes = snapshot
@@ -134,7 +134,7 @@ impl Router {
             .set_mtu(&self.uplink.link, mtu.into())
             .await?;
         container_links::set_container_mtu(&self.router_net, mtu).await?;
-        let current = Self::read_kernel_state(&self.uplink, &self.router_net).await?;
+        let current = Self::read_kernel_state(self.node, &self.uplink, &self.router_net).await?;
         state.installed_rules = current.installed_rules;
         state.installed_flat_routes = current.installed_flat_routes;
         let routes: Vec<Route> = state
@@ -155,7 +155,11 @@ impl Router {
     }
 
     /// Reads the state that a previous process left in the kernel.
-    async fn read_kernel_state(uplink: &Uplink, router_net: &Netlink) -> Result<RoutingState> {
+    async fn read_kernel_state(
+        node: NodeAddr,
+        uplink: &Uplink,
+        router_net: &Netlink,
+    ) -> Result<RoutingState> {
         let routes = router_net.routes().await?;
         let flat_routes = routes
             .iter()
@@ -174,8 +178,15 @@ impl Router {
             .filter(|rule| rule.priority == routing_policy::PRIORITY_FLAT)
             .filter_map(|rule| Some(rule.from?.addr()))
             .collect();
+        let links = router_net.links().await?;
+        // A router without an uplink is new, and has no rules for its disabled addresses yet.
+        let enabled_subnets = match links.iter().any(|link| link.name == uplink.link) {
+            true => routing_policy::enabled_subnets(node, &rules),
+            false => BTreeSet::new(),
+        };
         Ok(RoutingState {
-            links: container_links::read_attached_links(&router_net.links().await?),
+            links: container_links::read_attached_links(&links),
+            enabled_subnets,
             flat_addresses,
             stale_routes,
             installed_rules: rules,
@@ -378,7 +389,8 @@ impl Router {
     pub(crate) async fn sync_kernel(&self, state: &mut RoutingState) -> Result<()> {
         if state.is_syncing {
             // A cancelled or failed call has applied some of the changes.
-            let current = Self::read_kernel_state(&self.uplink, &self.router_net).await?;
+            let current =
+                Self::read_kernel_state(self.node, &self.uplink, &self.router_net).await?;
             state.installed_rules = current.installed_rules;
             state.installed_flat_routes = current.installed_flat_routes;
             state.installed_claim_routes = self.host_net.routes().await?;

@@ -96,10 +96,10 @@ pub(crate) fn dynamic_rules(
     flat: &BTreeSet<Ipv4Addr>,
     networks: &BTreeSet<AppNet>,
 ) -> Vec<Rule> {
-    let disabled = [SystemSubnet::Docker, SystemSubnet::Discovery]
+    let disabled = OPTIONAL_SUBNETS
         .into_iter()
         .filter(|subnet| !enabled.contains(subnet))
-        .map(|subnet| prohibit(PRIORITY_DISABLED_ADDRESS).to(host_prefix(node.in_subnet(subnet))));
+        .map(|subnet| disabling_rule(node, subnet));
     let flat = flat.iter().flat_map(|ip| {
         let from = |priority, table| lookup(priority, table).from(host_prefix(*ip));
         [
@@ -114,6 +114,21 @@ pub(crate) fn dynamic_rules(
             .to(net.cidr())
     });
     disabled.chain(flat).chain(networks).collect()
+}
+
+/// The subnets in which the address of a node can be disabled.
+const OPTIONAL_SUBNETS: [SystemSubnet; 2] = [SystemSubnet::Docker, SystemSubnet::Discovery];
+
+fn disabling_rule(node: NodeAddr, subnet: SystemSubnet) -> Rule {
+    prohibit(PRIORITY_DISABLED_ADDRESS).to(host_prefix(node.in_subnet(subnet)))
+}
+
+/// Returns the enabled subnets for which [`dynamic_rules`] has made these rules.
+pub(crate) fn enabled_subnets(node: NodeAddr, rules: &[Rule]) -> BTreeSet<SystemSubnet> {
+    let subnets = OPTIONAL_SUBNETS.into_iter();
+    subnets
+        .filter(|subnet| !rules.contains(&disabling_rule(node, *subnet)))
+        .collect()
 }
 
 /// Whether a rule was made by any call of [`dynamic_rules`].

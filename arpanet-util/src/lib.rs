@@ -5,6 +5,7 @@ pub mod dual_stack;
 pub mod file;
 #[cfg(feature = "http")]
 pub mod http;
+pub mod input;
 pub mod keyed_mutex;
 pub mod process;
 pub mod sandbox;

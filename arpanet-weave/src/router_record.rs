@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::replace_file;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,7 @@ impl RouterRecord {
     /// Reads the record in a directory, if there is one.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
         let path = record_path(directory);
-        let text = match fs::read_to_string(&path) {
+        let text = match input::read_to_string(&path, MAX_STATE_BYTES) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(file_error("read", &path, error)),

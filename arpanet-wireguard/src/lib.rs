@@ -3,6 +3,7 @@
 
 mod announcement;
 mod config;
+mod descriptor_store;
 mod preflight;
 mod running;
 mod shared_port;
@@ -12,5 +13,6 @@ mod tunnel_factory;
 
 pub use arpanet_router::{RouterConfig, UNDERLAY_MARK};
 pub use config::{TunnelKind, WireGuardConfig, default_tunnel_port};
+pub use descriptor_store::{DescriptorGuard, DescriptorStore};
 pub use transport::{WireGuardOverlay, WireGuardTransport};
 pub use tunnel_factory::{LaunchedTunnel, RecordingTunnelFactory, TunnelFactory, TunnelSpec};

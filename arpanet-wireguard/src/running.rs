@@ -15,9 +15,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, interval_at};
 
 use crate::announcement::TunnelAnnouncement;
+use crate::descriptor_store::DescriptorStore;
 use crate::shared_port::SharedUdpPort;
 use crate::transport::TUNNEL_LINK;
-use crate::tunnel::{PeerConfig, PublicKey, Tunnel, remove_kernel_device};
+use crate::tunnel::{PeerConfig, PublicKey, Tunnel, is_kernel_device, remove_kernel_device};
 use crate::tunnel_factory::LaunchedTunnel;
 
 /// Interval of handshakes while a caller waits for a peer.
@@ -40,6 +41,7 @@ pub struct RunningWireGuard {
     /// When the peers of a previous process are removed.
     stale_peer_deadline: Instant,
     has_removed_stale_peers: AtomicBool,
+    store: Arc<dyn DescriptorStore>,
 }
 
 /// Configuration of a peer.
@@ -56,6 +58,7 @@ impl RunningWireGuard {
         tunnel: LaunchedTunnel,
         shared_port: Arc<SharedUdpPort>,
         peers: PeerMonitor<ConnectedPeer>,
+        store: Arc<dyn DescriptorStore>,
     ) -> Self {
         shared_port.set(tunnel.datagram_transport);
         let announced = TunnelAnnouncement {
@@ -72,10 +75,11 @@ impl RunningWireGuard {
             peer_changes: Mutex::default(),
             stale_peer_deadline: Instant::now() + STALE_PEER_TIMEOUT,
             has_removed_stale_peers: AtomicBool::new(false),
+            store,
         }
     }
 
-    /// Removes peers that only a previous process configured. The kernel's WireGuard keeps them.
+    /// Removes peers that only a previous process configured. The kernel's WireGuard and a saved tunnel keep them.
     async fn remove_stale_peers(&self) {
         if Instant::now() < self.stale_peer_deadline
             || self.has_removed_stale_peers.swap(true, Ordering::Relaxed)
@@ -250,6 +254,9 @@ impl RunningTransport for RunningWireGuard {
 
     async fn stop(&self) -> Result<()> {
         self.shared_port.set(None);
+        if self.store.is_kept() && is_kernel_device(self.router.namespace(), TUNNEL_LINK).await? {
+            return Ok(());
+        }
         let tunnel = Arc::clone(&self.tunnel);
         // It waits for threads.
         let stopped = tokio::task::spawn_blocking(move || tunnel.stop())

@@ -1,6 +1,6 @@
 //! The [`PacketTransport`] implementation.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arpanet_core::admission::Membership;
@@ -13,10 +13,11 @@ use arpanet_router::{
 use async_trait::async_trait;
 
 use crate::config::{TunnelKind, WireGuardConfig};
+use crate::descriptor_store::{self, DescriptorStore, NoStore, SOCKETS};
 use crate::preflight;
 use crate::running::RunningWireGuard;
 use crate::shared_port::SharedUdpPort;
-use crate::tunnel::{is_kernel_device, tunnel_mtu};
+use crate::tunnel::{is_kernel_device, remove_kernel_device, tunnel_mtu};
 use crate::tunnel_factory::{TunnelFactory, TunnelSpec};
 
 pub(crate) const BACKEND: &str = "wireguard";
@@ -34,6 +35,7 @@ pub struct WireGuardTransport {
     tunnels: Arc<dyn TunnelFactory>,
     shared_port: Arc<SharedUdpPort>,
     active_kind: Mutex<Option<TunnelKind>>,
+    store: Arc<dyn DescriptorStore>,
 }
 
 impl WireGuardTransport {
@@ -46,7 +48,42 @@ impl WireGuardTransport {
             tunnels,
             shared_port: Arc::new(SharedUdpPort::new()),
             active_kind: Mutex::default(),
+            store: Arc::new(NoStore),
         }
+    }
+
+    /// Continues the tunnel of the previous process with this store, and leaves its own tunnel to the next one.
+    ///
+    /// If the overlay stops while the store [is kept](DescriptorStore::is_kept), the kernel's WireGuard keeps running, and
+    /// packets for the one in userspace wait.
+    #[must_use]
+    pub fn with_descriptor_store(mut self, store: Arc<dyn DescriptorStore>) -> Self {
+        self.store = store;
+        self
+    }
+
+    /// Returns the router if the kernel's device of a previous process uses what is now the overlay's port.
+    async fn router_with_stale_device(&self) -> Option<Namespace> {
+        let router = Namespace::open(&self.config.router.pin).ok()?;
+        let is_kernel = is_kernel_device(&router, TUNNEL_LINK).await.ok()?;
+        let device = is_kernel
+            .then(|| router.wireguard()?.device(TUNNEL_LINK))?
+            .ok()?;
+        (device.listen_port == self.config.router.port).then_some(router)
+    }
+
+    /// Returns the sockets of the previous process on the overlay's port, or else a new one.
+    async fn open_sockets(&self, host: &Namespace) -> Result<(UdpSocket, Vec<UdpSocket>)> {
+        let port = self.config.router.port;
+        let inherited = descriptor_store::take_matching(&*self.store, SOCKETS, port);
+        let mut inherited = inherited.into_iter().map(UdpSocket::from);
+        if let Some(first) = inherited.next() {
+            return Ok((first, inherited.collect()));
+        }
+        if let Some(router) = self.router_with_stale_device().await {
+            remove_kernel_device(&router, TUNNEL_LINK).await?;
+        }
+        Ok((preflight::bind_underlay_port(host, port)?, Vec::new()))
     }
 
     /// Returns the WireGuard implementation that the last launch selected. `None` before the first launch.
@@ -97,8 +134,13 @@ impl PacketTransport for WireGuardTransport {
 
     async fn preflight(&self, host: &Namespace, is_running: bool) -> Result<()> {
         self.tunnels.preflight().await?;
-        if !is_running {
-            preflight::bind_underlay_port(host, self.config.router.port)?;
+        let port = self.config.router.port;
+        let has_socket = is_running
+            || self
+                .store
+                .contains(&descriptor_store::prefix(SOCKETS, port));
+        if !has_socket && self.router_with_stale_device().await.is_none() {
+            preflight::bind_underlay_port(host, port)?;
         }
         Ok(())
     }
@@ -113,8 +155,7 @@ impl PacketTransport for WireGuardTransport {
 
     async fn launch(&self, context: LaunchContext) -> Result<RunningWireGuard> {
         // The port is the most likely conflict, so it is opened before anything is changed.
-        let socket =
-            preflight::bind_underlay_port(context.host.namespace(), self.config.router.port)?;
+        let (socket, more_sockets) = self.open_sockets(context.host.namespace()).await?;
         let router = context.launch_router(Uplink::tunnel(TUNNEL_LINK)).await?;
         let (node, cluster) = (
             context.membership.local_node.node,
@@ -132,6 +173,8 @@ impl PacketTransport for WireGuardTransport {
                 Some(SocketAddr::V6(endpoint)) => Some(*endpoint.ip()),
                 _ => None,
             },
+            more_sockets,
+            store: Arc::clone(&self.store),
         });
         let tunnel = tunnel.await?;
         router.enable_uplink().await?;
@@ -151,6 +194,7 @@ impl PacketTransport for WireGuardTransport {
             tunnel,
             shared_port,
             peers,
+            Arc::clone(&self.store),
         ))
     }
 }

@@ -8,8 +8,10 @@ use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use arpanet_router::UNDERLAY_MARK;
 use async_trait::async_trait;
+use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::config::TunnelKind;
+use crate::descriptor_store::DescriptorStore;
 use crate::preflight;
 use crate::tunnel::{
     DedicatedUdpPort, KernelTunnel, KernelTunnelConfig, PrivateKey, PublicKey, RecordingTunnel,
@@ -78,15 +80,21 @@ pub struct TunnelSpec {
     pub kernel_port: u16,
     /// The IPv6 address that the node advertises, which is the preferred source of datagrams.
     pub ipv6_source: Option<Ipv6Addr>,
+    /// Further sockets of a previous process on the overlay's port.
+    pub(crate) more_sockets: Vec<UdpSocket>,
+    pub(crate) store: Arc<dyn DescriptorStore>,
 }
 
 impl TunnelSpec {
     /// Creates a configuration with a new key. With the old one, peers would silently ignore initiations after this host's
-    /// clock went back.
+    /// clock went back. Only a saved tunnel has the timestamps that prevent this.
     fn into_userspace_config(self) -> Result<UserspaceTunnelConfig> {
         let key = PrivateKey::generate()?;
         let mut config = UserspaceTunnelConfig::new(key, self.socket, self.router);
         config.ipv6_source = self.ipv6_source;
+        config.more_sockets = self.more_sockets;
+        config.store = self.store;
+        config.owner = self.owner;
         Ok(config
             .device(self.device)
             .mtu(self.mtu)
@@ -154,14 +162,16 @@ Self::Auto => kernel_has_wireguard().await.or_else(|error| {
 async fn launch_in_userspace(spec: TunnelSpec) -> Result<LaunchedTunnel> {
     remove_kernel_device(&spec.router, &spec.device).await?;
     let config = spec.into_userspace_config()?;
-    let key = config.private_key.public_key();
     let tunnel = UserspaceTunnel::launch(config)?;
-    let transport = tunnel.demux_channel();
+    let (key, transport) = (tunnel.public_key(), tunnel.demux_channel());
     Ok(LaunchedTunnel::new(Arc::new(tunnel), key).datagram_transport(Arc::new(transport)))
 }
 
 /// Starts a tunnel in the kernel. It works while no agent runs, and needs its own UDP port.
 async fn launch_in_kernel(spec: TunnelSpec) -> Result<LaunchedTunnel> {
+    // The previous process can have had a tunnel in userspace, whose socket joins datagrams.
+    drop((spec.more_sockets, spec.store.take("wireguard/")));
+    let _ = setsockopt(&spec.socket, sockopt::UdpGroSegment, &false);
     let port = spec.kernel_port;
     let config = KernelTunnelConfig::new(spec.host, spec.router, spec.owner, port)
         .device(spec.device)

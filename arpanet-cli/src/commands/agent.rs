@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 
-use arpanet_core::Result;
+use arpanet_core::{Error, Result};
 use arpanet_node::NetworkConfig;
 use arpanet_node::config::LogFormat;
 use arpanet_node::start_protocol::{StartRequest, StartupEvent};
@@ -15,10 +15,12 @@ use arpanet_node::systemd;
 use tracing::Level;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 
 use crate::context::CommandContext;
 use crate::log_file::BoundedLog;
+use crate::output::journal::{self, PriorityWriter};
 use crate::output::print_message;
 
 /// Further lines are dropped while the disk is blocked. The queue takes 32 bytes per line even if it is empty.
@@ -54,14 +56,21 @@ fn run_node(
     request: StartRequest,
     on_event: impl Fn(StartupEvent),
 ) -> Result<()> {
-    let networks = NetworkConfig::load(context.global.config.as_deref())?;
+    let networks =
+        NetworkConfig::load(context.global.config.as_deref()).inspect_err(log_failure)?;
     arpanet_node::run_with_networks(&context.config, &networks, request, on_event)
+}
+
+/// Logs an error that occurs before the node starts. The node logs its own errors.
+fn log_failure(error: &Error) {
+    let message = error.message_with_causes();
+    tracing::error!(hint = error.hint(), "the agent failed: {message}");
 }
 
 fn run_as_service(context: &CommandContext) -> Result<()> {
     let paths = context.paths();
     if let Ok(launcher) = UnixStream::connect(paths.start_socket()) {
-        let request = StartRequest::read(&mut &launcher)?;
+        let request = StartRequest::read(&mut &launcher).inspect_err(log_failure)?;
         // The launcher waits for the result. A first start can take long, and may need Docker, which systemd starts afterwards.
         systemd::notify_ready();
         return run_node(context, request, |event| send_event(&launcher, &event));
@@ -95,6 +104,17 @@ fn start_logging(context: &CommandContext, foreground: bool) -> WorkerGuard {
     let (writer, guard) = match has_journal || foreground {
         true => queue.finish(std::io::stderr()),
         false => queue.finish(BoundedLog::new(context.paths().log_file())),
+    };
+    let writer = match journal::is_stderr() {
+        true => {
+            std::panic::set_hook(Box::new(|panic| {
+                let text = format!("the agent {panic}\n");
+                let text = journal::with_priority(Level::ERROR, text.as_bytes());
+                let _ = std::io::stderr().write_all(&text);
+            }));
+            BoxMakeWriter::new(PriorityWriter::new(writer))
+        }
+        false => BoxMakeWriter::new(writer),
     };
     // With a full disk, reporting errors on standard error would fail too, and end the agent.
     let layer = tracing_subscriber::fmt::layer()

@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use arpanet_client::ListedContainer;
+use arpanet_client::{DRAINED_REASON, ListedContainer};
+use arpanet_core::health::ContainerHealth;
 use arpanet_core::runtime::{ContainerState, NetRequest};
 use arpanet_core::{AppAddr, ContainerName, Result};
 use clap::Args;
@@ -41,7 +42,10 @@ fn row(listed: &ListedContainer) -> Vec<String> {
             ContainerState::Exited { code } => format!("exited ({code})"),
             _ => "?".to_owned(),
         },
-        or_dash(listed.combined_health.as_ref()),
+        match &listed.combined_health {
+            Some(ContainerHealth::Failing { why }) if why == DRAINED_REASON => why.clone(),
+            health => or_dash(health.as_ref()),
+        },
         addresses(listed),
         or_dash(spec.service.as_ref().map(|service| &service.name)),
         spec.image.iter().chain(&spec.command).join(" "),

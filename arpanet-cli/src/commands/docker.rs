@@ -1,20 +1,28 @@
-//! `arpanet2 docker A.B ARGS`
+//! `arpanet2 docker NODE ARGS`
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::time::Duration;
 
 use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT};
+use arpanet_core::discovery::MemberState;
+use arpanet_core::roster::NodeRef;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_node::paths::DockerClientFiles;
+use arpanet_node::state_files::NodeState;
 use clap::Args;
 
 use crate::context::{CommandContext, require_root};
+use crate::{block_on, node_lookup};
+
+/// Time limit for the list of nodes. Without the list, the Docker client tries to connect.
+const LIST_TIMEOUT: Duration = Duration::from_millis(700);
 
 #[derive(Debug, Args)]
 pub(crate) struct DockerArgs {
-    /// The address of the node, A.B
-    address: NodeAddr,
+    /// The name or the address of the node
+    node: NodeRef,
     /// Arguments of the Docker client, such as ps -a
     #[arg(trailing_var_arg = true, required = true)]
     args: Vec<OsString>,
@@ -39,7 +47,8 @@ pub(crate) fn run(context: &CommandContext, args: &DockerArgs) -> Result<()> {
     } else {
         return require_root("access the Docker APIs of the cluster");
     };
-    let error = docker_command(args.address, &access, &args.args).exec();
+    let node = block_on(find_running_node(context, &args.node))?;
+    let error = docker_command(node, &access, &args.args).exec();
     Err(match error.kind() {
         std::io::ErrorKind::NotFound => {
             let message = "the Docker client is not installed on this host";
@@ -49,6 +58,29 @@ pub(crate) fn run(context: &CommandContext, args: &DockerArgs) -> Result<()> {
         _ => Error::new(ErrorKind::Unavailable, "could not run the Docker client"),
     }
     .with_source(error))
+}
+
+/// Returns the address of a node, unless the agent knows that it cannot respond.
+async fn find_running_node(context: &CommandContext, node: &NodeRef) -> Result<NodeAddr> {
+    let address = node_lookup::resolve(context, node).await?;
+    let client = context.client()?;
+    let Ok(Ok(nodes)) = tokio::time::timeout(LIST_TIMEOUT, client.nodes()).await else {
+        return Ok(address);
+    };
+    let state = match nodes.iter().find(|listed| listed.address == address) {
+        Some(listed) if listed.state != MemberState::Down => return Ok(address),
+        Some(_) => "down",
+        None => {
+            let state = NodeState::read(&context.paths())?;
+            if state.is_none_or(|state| state.membership.roster.holder(address).is_none()) {
+                return Err(node.not_found());
+            }
+            "stopped"
+        }
+    };
+    let message = format!("node {} is {state}", node_lookup::describe(node, address));
+    Err(Error::new(ErrorKind::Unavailable, message)
+        .with_hint("check its host and the network; arpanet2 start on that host resumes the node"))
 }
 
 #[derive(Debug)]

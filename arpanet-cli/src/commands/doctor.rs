@@ -1,9 +1,14 @@
 //! `arpanet2 doctor`: checks whether this host can run a node, or whether its node has problems.
 
+mod bridge;
+mod cluster;
+mod config;
 mod docker;
+mod egress;
 mod firewall;
 mod host_dns;
 mod host_network;
+mod membership;
 mod underlay;
 mod weave;
 
@@ -69,19 +74,24 @@ impl Finding {
     }
 }
 
-/// Runs all checks.
+/// Checks whether this host can run a node. `setup` changes nothing unless these checks pass.
 pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
     let is_running = context.client()?.is_running().await;
     let mut findings = vec![check_root()];
+    findings.extend(config::findings(context).await);
     findings.extend(check_tunnel(context, is_running).await?);
     findings.extend(host_network::findings(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);
     for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
         let hint = "stop that process, or choose another port with --port";
-        findings.push(check_port(transport, port, is_running, hint));
+        // A process keeps the UDP socket of a member for its next agent.
+        let is_held = matches!(transport, TransportProtocol::Udp)
+            && context.paths().node_file().exists()
+            && process_using_port(transport, port).is_some_and(|name| is_arpanet(&name));
+        findings.push(check_port(transport, port, is_running || is_held, hint));
     }
     findings.push(check_disk(context));
-    findings.extend(docker::findings(context).await?);
+    findings.extend(docker::findings(context, is_running).await?);
     findings.extend(weave::findings(context, is_running).await?);
     findings.extend(check_consul(context).await);
     findings.extend(underlay::findings(context).await.into_iter().flatten());
@@ -124,9 +134,16 @@ pub(super) fn render(findings: &[Finding]) -> String {
     lines.join("\n")
 }
 
-/// Returns exit code 1 if a check fails.
+/// Runs all checks, also those of the node's containers and cluster. Returns exit code 1 if a check fails.
 pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
-    let findings = findings(context).await?;
+    let mut findings = findings(context).await?;
+    if context.paths().node_file().exists() {
+        findings.extend(egress::findings(context).await.unwrap_or_default());
+        findings.extend(membership::findings(context).await);
+    }
+    if context.client()?.is_running().await {
+        findings.extend(cluster::findings(context).await);
+    }
     context.print(&findings, |findings| render(findings))?;
     Ok(match findings.iter().all(|finding| finding.ok) {
         true => ExitCode::SUCCESS,
@@ -361,6 +378,11 @@ fn check_disk(context: &CommandContext) -> Finding {
             "free some space, or correct the permissions: the node continues, but changes are lost when it restarts",
         ),
     }
+}
+
+/// Whether the description of a process names this program.
+fn is_arpanet(process: &str) -> bool {
+    process.starts_with("arpanet2 ")
 }
 
 /// Checks whether a port is free. `is_own_port` means that this node uses it.

@@ -30,15 +30,18 @@ pub(crate) async fn passwd(context: &CommandContext, args: PasswdArgs) -> Result
     // The password is hashed here, so that the agent never has it.
     let admission = JoinAdmission::new(JoinConfig::default(), NodeIdentity::generate()?);
     let verifier = admission.create_password_verifier(&password).await?;
-    let rotation = context
-        .client()?
-        .change_password(&NewPassword { verifier })
-        .await?;
+    let client = context.client()?;
+    let previous_key = client.status().await?.key;
+    let rotation = client.change_password(&NewPassword { verifier }).await?;
     context.print(&rotation, |rotation| {
-        render(
-            "the password was changed, and the cluster key rotated",
-            rotation,
-        )
+        match rotation.key_id == previous_key {
+            true => "the password was set on this server only, and the cluster key did not change; other servers keep their passwords"
+                .to_owned(),
+            false => render(
+                "the password was changed, and the cluster key rotated",
+                rotation,
+            ),
+        }
     })
 }
 

@@ -3,13 +3,13 @@
 mod lock;
 mod process_tree;
 
-use std::io::Read;
 use std::process::ExitCode;
 
 use arpanet_client::NodeClient;
 use arpanet_client::kv::{KvChange, KvEntry};
 use arpanet_core::kv::Key;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use clap::{Args, Subcommand};
 
 use crate::context::CommandContext;
@@ -100,8 +100,7 @@ async fn put(
 ) -> Result<()> {
     let mut bytes = value.into_bytes();
     if bytes == b"-" {
-        bytes.clear();
-        std::io::stdin().read_to_end(&mut bytes).map_err(|source| {
+        bytes = input::read_stream(std::io::stdin(), MAX_SETTINGS_BYTES).map_err(|source| {
             let message = "could not read the value from standard input";
             Error::new(ErrorKind::InvalidInput, message).with_source(source)
         })?;

@@ -1,12 +1,16 @@
 //! The commands, one module per command or subject.
 
+pub(crate) mod addr;
 pub(crate) mod agent;
+pub(crate) mod backup;
 pub(crate) mod consul;
 pub(crate) mod containers;
 pub(crate) mod demo;
 pub(crate) mod docker;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 pub(crate) mod exec;
+pub(crate) mod forget;
 pub(crate) mod hello;
 pub(crate) mod keys;
 pub(crate) mod kv;
@@ -15,6 +19,10 @@ pub(crate) mod logs;
 pub(crate) mod networks;
 pub(crate) mod nodes;
 pub(crate) mod pull;
+pub(crate) mod rejoin;
+pub(crate) mod restore;
+pub(crate) mod resume;
+pub(crate) mod roles;
 pub(crate) mod run;
 pub(crate) mod services;
 pub(crate) mod setup;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::label::parse_duration;
 use arpanet_core::runtime::{
     Check, ContainerSpec, NetRequest, Probe, PullPolicy, PullRequest, RestartPolicy, ServiceRequest,
 };
@@ -33,10 +34,10 @@ pub(crate) struct RunArgs {
     #[arg(long = "check", value_name = "CHECK", requires = "service")]
     checks: Vec<Probe>,
     /// Seconds between health checks [default: 10]
-    #[arg(long, value_name = "SECONDS", requires = "checks", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", requires = "checks", value_parser = parse_duration)]
     check_interval: Option<Duration>,
     /// Seconds after which a health check fails [default: 3]
-    #[arg(long, value_name = "SECONDS", requires = "checks", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", requires = "checks", value_parser = parse_duration)]
     check_timeout: Option<Duration>,
     /// An environment variable
     #[arg(short, long = "env", value_name = "NAME=VALUE")]
@@ -71,20 +72,6 @@ fn parse_restart_policy(text: &str) -> Result<RestartPolicy> {
             "the restart policy must be no, on-failure or always",
         )),
     }
-}
-
-fn parse_seconds(text: &str) -> Result<Duration> {
-    let seconds = text
-        .parse()
-        .ok()
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let range = Duration::from_millis(100)..=Duration::from_secs(3_600);
-    seconds
-        .filter(|seconds| range.contains(seconds))
-        .ok_or_else(|| {
-            let message = "the value must be a number from 0.1 to 3600";
-            Error::new(ErrorKind::InvalidInput, message)
-        })
 }
 
 impl RunArgs {

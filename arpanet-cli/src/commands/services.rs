@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use arpanet_client::{ListedService, Registration};
+use arpanet_client::{DRAINED_REASON, ListedInstance, ListedService, Registration};
+use arpanet_core::discovery::spelling_distance;
 use arpanet_core::{Error, ErrorKind, InstanceId, Result, ServiceName, Tag};
 use clap::Args;
 use itertools::Itertools;
@@ -10,9 +11,32 @@ use itertools::Itertools;
 use crate::context::CommandContext;
 use crate::output::table;
 
-pub(crate) async fn list(context: &CommandContext) -> Result<()> {
-    let services = context.client()?.services().await?;
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    /// List only the instances of this service
+    name: Option<String>,
+}
+
+pub(crate) async fn list(context: &CommandContext, args: &ListArgs) -> Result<()> {
+    let mut services = context.client()?.services().await?;
+    if let Some(name) = &args.name {
+        let short = name.split(".service.").next().unwrap_or(name);
+        services.retain(|service| spelling_distance(service.name.as_str(), short).is_some());
+        if services.is_empty() {
+            let message = format!("there is no service {}", Error::sanitize(name));
+            return Err(Error::new(ErrorKind::NotFound, message)
+                .with_hint("arpanet2 services lists all services"));
+        }
+    }
     context.print(&services, |services| render(services))
+}
+
+/// Returns the health of an instance in one word.
+pub(crate) fn health_name(instance: &ListedInstance) -> String {
+    match instance.reason.as_deref() {
+        Some(DRAINED_REASON) => DRAINED_REASON.to_owned(),
+        _ => instance.health.to_string(),
+    }
 }
 
 /// Formats a table with a row for each instance.
@@ -26,8 +50,8 @@ pub(crate) fn render(services: &[ListedService]) -> String {
                     instance.ip.to_string(),
                     instance.port.to_string(),
                     instance.node.to_string(),
-                    match &instance.reason {
-                        None => instance.health.to_string(),
+                    match instance.reason.as_deref() {
+                        None | Some(DRAINED_REASON) => health_name(instance),
                         Some(reason) => format!("{} ({reason})", instance.health),
                     },
                     instance.id.to_string(),

@@ -7,6 +7,7 @@ mod engine;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::DockerHostContainers;
 use arpanet_node::config::{CONFIG_TEMPLATE, DEFAULT_CONFIG_FILE};
@@ -14,12 +15,14 @@ use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use arpanet_node::host;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, StackKind};
 use arpanet_node::state_files::NodeState;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use self::contexts::DockerContext;
 use self::engine::DaemonChange;
 use super::doctor::{self, Finding};
+use super::resume::{self, ResumeArgs};
 use crate::context::CommandContext;
 use crate::output::print_message;
 use crate::service::{AgentService, UNIT_NAME};
@@ -67,6 +70,8 @@ struct SetupReport {
     changes: Vec<FileChange>,
     /// Whether the systemd service has to be enabled.
     service: bool,
+    /// Whether the service has to take over from an agent that runs without it.
+    handover: bool,
     docker: Option<DaemonChange>,
     contexts: Vec<DockerContext>,
     missing_images: Vec<String>,
@@ -92,6 +97,9 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
         report.missing_images = missing_images(context).await;
         report.changes = plan_files(context, root)?;
         report.service = AgentService::find(context).is_ok_and(|service| !service.is_enabled());
+        if let Ok(service) = AgentService::find(context) {
+            report.handover = service.has_other_agent(&context.paths()).await;
+        }
         if args.docker_api == DockerApiMode::Daemon {
             report.docker =
                 Some(engine::plan(context, root).await?).filter(DaemonChange::is_needed);
@@ -123,6 +131,10 @@ async fn apply(context: &CommandContext, root: &Path, report: &SetupReport) -> R
         && let Ok(service) = AgentService::find(context)
     {
         service.install()?;
+    }
+    if report.handover {
+        let context = context.clone();
+        run_blocking(move || resume::run(&context, &ResumeArgs::default())).await?;
     }
     if let Some(change) = &report.docker {
         engine::apply(context, change, root).await?;
@@ -195,8 +207,8 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
         Some(config) => config.clone(),
         None => root.join(DEFAULT_CONFIG_FILE.trim_start_matches('/')),
     };
-    let existing =
-        if_exists(std::fs::read_to_string(&config)).map_err(file_error("read", &config))?;
+    let existing = input::read(&config, MAX_SETTINGS_BYTES).map(|bytes| input::decode_text(&bytes));
+    let existing = if_exists(existing).map_err(file_error("read", &config))?;
     let text = with_stack(
         existing.as_deref().unwrap_or(CONFIG_TEMPLATE),
         context.config.stack,
@@ -219,7 +231,10 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
 /// Removes the default configuration file, unless the operator has edited it.
 pub(crate) fn remove_config(context: &CommandContext) -> Result<()> {
     let path = Path::new(DEFAULT_CONFIG_FILE);
-    let (None, Ok(text)) = (&context.global.config, std::fs::read_to_string(path)) else {
+    let (None, Ok(text)) = (
+        &context.global.config,
+        input::read_to_string(path, MAX_SETTINGS_BYTES),
+    ) else {
         return Ok(());
     };
     // The comments differ between versions.
@@ -274,6 +289,12 @@ fn render(report: &SetupReport) -> String {
         lines.push(format!(
             "{} {UNIT_NAME}, which resumes the node after a reboot",
             verb("enable")
+        ));
+    }
+    if report.handover {
+        lines.push(format!(
+            "{} the agent as {UNIT_NAME}; containers keep running",
+            verb("restart")
         ));
     }
     if let Some(docker) = &report.docker {

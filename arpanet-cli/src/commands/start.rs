@@ -1,4 +1,4 @@
-//! `arpanet2 boot`, `server`, `client` and `start`: the commands that start a node.
+//! `arpanet2 boot`, `server` and `client`: the commands that start a new node.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,6 @@ use arpanet_node::settings::{
     DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind, StackKind, TunnelMode,
 };
 use arpanet_node::start_protocol::{NodeSpec, StartRequest, StartTask};
-use arpanet_node::state_files::NodeState;
 use arpanet_weave::RouterPassword;
 use clap::Args;
 
@@ -51,6 +50,14 @@ pub(crate) struct JoinArgs {
     node: NodeOptions,
 }
 
+impl JoinArgs {
+    /// Whether the arguments are SEED-ADDR SEED-IP PASSWORD.
+    pub(crate) fn has_password_last(&self) -> bool {
+        let is_node = |text: &String| text.parse::<NodeAddr>().is_ok();
+        matches!(self.positional.as_slice(), [first, second, _] if is_node(first) && !is_node(second))
+    }
+}
+
 /// Options of a new node.
 #[derive(Debug, Clone, Args)]
 struct NodeOptions {
@@ -64,16 +71,16 @@ struct NodeOptions {
     #[arg(long, env = "ARPANET2_PORT")]
     port: Option<u16>,
     /// The container runtime [default: docker if its engine is installed, otherwise process]
-    #[arg(long, value_enum, env = "ARPANET2_RUNTIME")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_RUNTIME")]
     runtime: Option<RuntimeKind>,
     /// A set of backends; --overlay, --discovery and --runtime take precedence [default: embedded]
-    #[arg(long, value_enum, env = "ARPANET2_STACK")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_STACK")]
     stack: Option<StackKind>,
     /// The overlay network; all nodes need the same [default: wireguard]
-    #[arg(long, value_enum, env = "ARPANET2_OVERLAY")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_OVERLAY")]
     overlay: Option<OverlayKind>,
     /// The WireGuard implementation [default: auto]
-    #[arg(long, value_enum, env = "ARPANET2_TUNNEL")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_TUNNEL")]
     tunnel: Option<TunnelMode>,
     /// The password of an existing weave network to join; uses the weave router of this host if one is running
     #[arg(
@@ -84,10 +91,10 @@ struct NodeOptions {
     )]
     weave_password: Option<String>,
     /// The service discovery; all nodes need the same [default: gossip]
-    #[arg(long, value_enum, env = "ARPANET2_DISCOVERY")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_DISCOVERY")]
     discovery: Option<DiscoveryKind>,
     /// The DNS server for service names [default: watch]
-    #[arg(long, value_enum, env = "ARPANET2_DNS")]
+    #[arg(long, value_enum, ignore_case = true, env = "ARPANET2_DNS")]
     dns: Option<DnsKind>,
     /// Stay in the foreground
     #[arg(long)]
@@ -95,16 +102,6 @@ struct NodeOptions {
     /// Run the agent without the systemd service; the node then does not return after a reboot
     #[arg(long)]
     no_service: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct ResumeArgs {
-    /// The new address of any other node, if all hosts have moved; also works while this node is running
-    #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "foreground")]
-    peer: Option<String>,
-    /// Stay in the foreground
-    #[arg(long)]
-    foreground: bool,
 }
 
 pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
@@ -122,6 +119,15 @@ pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
 
 pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Result<()> {
     let (password, seed, seed_ip) = match args.positional.as_slice() {
+        [seed, _, _] if args.has_password_last() => {
+            return Err(usage_error(
+                "the password must precede the address and IP of the seed",
+                &format!(
+                    "use arpanet2 {role} {} PASSWORD {seed} SEED-IP",
+                    args.address
+                ),
+            ));
+        }
         [password, seed, ip] => (Some(password.as_str()), seed, ip),
         [_, seed] if seed.parse::<NodeAddr>().is_ok() => {
             return Err(usage_error(
@@ -138,7 +144,15 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         }
     };
     let node = node_spec(context, args.address, &args.node)?;
-    let seed = seed.parse()?;
+    // Only members know the names of nodes.
+    let seed: NodeAddr = seed.parse().map_err(|error: Error| {
+        match seed.starts_with(char::is_alphabetic) {
+            true => error.with_hint(
+                "the seed needs its address, such as 0.1, not its name; arpanet2 nodes on a member shows it",
+            ),
+            false => error,
+        }
+    })?;
     let endpoint = endpoint::resolve_peer(seed_ip, node.settings.port, node.settings.overlay)?;
     if seed == args.address {
         return Err(usage_error(
@@ -185,36 +199,6 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
 fn is_name_conflict(error: &Error) -> bool {
     error.kind() == ErrorKind::AlreadyExists
         && error.hint().is_some_and(|hint| hint.contains("--name"))
-}
-
-pub(crate) fn resume(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
-    require_root("start a node")?;
-    let (request, operation) = (StartRequest::RESUME, "resuming the node");
-    if args.foreground {
-        return Err(launch::exec_agent(context, &request));
-    }
-    let (port, overlay) = match NodeState::read(&context.paths())? {
-        Some(state) => (state.settings.port, state.settings.overlay),
-        None => (UNDERLAY_PORT, OverlayKind::default()),
-    };
-    let peer = args
-        .peer
-        .as_deref()
-        .map(|text| endpoint::resolve_peer(text, port, overlay))
-        .transpose()?;
-    if peer.is_none() || !block_on(async { Ok(context.client()?.is_running().await) })? {
-        match AgentService::find(context) {
-            Ok(service) if service.is_enabled() => {
-                launch::start_as_service(context, service, &request, operation)?
-            }
-            _ => launch::start_in_background(context, &request, operation)?,
-        }
-    }
-    if let Some(peer) = peer {
-        block_on(async { context.client()?.find_peer(peer).await })?;
-    }
-    print_message("the node is up");
-    Ok(())
 }
 
 /// Starts the agent and waits until its node can be used. In the foreground, returns only after an error.

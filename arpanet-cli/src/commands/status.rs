@@ -1,59 +1,149 @@
 //! `arpanet2 status`
 
-use std::fmt::Write;
+pub(super) mod problems;
+#[cfg(test)]
+mod tests;
 
+use std::process::ExitCode;
+
+use arpanet_client::{ListedInstance, ListedService, Status, StatusDetails};
 use arpanet_core::Result;
+use arpanet_core::discovery::Health;
+use clap::Args;
+use itertools::Itertools;
+use serde::Serialize;
 
+use self::problems::Problem;
 use super::{nodes, services};
 use crate::context::CommandContext;
+use crate::output::table;
 
-pub(crate) async fn run(context: &CommandContext) -> Result<()> {
-    let status = context.client()?.status().await?;
-    context.print(&status, |status| {
-        let tunnel = status.stack.tunnel.as_ref();
-        let tunnel = tunnel.map_or_else(String::new, |kind| format!(" ({kind})"));
-        let mut text = format!(
-            "node {} ({}), {}, cluster {}, key {}
-stack {}{tunnel} + {} + {}, DNS by {}, version {}
+/// Without `--all`, longer lists are cut. Entries with problems are kept.
+const MAX_NODES: usize = 20;
+const MAX_SERVICES: usize = 10;
+const MAX_CONNECTIONS: usize = 3;
+/// Each node registers these services with the id `NODE:SERVICE`.
+const BUILT_IN_SERVICES: [&str; 2] = ["arpanet2", "docker"];
 
-{}
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// List all nodes and instances, including the built-in services
+    #[arg(short, long)]
+    all: bool,
+    /// Exit with 1 if the cluster is degraded: a node is down, stopped or disconnected, the catalog is unreachable, an instance
+    /// fails its check, or a service has no instance in DNS
+    #[arg(long)]
+    check: bool,
+}
 
-{}",
-            status.node.address,
-            status.node.name,
-            status.node.role,
-            status.cluster,
-            status.key,
-            status.stack.overlay,
-            status.stack.discovery,
-            status.stack.runtime,
-            status.stack.dns,
-            status.version,
-            nodes::render(&status.nodes),
-            services::render(&status.services),
-        );
-        if !status.connections.is_empty() {
-            let _ = write!(
-                text,
-                "\n\nWEAVE CONNECTIONS\n{}",
-                status.connections.join("\n")
-            );
-        }
-        if status.stale {
-            text.push_str(
-                "\n\nthe service catalog is unreachable, so the list of services can be outdated",
-            );
-        }
-        for subnet in &status.hidden {
-            let _ = write!(
-                text,
-                "\n\nthe {subnet} address of this node is closed; arpanet2 expose {subnet} opens it"
-            );
-        }
-        for advice in &status.advice {
-            text.push_str("\n\nadvice: ");
-            text.push_str(advice);
-        }
-        text
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    details: StatusDetails,
+    problems: Vec<Problem>,
+}
+
+pub(crate) async fn run(context: &CommandContext, args: &StatusArgs) -> Result<ExitCode> {
+    let (details, problems) = problems::fetch(&context.client()?).await?;
+    let report = Report { details, problems };
+    context.print(&report, |report| render(report, args.all))?;
+    Ok(match args.check && !report.problems.is_empty() {
+        true => ExitCode::FAILURE,
+        false => ExitCode::SUCCESS,
     })
+}
+
+fn render(Report { details, problems }: &Report, all: bool) -> String {
+    let status = &details.status;
+    let limit = |limit| if all { usize::MAX } else { limit };
+    let mut rows = nodes::rows(details);
+    let omitted = cut(&mut rows, limit(MAX_NODES), nodes::NodeRow::is_in_service);
+    let mut sections = vec![
+        render_header(status),
+        nodes::render(&rows) + &omitted,
+        match all {
+            true => services::render(&status.services),
+            false => summarize_services(&status.services),
+        },
+    ];
+    if !status.connections.is_empty() {
+        let mut lines = status.connections.clone();
+        let is_established = |line: &String| line.contains(" established ");
+        let omitted = cut(&mut lines, limit(MAX_CONNECTIONS), is_established);
+        sections.push(format!("WEAVE CONNECTIONS\n{}{omitted}", lines.join("\n")));
+    }
+    let problems = problems
+        .iter()
+        .map(|problem| format!("degraded: {}\nhint: {}", problem.message, problem.hint));
+    let hidden = status.hidden.iter().map(|subnet| {
+        format!("the {subnet} address of this node is closed; arpanet2 expose {subnet} opens it")
+    });
+    let advice = status.advice.iter().map(|text| format!("advice: {text}"));
+    sections.push(problems.chain(hidden).chain(advice).join("\n"));
+    sections.retain(|section| !section.is_empty());
+    sections.join("\n\n")
+}
+
+fn render_header(status: &Status) -> String {
+    let tunnel = status.stack.tunnel.as_ref();
+    let tunnel = tunnel.map_or_else(String::new, |kind| format!(" ({kind})"));
+    format!(
+        "node {} ({}), {}, cluster {}, key {}\nstack {}{tunnel} + {} + {}, DNS by {}, version {}",
+        status.node.address,
+        status.node.name,
+        status.node.role,
+        status.cluster,
+        status.key,
+        status.stack.overlay,
+        status.stack.discovery,
+        status.stack.runtime,
+        status.stack.dns,
+        status.version,
+    )
+}
+
+/// Formats a row for each service that is not built in. Returns an empty text if there is none.
+fn summarize_services(all: &[ListedService]) -> String {
+    let mut listed: Vec<&ListedService> = all.iter().filter(|one| !is_built_in(one)).collect();
+    if listed.is_empty() {
+        return String::new();
+    }
+    let is_passing = |instance: &ListedInstance| instance.health == Health::Passing;
+    let omitted = cut(&mut listed, MAX_SERVICES, |service| {
+        service.instances.iter().all(is_passing)
+    });
+    let rows = listed.iter().map(|service| {
+        let instances = service.instances.iter();
+        let ports = instances.clone().map(|instance| instance.port);
+        let sorted = instances.sorted_by_key(|one| (!is_passing(one), services::health_name(one)));
+        let counts = sorted.map(services::health_name).dedup_with_count();
+        vec![
+            service.name.to_string(),
+            ports.sorted().dedup().join(","),
+            counts
+                .map(|(count, health)| format!("{count} {health}"))
+                .join(", "),
+        ]
+    });
+    table(&["SERVICE", "PORT", "INSTANCES"], rows) + &omitted
+}
+
+fn is_built_in(service: &ListedService) -> bool {
+    let has_built_in_id =
+        |one: &ListedInstance| one.id.as_str() == format!("{}:{}", one.node, service.name);
+    let name = service.name.as_str();
+    // Consul registers its servers itself.
+    name == "consul"
+        || (BUILT_IN_SERVICES.contains(&name) && service.instances.iter().all(has_built_in_id))
+}
+
+/// Shortens a list, and omits healthy entries first. Returns a line about the omitted entries, if any.
+fn cut<T>(entries: &mut Vec<T>, limit: usize, is_healthy: impl Fn(&T) -> bool) -> String {
+    let omitted = entries.len().saturating_sub(limit);
+    if omitted == 0 {
+        return String::new();
+    }
+    entries.sort_by_key(is_healthy);
+    entries.truncate(limit);
+    format!("\nand {omitted} more; --all lists them")
 }

@@ -38,6 +38,8 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
     if !is_confirmed {
         confirm_disconnection(connected_containers(context).await?)?;
     }
+    let state = NodeState::read(&context.paths()).unwrap_or_default();
+    let node = state.map(|state| state.membership.local_node.node);
     if context.client()?.is_running().await {
         shut_down(context, Shutdown::Reset).await?;
     }
@@ -56,10 +58,7 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
     setup::contexts::remove(&paths)?;
     setup::remove_config(context)?;
     if paths.node_file().exists() {
-        let state = NodeState::read(&paths).unwrap_or_default();
-        let node = state.map_or("A.B".to_owned(), |state| {
-            state.membership.local_node.node.to_string()
-        });
+        let node = node.map_or("A.B".to_owned(), |node| node.to_string());
         print_message(format!(
             "the node was not running, so its cluster still reserves its address; on another node, run: arpanet2 forget {node}"
         ));
@@ -67,7 +66,12 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
         tokio::time::sleep(arpanet_node::CLUSTER_DETECTION_TIME).await;
     }
     remove_dir(paths.state_dir())?;
-    remove_dir(paths.run_dir())
+    remove_dir(paths.run_dir())?;
+    print_message(match node {
+        Some(node) => format!("node {node} was removed from this host"),
+        None => "this host has no node".to_owned(),
+    });
+    Ok(())
 }
 
 /// Counts the running containers with an address of the overlay. Without an agent, only those of the network driver are known.

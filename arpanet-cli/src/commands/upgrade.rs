@@ -12,6 +12,7 @@ use arpanet_node::files::{file_error, remove_file};
 use arpanet_node::host;
 use arpanet_node::systemd::run_program;
 use arpanet_util::file::{replace_file, sync_parent};
+use arpanet_util::input::{self, MAX_PROGRAM_BYTES};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::stop::shut_down;
@@ -43,29 +44,33 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     }
     let _lock = lock_upgrades(context)?;
     volatile_records::save(context).await?;
-    let [staged, previous] =
-        [STAGED_EXTENSION, "previous"].map(|extension| program.with_added_extension(extension));
+    // `previous` is the way back from the last successful upgrade, so only another success replaces it.
+    let [staged, current, previous] = [STAGED_EXTENSION, "old", "previous"]
+        .map(|extension| program.with_added_extension(extension));
     let version = stage(file, &staged).inspect_err(|_| drop(remove_file(&staged)))?;
     // A lost SSH connection or Ctrl-C must not leave the node stopped.
     let _ignored = [SignalKind::hangup(), SignalKind::interrupt()].map(signal);
-    remove_file(&previous)?;
-    fs::hard_link(&program, &previous).map_err(file_error("create", &previous))?;
+    remove_file(&current)?;
+    fs::hard_link(&program, &current).map_err(file_error("create", &current))?;
     rename_durably(&staged, &program).map_err(file_error("replace", &program))?;
-    if !context.client()?.is_running().await {
-        print_message(format!("{version} is installed; no agent was running"));
-        return Ok(());
-    }
-    if let Err(error) = restart(context, &program).await {
-        rename_durably(&previous, &program).map_err(file_error("restore", &program))?;
+    let is_running = context.client()?.is_running().await;
+    if is_running && let Err(error) = restart(context, &program).await {
+        rename_durably(&current, &program).map_err(file_error("restore", &program))?;
         restart(context, &program).await?;
         return Err(error.context(format!(
             "the node did not resume with {version}, and runs the previous version again"
         )));
     }
-    print_message(format!(
-        "the node runs {version}; to go back: arpanet2 upgrade {}",
-        previous.display()
-    ));
+    rename_durably(&current, &previous).map_err(file_error("write", &previous))?;
+    // A rename does nothing if both names are links to one file.
+    remove_file(&current)?;
+    print_message(match is_running {
+        true => format!(
+            "the node runs {version}; to go back: arpanet2 upgrade {}",
+            previous.display()
+        ),
+        false => format!("{version} is installed; no agent was running"),
+    });
     Ok(())
 }
 
@@ -91,7 +96,7 @@ fn lock_upgrades(context: &CommandContext) -> Result<File> {
 /// Copies the new program, and returns its name and version.
 fn stage(file: &Path, staged: &Path) -> Result<String> {
     let hint = "use the file arpanet2 from the archive for this architecture";
-    let content = fs::read(file).map_err(|source| {
+    let content = input::read_file_or_pipe(file, MAX_PROGRAM_BYTES).map_err(|source| {
         usage_error(format!("could not read {}", file.display()), hint).with_source(source)
     })?;
     replace_file(staged, &content, 0o755).map_err(file_error("write", staged))?;

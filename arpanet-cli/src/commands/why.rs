@@ -12,7 +12,7 @@ use crate::output::table;
 pub(crate) struct WhyArgs {
     /// A container of this host, a node, or an address
     from: String,
-    /// The name of a service or container, a node, or an address
+    /// A name, a node or an address, optionally with a port (db:5432, dns:53/udp), or a URL
     to: String,
 }
 
@@ -26,12 +26,17 @@ pub(crate) async fn run(context: &CommandContext, args: WhyArgs) -> Result<()> {
     if diagnosis.is_reachable {
         return Ok(());
     }
+    let WhyQuery { from, to } = &query;
     let mut steps = diagnosis.steps.iter();
     let failed = steps.find(|step| step.outcome == StepOutcome::Stops);
-    let reason = failed.map_or("the reason is unknown", |step| step.finding.as_str());
-    let message = format!("{} does not reach {}: {reason}", query.from, query.to);
-    let error = Error::new(ErrorKind::Unavailable, message);
-    Err(match failed.and_then(|step| step.hint.as_deref()) {
+    let verdict = match failed {
+        Some(_) => format!("{from} does not reach {to}"),
+        None => format!("this node cannot test whether {from} reaches {to}"),
+    };
+    let step = failed.or(diagnosis.steps.last());
+    let reason = step.map_or("the reason is unknown", |step| step.finding.as_str());
+    let error = Error::new(ErrorKind::Unavailable, format!("{verdict}: {reason}"));
+    Err(match step.and_then(|step| step.hint.as_deref()) {
         Some(hint) => error.with_hint(hint),
         None => error,
     })

@@ -139,16 +139,18 @@ fn an_upgrade_replaces_all_processes_and_keeps_connections() {
     // The new program differs by its size.
     let new = "/run/arpanet2-new";
     lab.shell("node2", &format!("cp {BINARY} {new} && echo >> {new}"));
-    assert_eq!(running_subcommands(&lab, BINARY), ["agent", "plugin-proxy"]);
+    // The second proxy holds the sockets of the agent.
+    let processes = ["agent", "plugin-proxy", "plugin-proxy"];
+    assert_eq!(running_subcommands(&lab, BINARY), processes);
 
     check_stalls([&mut stream], || {
         // Like the Debian package: SIGTERM ends the agent without a message to other nodes.
         lab.shell("node2", "kill $(cat /run/arpanet2/agent.lock)");
         let running = || running_subcommands(&lab, BINARY);
-        wait_for_eq(["plugin-proxy"], running);
+        wait_for_eq(&processes[1..], running);
         lab.run("node2", &format!("{new} start"));
     });
-    assert_eq!(running_subcommands(&lab, new), ["agent", "plugin-proxy"]);
+    assert_eq!(running_subcommands(&lab, new), processes);
     let old = || running_subcommands(&lab, BINARY);
     wait_for("the end of the old processes", old, Vec::is_empty);
     lab.docker("node2", "run --rm --network shop arpanet2-lab true");

@@ -8,6 +8,7 @@ use arpanet_lab::TestVm;
 use arpanet_testkit::prerequisites;
 
 use crate::packet_loss_probe::PacketLossProbe;
+use crate::seamless_restart::end_agent;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, wait_for_within};
 
 /// Time limit of all tests in the virtual machine.
@@ -98,8 +99,9 @@ fn loses_no_packet_while_agents_restart() {
     lab.run_hello("node3", "w1", "web");
 
     let probe = PacketLossProbe::start(&node1, &node2, "10.255.0.2".parse().unwrap());
-    for host in ["node1", "node2"] {
-        lab.restart_agent(host);
+    for (host, signal) in [("node1", "KILL"), ("node2", "TERM")] {
+        end_agent(&lab, host, signal);
+        lab.arpanet2(host, "start");
     }
     let (sent, received) = probe.finish();
     assert!(sent > 20, "sent only {sent} datagrams");

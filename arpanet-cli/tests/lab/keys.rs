@@ -157,6 +157,7 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
     assert!(wait_for_common_key(&lab, &["node1", "node2"]) > previous);
     lab.power_on("node3");
     lab.expect_error("node3", "start", 1, &["0.14 was removed from its cluster"]);
+    lab.expect_findings("node3", 1, &["0.14 was removed", "arpanet2 rejoin"]);
     let state = lab.run("node3", "cat /var/lib/arpanet2/node.json");
     let state: Value = serde_json::from_str(&state).unwrap();
     assert_eq!(state["membership"]["key"]["id"], previous);
@@ -169,14 +170,18 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
 }
 
 #[test]
-fn weave_prevents_changes_of_key_and_password() {
-    let Some(lab) = TestLab::start_with_weave(1) else {
+fn with_weave_only_the_password_of_a_server_changes() {
+    let Some(lab) = TestLab::start_with_weave(2) else {
         return;
     };
-    lab.create_cluster();
+    lab.arpanet2("node1", "boot 0.1 Apples");
     let previous = key_id(&lab, "node1");
-    for line in ["rekey", "passwd Pears"] {
-        lab.expect_error("node1", line, 1, &["hint: with weave"]);
-    }
+    lab.expect_error("node1", "rekey", 1, &["hint: with weave"]);
+    let report = lab.arpanet2("node1", "passwd Pears");
+    assert_contains(&report, &["this server only"]);
+    lab.restart_agent("node1");
     assert_eq!(key_id(&lab, "node1"), previous);
+    let join = |password: &str| format!("client 0.2 {password} 0.1 {SEED}");
+    lab.expect_error("node2", &join("Apples"), 1, &["password is wrong"]);
+    lab.arpanet2("node2", &join("Pears"));
 }

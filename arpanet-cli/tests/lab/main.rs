@@ -47,6 +47,7 @@ macro_rules! test_each_stack {
 }
 
 mod attacks;
+mod backup;
 mod bad_input;
 mod chaos;
 mod churn;
@@ -54,6 +55,7 @@ mod classic;
 mod clients;
 mod cluster;
 mod commands;
+mod configuration;
 mod consul;
 mod consul_access;
 mod consul_container;
@@ -62,6 +64,7 @@ mod consul_keys;
 mod consul_servers;
 mod container_dns;
 mod demo;
+mod diagnostics;
 mod docker;
 mod docker_services;
 mod docker_tls;
@@ -95,6 +98,9 @@ mod pull;
 #[path = "../../../arpanet-docker/tests/registry/mod.rs"]
 mod registry;
 mod rename;
+mod roles;
+mod runbook;
+mod seamless_restart;
 mod setup_docker;
 mod slow_disk;
 mod systemd;

@@ -160,6 +160,14 @@ fn keeps_the_running_version_if_the_new_one_fails() {
     assert_eq!(output.code, Some(1));
     lab.run("node1", &format!("{PROGRAM} status"));
     assert_eq!(lab.run("node1", "ls -A /var/lib/bin"), "arpanet2");
+
+    // The way back from a successful upgrade remains.
+    lab.run("node1", &format!("{PROGRAM} upgrade {PROGRAM}"));
+    let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /run/broken"));
+    assert_eq!(output.code, Some(1));
+    lab.run("node1", &format!("{PROGRAM} upgrade {PROGRAM}.previous"));
+    let files = lab.run("node1", "ls -A /var/lib/bin");
+    assert_eq!(files, "arpanet2\narpanet2.previous");
 }
 
 #[test]

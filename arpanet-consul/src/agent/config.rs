@@ -146,7 +146,7 @@ impl ConsulAgentConfig {
         self.directory.join("bootstrapping")
     }
 
-    /// Marker file that exists while the process may still use another gossip key than the one in its configuration.
+    /// Marker file that exists while the process may still use another gossip key or role than that of its configuration.
     pub(super) fn key_rotation_marker(&self) -> PathBuf {
         self.directory.join("key-rotation")
     }
@@ -194,15 +194,20 @@ impl ConsulAgentConfig {
             "enable_script_checks": false,
         });
         if bootstraps {
-            config["bootstrap_expect"] = json!(1);
+            config["bootstrap_expect"] = json!(1 + other_servers(membership).len());
         }
-        add_access_control(&mut config, self, node.role == Role::Boot);
+        add_access_control(&mut config, self, node.role == Role::Boot || bootstraps);
         Ok(config)
     }
 }
 
 pub(super) fn data_dir(directory: &Path) -> PathBuf {
     directory.join("data")
+}
+
+/// The servers with which the next process recovers its data.
+pub(super) fn peers_file(directory: &Path) -> PathBuf {
+    directory.join("peers.json")
 }
 
 pub(super) fn process_file(directory: &Path) -> PathBuf {

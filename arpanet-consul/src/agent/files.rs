@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
-use arpanet_util::file::{create_dir_durably, replace_file_durably};
+use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
 use serde_json::Value;
 
-use super::config::{ConsulAgentConfig, data_dir};
+use super::config::{ConsulAgentConfig, data_dir, peers_file};
 use crate::error::{consul_error, is_certificate_error};
 
 /// Part of a log that is searched for errors, from its end.
@@ -48,13 +48,21 @@ pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// Older versions reject the setting for this limit (`server_rejoin_age_max`), so the record is removed. The limit is not
 /// needed, because the gossip key keeps servers of other clusters out.
 ///
+/// Also moves the list of servers for a [recovery](super::ConsulAgent::follow_roster) to the data, if there is one.
+///
 /// [`ConsulAgent`](super::ConsulAgent) calls this before each start. A [`SpawnFn`](super::SpawnFn) that changes the mount
 /// namespace must call it there, too.
 ///
 /// # Errors
 /// The error of the system. A missing record is no error.
 pub fn allow_rejoin(directory: &Path) -> io::Result<()> {
-    remove_if_exists(&data_dir(directory).join("server_metadata.json"))
+    let (data, peers) = (data_dir(directory), peers_file(directory));
+    if peers.exists() && data.join("raft").exists() {
+        // The data can be on another file system.
+        replace_file_durably(&data.join("raft/peers.json"), &fs::read(&peers)?, 0o600)?;
+        remove_file_durably(&peers)?;
+    }
+    remove_if_exists(&data.join("server_metadata.json"))
 }
 
 /// Whether the file contains this configuration.

@@ -10,7 +10,7 @@
 
 use arpanet_core::admission::{ClusterKey, Membership};
 use arpanet_core::roster::{ClusterId, Role};
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::{ErrorKind, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hkdf::Hkdf;
@@ -18,7 +18,7 @@ use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use super::process::ConsulProcess;
-use super::{ConsulAgent, STOP_TIMEOUT, files};
+use super::{ConsulAgent, files, not_running};
 use crate::error::consul_error;
 
 /// Returns the gossip key of a membership, as Consul expects it.
@@ -37,10 +37,6 @@ pub(super) fn derive_gossip_key(
         .expand(b"arpanet2 consul gossip v1", key.as_mut_slice())
         .map_err(|_| consul_error(ErrorKind::Internal, "the gossip key can't be derived"))?;
     Ok(Zeroizing::new(STANDARD.encode(key.as_slice())))
-}
-
-fn not_running() -> Error {
-    consul_error(ErrorKind::Unavailable, "Consul is not running")
 }
 
 impl ConsulAgent {
@@ -80,11 +76,8 @@ impl ConsulAgent {
     /// [`Unavailable`](ErrorKind::Unavailable) while the process is not started.
     pub async fn restart_with_key(&self, key: &ClusterKey) -> Result<()> {
         self.store_key(key).await?;
-        // The supervisor restarts the process.
-        if let Some(process) = ConsulProcess::find_recorded(&self.config.process_file()) {
-            process.terminate(STOP_TIMEOUT).await;
-        }
-        self.finish_key_rotation()
+        let process = ConsulProcess::find_recorded(&self.config.process_file());
+        self.restart(process).await
     }
 
     /// Removes the gossip key of an old cluster key from all reachable agents, after it has made them use the current
@@ -109,12 +102,7 @@ impl ConsulAgent {
         let mut running = self.running.lock().await;
         let running = running.as_mut().ok_or_else(not_running)?;
         running.membership.key = key.clone();
-        let bootstraps = self.should_bootstrap(&running.membership)?;
-        let config = self.config.render(&running.membership, bootstraps)?;
-        if !files::has_content(&self.config.config_file(), &config) {
-            files::touch(&self.config.key_rotation_marker())?;
-            files::write_config(&self.config.config_file(), &config).await?;
-        }
+        self.store_config(&running.membership).await?;
         let role = running.membership.local_node.role;
         Ok((gossip_key(&running.membership)?, role))
     }

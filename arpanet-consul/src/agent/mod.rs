@@ -6,6 +6,7 @@ mod files;
 mod gossip_key;
 mod process;
 mod program;
+mod servers;
 mod supervisor;
 
 use std::io;
@@ -84,6 +85,9 @@ pub enum AgentState {
 #[derive(Debug)]
 struct RunningAgent {
     membership: Membership,
+    /// Whether the roster of `membership` comes from [`ConsulAgent::follow_roster`], and is newer than that of a repeated start.
+    follows_roster: bool,
+    other_servers: watch::Sender<Vec<Ipv4Addr>>,
     _supervisor: AbortOnDropHandle<()>,
 }
 
@@ -138,10 +142,9 @@ impl ConsulAgent {
     /// [`Unavailable`](ErrorKind::Unavailable) with the last log error, if the process exits or finds no leader in
     /// time. Without a leader, the process keeps running, and another call can complete the start.
     pub async fn start(&self, membership: &Membership) -> Result<()> {
-        self.ensure_running(membership).await?;
+        let servers = self.ensure_running(membership).await?;
         let deadline = Instant::now() + START_TIMEOUT;
-        let servers = config::other_servers(membership);
-        let mut has_joined = servers.is_empty();
+        let mut has_joined = false;
         let mut last_error = None;
         loop {
             if let AgentState::Restarting = *self.state.borrow() {
@@ -150,6 +153,7 @@ impl ConsulAgent {
             }
             // Fails at once until the process accepts requests.
             if !has_joined {
+                let servers = servers.borrow().clone();
                 match self.join(&servers).await {
                     Ok(()) => has_joined = true,
                     Err(error) if is_permanent(&error) => return Err(error),
@@ -173,6 +177,11 @@ impl ConsulAgent {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        self.finish_bootstrap().await
+    }
+
+    /// Ends a bootstrap, once there is a leader.
+    async fn finish_bootstrap(&self) -> Result<()> {
         if self.config.bootstrap_marker().exists()
             && let Some(running) = self.running.lock().await.as_ref()
         {
@@ -183,13 +192,20 @@ impl ConsulAgent {
         files::remove(&self.config.bootstrap_marker())
     }
 
-    async fn ensure_running(&self, membership: &Membership) -> Result<()> {
+    /// Returns the other servers.
+    async fn ensure_running(
+        &self,
+        membership: &Membership,
+    ) -> Result<watch::Receiver<Vec<Ipv4Addr>>> {
         let mut running = self.running.lock().await;
-        if running.as_ref().is_some_and(|running| {
-            running.membership.local_node == membership.local_node
-                && running.membership.key.precedence() >= membership.key.precedence()
-        }) {
-            return Ok(());
+        let followed = running.as_ref().filter(|running| running.follows_roster);
+        let followed = followed.map(|old| servers::with_roster(membership, &old.membership.roster));
+        let membership = followed.as_ref().unwrap_or(membership);
+        if let Some(running) = running.as_ref()
+            && running.membership.local_node == membership.local_node
+            && running.membership.key.precedence() >= membership.key.precedence()
+        {
+            return Ok(running.other_servers.subscribe());
         }
         // Stops the supervisor, which would restart an outdated process.
         *running = None;
@@ -214,17 +230,31 @@ impl ConsulAgent {
         };
         self.state
             .send_replace(AgentState::Running { pid: process.pid() });
+        let (other_servers, servers) = watch::channel(config::other_servers(membership));
         let supervisor = ConsulSupervisor {
             config: self.config.clone(),
             spawn: Arc::clone(&self.spawn),
             client: self.client.clone(),
-            servers: config::other_servers(membership),
+            servers: servers.clone(),
             state: self.state.clone(),
         };
         *running = Some(RunningAgent {
             membership: membership.clone(),
+            follows_roster: followed.is_some(),
+            other_servers,
             _supervisor: AbortOnDropHandle::new(tokio::spawn(supervisor.keep_running(process))),
         });
+        Ok(servers)
+    }
+
+    /// Stores the configuration for later starts of the process, and marks the running one as outdated.
+    async fn store_config(&self, membership: &Membership) -> Result<()> {
+        let bootstraps = self.should_bootstrap(membership)?;
+        let config = self.config.render(membership, bootstraps)?;
+        if !files::has_content(&self.config.config_file(), &config) {
+            files::touch(&self.config.key_rotation_marker())?;
+            files::write_config(&self.config.config_file(), &config).await?;
+        }
         Ok(())
     }
 
@@ -237,7 +267,7 @@ impl ConsulAgent {
             files::create_private_dir(&self.config.directory)?;
             files::touch(&marker)?;
         }
-        Ok(is_first && marker.exists())
+        Ok(membership.local_node.role.admits() && marker.exists())
     }
 
     /// Makes the agent join other agents, for example after a network partition. Joining them again does no harm.
@@ -279,18 +309,23 @@ impl ConsulAgent {
     pub async fn leave(&self) -> Result<()> {
         self.detach().await;
         if let Some(process) = ConsulProcess::find_recorded(&self.config.process_file()) {
-            let leaving = async {
-                self.client.leave().await?;
-                process.wait_for_exit().await;
-                Ok::<_, Error>(())
-            };
-            match tokio::time::timeout(LEAVE_TIMEOUT, leaving).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "Consul failed to leave its cluster"),
-                Err(_) => tracing::warn!("Consul did not leave its cluster in time"),
-            }
+            self.ask_to_leave(&process).await;
         }
         self.stop().await
+    }
+
+    /// Waits for a limited time until the process has left Consul's cluster and exited.
+    async fn ask_to_leave(&self, process: &ConsulProcess) {
+        let leaving = async {
+            self.client.leave().await?;
+            process.wait_for_exit().await;
+            Ok::<_, Error>(())
+        };
+        match tokio::time::timeout(LEAVE_TIMEOUT, leaving).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "Consul failed to leave its cluster"),
+            Err(_) => tracing::warn!("Consul did not leave its cluster in time"),
+        }
     }
 
     fn with_log_tail(&self, error: Error) -> Error {
@@ -305,6 +340,10 @@ impl ConsulAgent {
             None => error,
         }
     }
+}
+
+fn not_running() -> Error {
+    consul_error(ErrorKind::Unavailable, "Consul is not running")
 }
 
 /// Whether retries are useless, as with a wrong certificate or datacenter.

@@ -5,13 +5,13 @@
     reason = "tokio's registration of a descriptor is not safe"
 )]
 
-use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
 use arpanet_util::file::replace_file_unsynced;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::process::ProcessStat;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ impl ConsulProcess {
 
     /// Returns the process that a file identifies, if it is alive.
     pub(super) fn find_recorded(file: &Path) -> Option<Self> {
-        let record = fs::read(file).ok()?;
+        let record = input::read(file, MAX_STATE_BYTES).ok()?;
         Self::open(serde_json::from_slice(&record).ok()?).ok()
     }
 
@@ -118,6 +118,8 @@ impl ConsulProcess {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Makes pidfd_open(2) fail on this thread if its flags are at least `min_flags`.

@@ -28,7 +28,7 @@ pub(super) struct ConsulSupervisor {
     pub(super) config: ConsulAgentConfig,
     pub(super) spawn: SpawnFn,
     pub(super) client: ConsulClient,
-    pub(super) servers: Vec<Ipv4Addr>,
+    pub(super) servers: watch::Receiver<Vec<Ipv4Addr>>,
     pub(super) state: watch::Sender<AgentState>,
 }
 
@@ -68,7 +68,8 @@ impl ConsulSupervisor {
 
     /// Makes a restarted process join the other servers.
     async fn rejoin(&self) {
-        while !self.servers.is_empty() && join_any(&self.client, &self.servers).await.is_err() {
+        let servers = || self.servers.borrow().clone();
+        while join_any(&self.client, &servers()).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL * 10).await;
         }
     }

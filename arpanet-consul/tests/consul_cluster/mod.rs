@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -108,40 +108,8 @@ impl TestConsul {
         self.namespace.run(run).unwrap()
     }
 
-    /// Kills the agent and removes its data.
-    pub(crate) fn wipe(&self) {
-        self.kill();
-        std::fs::remove_dir_all(self.data()).unwrap();
-    }
-
     pub(crate) fn data(&self) -> PathBuf {
         self.directory.join("data")
-    }
-
-    /// Runs a shell script as an operator of this agent, and returns its output.
-    pub(crate) fn shell(&self, script: &str) -> String {
-        let output = self.try_shell(script);
-        assert!(output.status.success(), "{script}\n{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Runs a shell script that can fail.
-    pub(crate) fn try_shell(&self, script: &str) -> Output {
-        let consul = consul_program().unwrap();
-        let path = std::env::var("PATH").unwrap_or_default();
-        let directory = consul.parent().unwrap().display();
-        Command::new("sh")
-            .args(["-e", "-u", "-c", script])
-            .current_dir(&self.directory)
-            .env("PATH", format!("{directory}:{path}"))
-            .env(
-                "CONSUL_HTTP_ADDR",
-                format!("unix://{}", self.socket().display()),
-            )
-            .env("DATA", self.data())
-            .env("IP", self.ip.to_string())
-            .output()
-            .unwrap()
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -29,6 +29,18 @@ pub struct IpamState {
     /// The name of the network that each subnet stands for on this host. `None` for a subnet without a name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub bound_networks: BTreeMap<AppNet, Option<String>>,
+    /// The ranges that came from a backup, until they have been compared with those of all members.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restored_ranges: Option<OwnedRanges>,
+}
+
+impl IpamState {
+    /// Marks this state as older than the node's last one. Call it before a node resumes with a membership from a backup.
+    ///
+    /// The node then gives up the addresses that it has granted to others since the backup, as soon as it has their records.
+    pub fn mark_restored(&mut self) {
+        self.restored_ranges = Some(self.ranges.clone());
+    }
 }
 
 /// The addresses that a node owns, and its transfers in progress.

@@ -113,6 +113,7 @@ impl ClusterBuilder {
                 membership: MembershipWriter::new(Arc::clone(&store), Arc::clone(&wake_reconciler)),
                 store,
                 subsystems: self.subsystems,
+                applied_role: Default::default(),
                 lifecycle: tokio::sync::Mutex::default(),
                 view: Mutex::default(),
                 applied: tokio::sync::Mutex::default(),

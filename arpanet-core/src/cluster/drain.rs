@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::node_view::NodeView;
 use super::{Cluster, record};
-use crate::{Error, ErrorKind, NodeAddr, Result};
+use crate::roster::NodeRef;
+use crate::{NodeAddr, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct DrainVersion {
@@ -57,7 +58,7 @@ impl Cluster {
     /// and the node stays drained after a restart. The change is stored when this returns.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the node is not in the cluster. After an error of the store, the change applies, but a
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the node is not in the cluster. After an error of the store, the change applies, but a
     /// power failure can undo it.
     pub async fn drain(&self, node: NodeAddr) -> Result<()> {
         self.set_drained(node, true).await
@@ -74,9 +75,9 @@ impl Cluster {
     async fn set_drained(&self, node: NodeAddr, drained: bool) -> Result<()> {
         {
             let mut view = self.node.view();
-            if !view.members.contains_key(&node) {
-                let message = format!("there is no node {node} in the cluster");
-                return Err(Error::new(ErrorKind::NotFound, message));
+            // A stopped node is only in the roster.
+            if !view.members.contains_key(&node) && view.roster.holder(node).is_none() {
+                return Err(NodeRef::Address(node).not_found());
             }
             view.check_can_share()?;
             let current = view.drain_version(node);

@@ -20,6 +20,8 @@ pub(super) struct LocalContainers {
     pub(super) changed: BTreeSet<ContainerName>,
     /// Containers that may lack an address in a requested network.
     pub(super) maybe_unassigned: BTreeSet<ContainerName>,
+    /// The reason why the last assignment of addresses has failed, by container.
+    pub(super) assignment_problems: BTreeMap<ContainerName, String>,
     /// Whether the IPAM state has the current addresses.
     pub(super) are_addresses_recorded: bool,
 }

@@ -5,7 +5,7 @@
 //!
 //! | directory | topic |
 //! | --- | --- |
-//! | `lifecycle` | startup, shutdown, rollback, admission of other nodes |
+//! | `lifecycle` | startup, shutdown, rollback, admission of other nodes, roles |
 //! | `reconcile` | the reconciler task, and what it applies to the overlay, discovery and runtime |
 //! | `ipam` | address ranges, assignment and reservations |
 //! | `networks` | named networks: their table, creation and isolation |
@@ -17,7 +17,7 @@
 //!
 //! A task takes the locks of a node in this order, and may skip any of them:
 //!
-//! 1. `lifecycle`, for startup, shutdown and new admission keys
+//! 1. `applied_role`, and then `lifecycle`, for startup, shutdown, a new role and new admission keys
 //! 2. `address_change_lock`, for changes of container addresses
 //! 3. `applied`, for a reconciliation
 //! 4. `view`, or the DNS configuration in `resolvers`. These and the next ones are synchronous: they are never held across an `await`.
@@ -68,13 +68,14 @@ use tokio::sync::{Notify, broadcast, watch};
 
 pub use self::builder::ClusterBuilder;
 pub use self::event::ClusterEvent;
+pub use self::lifecycle::{MembershipProblem, MembershipProblemKind, RemovalReport, RoleChange};
 pub use self::networks::NamedNetwork;
 pub use self::status::{CatalogSnapshot, NodeStatus};
 #[cfg(feature = "mock")]
 pub use self::subsystem::MockSubsystem;
 pub use self::subsystem::{Subsystem, SubsystemContext};
 
-use self::lifecycle::{Lifecycle, MembershipWriter};
+use self::lifecycle::{AppliedRole, Lifecycle, MembershipWriter};
 use self::node_view::NodeView;
 use self::reconcile::{AppliedState, ContainerResolvers};
 use crate::admission::{Admission, MembershipStore};
@@ -115,6 +116,8 @@ struct NodeInner {
     subsystems: Vec<Arc<dyn Subsystem>>,
     lifecycle: tokio::sync::Mutex<Lifecycle>,
     membership: MembershipWriter,
+    /// The lock allows one change of this node's role at a time.
+    applied_role: tokio::sync::Mutex<AppliedRole>,
     /// State of the cluster and of this host's containers. Held for short, synchronous sections only.
     view: Mutex<NodeView>,
     /// State that the overlay and discovery have. The lock allows one reconciliation at a time.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::health::CheckScheduler;
 use super::ipam::{AllocatorState, ClaimState, FixedAddresses, SubnetStock};
@@ -27,6 +28,10 @@ pub(super) const REPLICA_NODES: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct NodeView {
     pub(super) members: BTreeMap<NodeAddr, Member>,
+    /// When this process received its first list of members.
+    pub(super) started_at: Option<Instant>,
+    /// When each node went down or left. Nodes that this process has never seen alive are missing.
+    pub(super) down_since: BTreeMap<NodeAddr, Instant>,
     pub(super) records: RecordIndex,
     pub(super) containers: LocalContainers,
     /// Whether the runtime has listed the containers once.
@@ -79,17 +84,29 @@ impl NodeView {
     }
 
     pub(super) fn apply_member_change(&mut self, change: Change<NodeAddr, Member>) {
-        match &change {
-            Change::Snapshot(set) => {
-                self.changed_members
-                    .extend(self.members.keys().chain(set.keys()));
-            }
-            Change::Upsert(node, _) | Change::Removed(node) => {
-                self.changed_members.insert(*node);
-            }
-            Change::Stale | Change::Fresh => {}
-        }
+        let changed: Vec<NodeAddr> = match &change {
+            Change::Snapshot(set) => self.members.keys().chain(set.keys()).copied().collect(),
+            Change::Upsert(node, _) | Change::Removed(node) => vec![*node],
+            Change::Stale | Change::Fresh => Vec::new(),
+        };
+        let were_up: Vec<bool> = changed.iter().map(|node| self.is_up(*node)).collect();
         change.apply_to(&mut self.members);
+        let now = Instant::now();
+        self.started_at.get_or_insert(now);
+        for (node, was_up) in changed.into_iter().zip(were_up) {
+            if self.is_up(node) {
+                self.down_since.remove(&node);
+            } else if was_up {
+                self.down_since.insert(node, now);
+            }
+            self.changed_members.insert(node);
+        }
+    }
+
+    /// Whether a node is a member that is alive or only suspected.
+    fn is_up(&self, node: NodeAddr) -> bool {
+        let member = self.members.get(&node);
+        member.is_some_and(|member| member.state != MemberState::Down)
     }
 
     /// Returns the members that have changed since the last call.

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::PluginBlock;
+use crate::roster::RecoveryConfirmation;
 use crate::{AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// Key of the overlay's announcement, in the overlay's own format.
@@ -15,6 +16,9 @@ pub(super) const ANNOUNCEMENT_KEY: &str = "overlay";
 
 /// Key of the [`NodeRecord`].
 pub(super) const NODE_KEY: &str = "node";
+
+/// Key of the [`RoleRecord`].
+pub(super) const ROLE_KEY: &str = "role";
 
 pub(super) const CLAIM_PREFIX: &str = "claim/";
 
@@ -69,6 +73,19 @@ pub(super) struct NodeRecord {
     /// Whether the node reads the records with the table of networks.
     #[serde(default)]
     pub(super) has_network_table: bool,
+    /// Whether the node follows changes of roles while it runs.
+    #[serde(default)]
+    pub(super) has_role_changes: bool,
+}
+
+/// The stored state of a node's role. Nodes publish no such record while they have their first role and confirm no recovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RoleRecord {
+    /// The generation of the node's stored roster entry.
+    pub(super) generation: u32,
+    /// Whether the node has a password verifier.
+    pub(super) has_password: bool,
+    pub(super) recovery: Option<RecoveryConfirmation>,
 }
 
 /// Returns the key of a claim, which is unique for an address and a container.

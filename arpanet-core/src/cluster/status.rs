@@ -34,7 +34,7 @@ pub struct NodeStatus {
     pub endpoint: Option<SocketAddr>,
     /// The state of the overlay connection. `None` for the local node.
     pub connection: Option<PeerState>,
-    /// The last measured round-trip time.
+    /// The last measured round-trip time. `None` while the node or the connection to it is down.
     pub round_trip: Option<Duration>,
     /// The MTU of the path to the node, in bytes, if it is less than the MTU of the overlay.
     pub path_mtu: Option<u16>,
@@ -67,6 +67,9 @@ impl Cluster {
             .into_iter()
             .map(|member| {
                 let peer = peers.iter().find(|peer| peer.node == member.node);
+                let responding = peer.filter(|peer| {
+                    member.state != MemberState::Down && peer.state != PeerState::Down
+                });
                 let node_record = view.records.node_record(member.node);
                 NodeStatus {
                     address: member.node,
@@ -78,12 +81,38 @@ impl Cluster {
                         .endpoint
                         .or_else(|| peer.and_then(|peer| peer.endpoint)),
                     connection: peer.map(|peer| peer.state),
-                    round_trip: peer.and_then(|peer| peer.round_trip),
+                    round_trip: responding.and_then(|peer| peer.round_trip),
                     path_mtu: peer.and_then(|peer| peer.path_mtu),
                     drained: view.is_drained(member.node),
                 }
             })
             .collect())
+    }
+
+    /// Returns the time since a node went down or left.
+    ///
+    /// Returns `None` if the node is up, or if it has not been up during the [`uptime`](Self::uptime) of this node.
+    #[must_use]
+    pub fn downtime(&self, node: NodeAddr) -> Option<Duration> {
+        Some(self.node.view().down_since.get(&node)?.elapsed())
+    }
+
+    /// Returns the time since this process began to watch the members, or `None` before its start.
+    #[must_use]
+    pub fn uptime(&self) -> Option<Duration> {
+        Some(self.node.view().started_at?.elapsed())
+    }
+
+    /// Whether a node is [drained](Self::drain).
+    #[must_use]
+    pub fn is_drained(&self, node: NodeAddr) -> bool {
+        self.node.view().is_drained(node)
+    }
+
+    /// Returns the DNS domain of the cluster, such as `consul`.
+    #[must_use]
+    pub fn domain(&self) -> &str {
+        &self.node.domain
     }
 
     /// Returns all instances, whether healthy or not. Includes those with the [aliases](Instance::aliases) of containers.

@@ -18,7 +18,7 @@ use super::{
     Selector, ServiceSummary, WriteResult, summarize,
 };
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
-use crate::roster::{Roster, RosterEntry};
+use crate::roster::{RecoveryConfirmation, Roster, RosterEntry};
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 
@@ -544,14 +544,31 @@ impl Discovery for LayeredDiscovery {
         if !is_up {
             return Ok(());
         }
-        match shared.catalog.remove_member(node).await {
+        // A catalog without a leader must not prevent the removal, which can restore its majority.
+        let removal = tokio::time::timeout(WRITE_TIMEOUT, shared.catalog.remove_member(node));
+        match removal.await.unwrap_or(Ok(())) {
             // The catalog may not know the node, or not know yet that it is dead.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Conflict) => {
+            Err(error)
+                if error.is_retryable()
+                    || matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Conflict) =>
+            {
                 tracing::debug!(%error, %node, "the catalog did not remove the member");
                 Ok(())
             }
             result => result,
         }
+    }
+
+    async fn expect_recovery(&self, confirmation: Option<RecoveryConfirmation>) -> Result<()> {
+        self.shared.members.expect_recovery(confirmation).await
+    }
+
+    async fn recover(&self) -> Result<()> {
+        self.shared.members.recover().await
+    }
+
+    async fn reported_entries(&self) -> Result<Vec<(NodeAddr, RosterEntry)>> {
+        self.shared.members.reported_entries().await
     }
 
     async fn rotate_key(&self, verifier: Option<PasswordVerifier>) -> Result<WriteResult> {

@@ -140,6 +140,78 @@ fn reports_each_invalid_label_by_name() {
 }
 
 #[test]
+fn reads_values_as_people_type_them() {
+    for (name, typed, clean) in [
+        (PORT, "8080/tcp", "8080"),
+        (PORT, "53/UDP", "53"),
+        (PORT, "\"8080\"", "8080"),
+        (TAGS, "'A, b,'", "a,b"),
+        (CHECK, "HTTP:/Health", "http:/Health"),
+        (CHECK, "http: /health", "http:/health"),
+        (CHECK, "http://localhost/health", "http:/health"),
+        (CHECK, "http://127.0.0.1:81/health", "http:81/health"),
+        (CHECK, "http://localhost", "http:/"),
+        (CHECK, "TCP://localhost:5432", "tcp:5432"),
+        (CHECK, "CMD:test -f 'A'", "cmd:test -f 'A'"),
+        (CHECK_INTERVAL, "1m30s", "90"),
+        (CHECK_INTERVAL, "1M 30S", "90s"),
+        (CHECK_TIMEOUT, "1.5s", "1500ms"),
+        (CHECK_TIMEOUT, "0.5", "500ms"),
+        (CHECK_START, "1h", "60m"),
+    ] {
+        let web = [(SERVICE, "web"), (PORT, "80"), (CHECK, "tcp")];
+        let with = |value| parsed(&[&web[..], &[(name, value)]].concat());
+        assert_eq!(with(typed), with(clean), "{name}={typed}");
+        assert!(with(typed).problems.is_empty(), "{name}={typed}");
+    }
+    assert_eq!(parse_duration("1m30s").unwrap(), Duration::from_secs(90));
+}
+
+#[test]
+fn reports_unknown_labels_with_the_nearest_known_one() {
+    for (name, nearest) in [
+        ("arpanet.servce", SERVICE),
+        ("arpanet.network", NET),
+        ("arpanet.tag", TAGS),
+        ("arpanet.check_interval", CHECK_INTERVAL),
+        ("arpanet.check.start-period", CHECK_START),
+        ("arpanet2.port", PORT),
+        ("Arpanet.Plugin", PLUGIN),
+    ] {
+        let problem = single_problem(&[(name, "241")]);
+        assert!(problem.starts_with(name), "{problem}");
+        assert!(problem.ends_with(&format!("is {nearest})")), "{problem}");
+        assert_eq!(parsed(&[(name, "241")]).plugin, None);
+    }
+    assert!(parsed(&[("arpanet.addresses", ""), ("arpanet-history.year", "1969")]).is_empty());
+    let long = "\n".repeat(100_000);
+    for pair in [
+        (&*format!("arpanet.{long}"), ""),
+        (CHECK, &format!("a{long}a")),
+    ] {
+        let problem = single_problem(&[pair]);
+        assert!(problem.len() < 1_000 && !problem.contains('\n'));
+    }
+}
+
+#[test]
+fn marks_a_requested_check_that_cannot_run() {
+    for pair in [
+        (CHECK, "htp:/health"),
+        (CHECK, "tcp"),
+        ("arpanet.chek", "tcp:80"),
+        ("arpanet.healthcheck", "tcp:80"),
+    ] {
+        let problem = parsed(&[pair, (PLUGIN, "1")]).invalid_check.unwrap();
+        assert!(problem.starts_with(pair.0), "{problem}");
+    }
+    for other in [(CHECK_INTERVAL, "soon"), ("arpanet.chek", "tcp:80")] {
+        assert_eq!(parsed(&[(CHECK, "tcp:80"), other]).invalid_check, None);
+    }
+    assert_eq!(parsed(&[("arpanet.owner", "me")]).invalid_check, None);
+}
+
+#[test]
 fn keeps_valid_labels_beside_invalid_ones() {
     let config = parsed(&[
         (NET, "10.1.0.0/16,10.9.9.9/99"),

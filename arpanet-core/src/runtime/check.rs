@@ -12,7 +12,7 @@ use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, Result};
 
 /// A health probe: `http:/PATH`, `http:PORT/PATH`, `tcp`, `tcp:PORT` or `cmd:COMMAND`. The default port is that of the
-/// service.
+/// service. The kind can have any letter case, and a URL such as `http://localhost:8080/health` stands for its port and path.
 ///
 /// ```
 /// use arpanet_core::runtime::Probe;
@@ -61,32 +61,30 @@ impl FromStr for Probe {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        fn port(text: &str) -> Option<u16> {
-            let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-            text.parse().ok().filter(|port| digits && *port != 0)
-        }
         let (kind, rest) = match text.split_once(':') {
             Some((kind, rest)) => (kind, Some(rest)),
             None => (text, None),
         };
-        let probe = match (kind, rest) {
+        let probe = match (kind.trim().to_ascii_lowercase().as_str(), rest) {
             ("http", rest) => {
-                let rest = rest.unwrap_or("/");
+                let rest = rest.and_then(without_local_host).unwrap_or("/");
                 let (at, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
                 let plain = path.bytes().all(|byte| byte.is_ascii_graphic());
                 let path = if path.is_empty() { "/" } else { path };
                 let path = path.to_owned();
                 match (at, plain) {
                     ("", true) if !rest.is_empty() => Some(Self::Http { port: None, path }),
-                    (at, true) => port(at).map(|port| Self::Http {
+                    (at, true) => parse_port(at).map(|port| Self::Http {
                         port: Some(port),
                         path,
                     }),
                     _ => None,
                 }
             }
-            ("tcp", None) => Some(Self::Tcp { port: None }),
-            ("tcp", Some(at)) => port(at).map(|port| Self::Tcp { port: Some(port) }),
+            ("tcp", rest) => match rest.and_then(without_local_host) {
+                None => Some(Self::Tcp { port: None }),
+                Some(at) => parse_port(at).map(|port| Self::Tcp { port: Some(port) }),
+            },
             ("cmd", Some(command)) if !command.trim().is_empty() => Some(Self::Command {
                 command: command.to_owned(),
             }),
@@ -105,6 +103,27 @@ impl FromStr for Probe {
 }
 
 serde_through_string!(Probe);
+
+/// Removes spaces, and `//localhost` or `//127.0.0.1` before a port or a path. Returns `None` if nothing follows the host.
+fn without_local_host(text: &str) -> Option<&str> {
+    let text = text.trim();
+    let hosts = ["//localhost", "//127.0.0.1"];
+    let Some(rest) = hosts.iter().find_map(|host| text.strip_prefix(host)) else {
+        return Some(text);
+    };
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    match authority.strip_prefix(':') {
+        _ if rest.is_empty() => None,
+        None if authority.is_empty() && !path.starts_with("//") => Some(path),
+        Some(digits) if parse_port(digits).is_some() => rest.strip_prefix(':'),
+        _ => Some(text),
+    }
+}
+
+fn parse_port(text: &str) -> Option<u16> {
+    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|port| digits && *port != 0)
+}
 
 /// A health check of a container. DNS excludes containers until their checks pass, and while they fail.
 ///

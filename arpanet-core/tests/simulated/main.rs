@@ -23,6 +23,7 @@ mod pull;
 mod registrations;
 mod reserve;
 mod resolvers;
+mod restore;
 mod running_holders;
 mod runtime_unavailable;
 mod stored_roster;

@@ -5,12 +5,13 @@
 //! reads every request.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arpanet_core::Result;
 use arpanet_core::blocking::run_blocking;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use serde::{Deserialize, Serialize};
 
 use crate::error::file_error;
@@ -75,9 +76,8 @@ impl RequestJournal {
     /// Reads all requests in order. Ignores a line that is incomplete after a power failure.
     pub(super) async fn read(&self) -> Result<Vec<DeferredRequest>> {
         self.with_file(|mut file| {
-            let mut text = Vec::new();
             file.rewind()?;
-            file.read_to_end(&mut text)?;
+            let text = input::read_file(file, MAX_STATE_BYTES)?;
             let lines = text.split(|byte| *byte == b'\n');
             Ok(lines
                 .filter_map(|line| serde_json::from_slice(line).ok())

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use arpanet_util::file::replace_file_unsynced;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, UnknownFields};
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +131,7 @@ const REPEATED_REQUEST_SECS: u64 = 10;
 /// Opens the state that an earlier process stored in this file. A corrupt file counts as empty: only a power failure damages
 /// it, which ends all endpoints anyway.
 pub(super) fn open(path: PathBuf) -> Result<PersistedValue<DriverState>> {
-    let (state, unknown_fields) = match fs::read(&path) {
+    let (state, unknown_fields) = match input::read(&path, MAX_STATE_BYTES) {
         Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "the state of the network driver is corrupt");
             Default::default()

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use arpanet_core::roster::NodePublicKey;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, Roster, RosterEntry};
 use rand::RngExt;
 
@@ -27,12 +28,14 @@ impl GossipEngine {
     /// # Errors
     /// - [`PermissionDenied`](ErrorKind::PermissionDenied) on clients
     /// - [`AlreadyExists`](ErrorKind::AlreadyExists) if the address or name is in use
-    /// - [`Conflict`](ErrorKind::Conflict) while this node admits another one to the same address or name
+    /// - [`Conflict`](ErrorKind::Conflict) while this node admits another one to the same address or name,
+    ///   and for a demotion after which no server may remain
     pub fn admit(&mut self, now: Duration, entry: RosterEntry) -> Result<OperationId> {
         self.check_can_admit("admit others")?;
         if self.roster().holder(entry.node) == Some(&entry) {
             return Ok(self.completed_operation());
         }
+        self.check_server_remains(&entry)?;
         if let Some(conflict) = self
             .conflicting_entry(&entry)
             .or(self.conflicting_proposal(&entry))
@@ -60,7 +63,8 @@ impl GossipEngine {
             return Err(Error::new(
                 ErrorKind::NotFound,
                 format!("there has never been a node {node}"),
-            ));
+            )
+            .with_hint("arpanet2 nodes lists the nodes"));
         };
         if entry.removed {
             return Ok(self.completed_operation());
@@ -69,8 +73,9 @@ impl GossipEngine {
             self.check_can_admit("remove other nodes")?;
             if self.is_alive(node) && self.reported_members.contains_key(&node) {
                 return Err(
-                    Error::new(ErrorKind::Conflict, format!("node {node} is alive"))
-                        .with_hint("stop the node first, or let it remove itself"),
+                    Error::new(ErrorKind::Conflict, format!("node {node} is alive")).with_hint(
+                        "run arpanet2 reset on that node, or stop it first with arpanet2 stop",
+                    ),
                 );
             }
         }
@@ -103,6 +108,35 @@ impl GossipEngine {
         .with_hint("use a boot or server node"))
     }
 
+    /// Whether an entry makes a server a client.
+    fn is_demotion(&self, entry: &RosterEntry) -> bool {
+        let holder = self.roster().holder(entry.node);
+        !entry.role.admits()
+            && holder.is_some_and(|it| it.public_key == entry.public_key && it.role.admits())
+    }
+
+    /// Checks that a demotion leaves a living server, also if the demotions that other members have proposed succeed.
+    fn check_server_remains(&self, entry: &RosterEntry) -> Result<()> {
+        let is_leaving = |node: NodeAddr| {
+            let accepted = self.accepted_proposals.get(&node);
+            node == entry.node || accepted.is_some_and(|(other, _)| self.is_demotion(other))
+        };
+        let remains = |server: &RosterEntry| self.is_alive(server.node) && !is_leaving(server.node);
+        if !self.is_demotion(entry) || self.roster().servers().any(remains) {
+            return Ok(());
+        }
+        let message = format!("no server would remain without {}", entry.node);
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Whether two nodes claim the same address or name, or two servers are demoted at once.
+    fn is_conflict(&self, one: &RosterEntry, other: &RosterEntry) -> bool {
+        one.public_key != other.public_key
+            && (one.node == other.node
+                || one.name == other.name
+                || (self.is_demotion(one) && self.is_demotion(other)))
+    }
+
     /// Returns the roster entry that has the address or name of a new entry.
     fn conflicting_entry(&self, entry: &RosterEntry) -> Option<RosterEntry> {
         let roster = self.roster();
@@ -130,7 +164,7 @@ impl GossipEngine {
     fn conflicting_proposal(&self, entry: &RosterEntry) -> Option<RosterEntry> {
         self.proposals()
             .map(|(_, proposed)| proposed)
-            .find(|proposed| is_conflict(proposed, entry))
+            .find(|proposed| self.is_conflict(proposed, entry))
             .cloned()
     }
 
@@ -190,10 +224,12 @@ impl GossipEngine {
                 // accepted earlier, or the lower logical time.
                 let conflict = signed.entry();
                 let accepted = self.accepted_proposals.get(&conflict.node);
-                let takes_precedence = accepted.is_some_and(|(accepted, _)| accepted == conflict)
+                // Concurrent demotions both fail, because each one can remove the authority for the other.
+                let takes_precedence = self.is_demotion(&entry)
+                    || accepted.is_some_and(|(accepted, _)| accepted == conflict)
                     || (conflict.logical_time, conflict.public_key)
                         < (entry.logical_time, entry.public_key);
-                (is_conflict(conflict, &entry) && takes_precedence).then(|| conflict.clone())
+                (self.is_conflict(conflict, &entry) && takes_precedence).then(|| conflict.clone())
             }
         }
     }
@@ -210,6 +246,10 @@ impl GossipEngine {
         // The roster may have changed since the proposal.
         if let Some(conflict) = objection.or_else(|| self.conflicting_entry(&entry)) {
             let error = conflict_error(&entry, &conflict, self.roster());
+            return self.finish_operation(operation, OperationResult::Rejected(error));
+        }
+        let is_allowed = self.check_can_admit("admit others");
+        if let Err(error) = is_allowed.and_then(|()| self.check_server_remains(&entry)) {
             return self.finish_operation(operation, OperationResult::Rejected(error));
         }
         if !unresponsive.is_empty() {
@@ -231,7 +271,11 @@ impl GossipEngine {
         self.broadcast_for(operation, id, BroadcastPayload::Message(message), now);
     }
 
-    fn broadcast_roster(&mut self, entries: Vec<SignedEntry>, now: Duration) -> OperationId {
+    pub(super) fn broadcast_roster(
+        &mut self,
+        entries: Vec<SignedEntry>,
+        now: Duration,
+    ) -> OperationId {
         let mut operation = None;
         for chunk in entries.chunks(4) {
             let id = self.fresh_id();
@@ -245,13 +289,13 @@ impl GossipEngine {
 
     /// Updates records, endpoints and links after a change of the roster.
     pub(super) fn handle_roster_change(&mut self, node: NodeAddr, now: Duration) {
-        let holders: Vec<(NodeAddr, u32)> = self
+        let holders: Vec<(NodeAddr, u32, NodePublicKey)> = self
             .roster()
             .holders()
-            .map(|entry| (entry.node, entry.generation))
+            .map(|entry| (entry.node, entry.generation, entry.public_key))
             .collect();
-        for (holder, generation) in holders {
-            let changes = self.store.set_generation(holder, generation);
+        for (holder, generation, public_key) in holders {
+            let changes = self.store.set_generation(holder, generation, public_key);
             self.report_changes(holder, changes);
             if holder != node {
                 self.report_member(holder);
@@ -276,8 +320,11 @@ impl GossipEngine {
         }
         self.report_member(node);
         if node == self.local_node && !entry.removed && entry.public_key == self.public_key {
-            // This node was admitted again with another name or role, which invalidates its records.
+            // This node was admitted again with another name or role. Earlier releases drop its records then.
             self.republish_records(now);
+            if !entry.role.admits() {
+                self.drop_password_verifier();
+            }
         }
         if node == self.local_node && (entry.removed || entry.public_key != self.public_key) {
             self.events.push_back(GossipEvent::Evicted(entry.clone()));
@@ -286,16 +333,14 @@ impl GossipEngine {
     }
 }
 
-/// Whether two nodes claim the same address or name.
-fn is_conflict(one: &RosterEntry, other: &RosterEntry) -> bool {
-    one.public_key != other.public_key && (one.node == other.node || one.name == other.name)
-}
-
 fn conflict_error(entry: &RosterEntry, objection: &RosterEntry, roster: &Roster) -> Error {
     let (node, name) = (entry.node, &entry.name);
     let (other_node, other_name) = (objection.node, &objection.name);
     let is_in_use = roster.holder(other_node).is_some();
-    if is_in_use && other_node == node {
+    if is_in_use && other_node != node && other_name != name {
+        let message = format!("the role of {other_node} ({other_name}) is changing, too");
+        Error::new(ErrorKind::Conflict, message).with_hint("try again in a few seconds")
+    } else if is_in_use && other_node == node {
         let message = format!("node address {node} is in use by {other_name}");
         Error::new(ErrorKind::AlreadyExists, message)
             .with_hint("choose another address, or replace a node that is down with --replace")

@@ -42,7 +42,7 @@ impl ConvergedCluster {
         for (entry, secret, records) in nodes {
             let key = SigningKey::from_bytes(secret.expose());
             let node = entry.node;
-            store.set_generation(node, entry.generation);
+            store.set_generation(node, entry.generation, entry.public_key);
             for (version, (name, value)) in (1 << 32 | 1..).zip(records) {
                 let owner = (node.index(), &key);
                 let record = SignedRecord::sign(&cluster, owner, &name, version, Some(value));

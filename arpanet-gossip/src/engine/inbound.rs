@@ -23,7 +23,7 @@ use crate::wire::{self, GossipMessage, Packet, decode, decode_packets};
 /// Minimum interval between [`GossipEvent::OtherCluster`] events for one address.
 const OTHER_CLUSTER_EVENT_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between removal notices to one address.
-const REMOVAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const REMOVAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RATE_LIMITS: usize = 256;
 /// The share of one IPv4 address or IPv6 /64. It is more than one entry, because all members can be in one /64.
 const MAX_RATE_LIMITS_PER_SOURCE: usize = 64;
@@ -195,11 +195,11 @@ impl GossipEngine {
 
     /// Returns the signed entry of the address, unless one was sent there a moment ago.
     fn removal_proof(&mut self, node: NodeAddr, at: SocketAddr, now: Duration) -> Option<Vec<u8>> {
-        let removal_proof = self.roster.signed_entry(node, &self.signing_key)?;
+        self.roster().entry(node)?;
         check_rate_limit(&mut self.rate_limits, at, REMOVAL_NOTICE_INTERVAL, now).then(|| {
             wire::encode(&Packet::Message(GossipMessage::Roster {
                 id: self.fresh_id(),
-                entries: vec![removal_proof],
+                entries: self.roster.removal_proofs(node, &self.signing_key),
             }))
         })
     }

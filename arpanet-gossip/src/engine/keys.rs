@@ -16,14 +16,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::admission::{ClusterKey, ClusterKeys, PasswordVerifier, Secret};
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result, RosterEntry};
 use rand::RngExt;
 
 use super::broadcast::BroadcastPayload;
-use super::inbound::check_rate_limit;
+use super::inbound::{REMOVAL_NOTICE_INTERVAL, check_rate_limit};
 use super::traffic::TrafficKind;
+use super::validation::is_valid_entry;
 use super::{GossipEngine, GossipEvent, OperationId, Transmit};
-use crate::key_messages::{GrantRoute, GrantedKey, KeyGrant, KeyMessage, KeyRequest};
+use crate::key_messages::{
+    GrantRoute, GrantedKey, KeyGrant, KeyMessage, KeyRequest, SealedEntries,
+};
+use crate::roster::SignedEntry;
 use crate::wire;
 
 /// Time in which datagrams under the previous key are accepted.
@@ -179,6 +183,14 @@ impl GossipEngine {
         }
     }
 
+    /// Deletes the password verifier, which clients must not have.
+    pub(super) fn drop_password_verifier(&mut self) {
+        if self.keyring.password_verifier.take().is_some() {
+            self.events
+                .push_back(GossipEvent::Keys(self.keyring.keys()));
+        }
+    }
+
     /// Rotates the key if it does not cover all removals, or does not refer to the current password.
     pub(super) fn rotate_stale_key(&mut self, now: Duration) {
         self.keyring.remaining_key_messages = MAX_KEY_MESSAGES_PER_TICK;
@@ -245,8 +257,39 @@ impl GossipEngine {
         if self.can_grant_key()
             && check_rate_limit(&mut self.keyring.grant_limits, at, KEY_GRANT_INTERVAL, now)
         {
+            // A member that was away may not know that this node has become a server.
+            let local = self.roster().holder(self.local_node);
+            if local.is_some_and(|local| local.generation > 1)
+                && let Some(recipient) = self.roster().holder(node).cloned()
+            {
+                let entry = self.roster.signed_entry(self.local_node, &self.signing_key);
+                self.send_entries(&recipient, at, &Vec::from_iter(entry));
+            }
             self.grant_key(node, at, 0);
         }
+    }
+
+    /// Sends roster entries to a node that has another key.
+    fn send_entries(&mut self, recipient: &RosterEntry, at: SocketAddr, entries: &[SignedEntry]) {
+        let (cluster, key) = (&self.cluster, &self.signing_key);
+        let sealed =
+            SealedEntries::seal(cluster, &recipient.public_key, entries, key, &mut self.rng);
+        if let Some(sealed) = sealed {
+            self.send_key_message(at, &KeyMessage::Entries(sealed));
+        }
+    }
+
+    /// Returns whether the entries were meant for this node. Their signatures are verified like those of all entries.
+    fn handle_entries(&mut self, sealed: &SealedEntries, now: Duration) -> bool {
+        let Some(entries) = sealed.open(&self.cluster, &self.signing_key) else {
+            return false;
+        };
+        for signed in entries {
+            if is_valid_entry(signed.entry()) {
+                self.merge_roster_entry(signed, now);
+            }
+        }
+        true
     }
 
     /// Sends the key to a member, which acknowledges the broadcast.
@@ -298,6 +341,7 @@ impl GossipEngine {
         let is_valid = match KeyMessage::from_datagram(datagram) {
             Some(KeyMessage::Request(request)) => self.handle_key_request(&request, from, now),
             Some(KeyMessage::Grant(grant)) => self.handle_key_grant(&grant, now),
+            Some(KeyMessage::Entries(sealed)) => self.handle_entries(&sealed, now),
             None => false,
         };
         if !is_valid {
@@ -305,20 +349,29 @@ impl GossipEngine {
         }
     }
 
-    /// Returns whether the request is authentic.
+    /// Returns whether the request is from a member. A removed node receives the proof of its removal.
     fn handle_key_request(
         &mut self,
         request: &KeyRequest,
         from: SocketAddr,
         now: Duration,
     ) -> bool {
-        let requester = wire::node_addr(request.node).and_then(|node| self.roster().holder(node));
+        let requester = wire::node_addr(request.node).and_then(|node| self.roster().entry(node));
         let Some(requester) = requester
             .filter(|requester| request.is_signed_by(&self.cluster, &requester.public_key))
         else {
             return false;
         };
         let node = requester.node;
+        if requester.removed {
+            let requester = requester.clone();
+            let limits = &mut self.keyring.grant_limits;
+            if check_rate_limit(limits, from, REMOVAL_NOTICE_INTERVAL, now) {
+                let proofs = self.roster.removal_proofs(node, &self.signing_key);
+                self.send_entries(&requester, from, &proofs);
+            }
+            return false;
+        }
         let own_precedence = self.keyring.current.precedence();
         if request.precedence < own_precedence {
             self.grant_key_at(node, from, now);

@@ -8,7 +8,7 @@
 //! | `inbound`, `links` | datagrams, replay protection and links |
 //! | `membership`, `incarnations`, `endpoints`, `solicitation`, `unroutable` | states and addresses of members |
 //! | `records`, `broadcast`, `anti_entropy` | replication |
-//! | `admission`, `keys` | the roster and the cluster key |
+//! | `admission`, `keys`, `recovery` | the roster and the cluster key |
 
 mod admission;
 #[cfg(test)]
@@ -32,6 +32,7 @@ mod keys_tests;
 mod links;
 mod membership;
 mod records;
+mod recovery;
 mod solicitation;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod test_support;
@@ -366,7 +367,8 @@ impl GossipEngine {
     fn start(&mut self, state: &GossipState, now: Duration) {
         let holders: Vec<RosterEntry> = self.roster.roster().holders().cloned().collect();
         for holder in holders {
-            self.store.set_generation(holder.node, holder.generation);
+            self.store
+                .set_generation(holder.node, holder.generation, holder.public_key);
             let last = state.endpoints.get(&holder.node).copied();
             for at in [last, holder.endpoint].into_iter().flatten() {
                 self.add_endpoint_hint(holder.node, at);

@@ -11,4 +11,5 @@ mod large;
 #[path = "../nodes/mod.rs"]
 mod nodes;
 mod replication;
+mod roles;
 mod world;

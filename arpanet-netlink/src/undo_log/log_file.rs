@@ -6,11 +6,12 @@
 //! A log in a later format than 1 starts with the line `{"format_version":N}`.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{NEWER_FORMAT_HINT, check_version};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use serde::{Deserialize, Serialize};
@@ -71,18 +72,19 @@ impl LogFile {
             .mode(0o600)
             .open(path)
             .map_err(failed)?;
-        let mut file = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
-            |(_, error)| match error {
-                nix::Error::EWOULDBLOCK => {
-                    let message = format!("another process uses the undo log {}", path.display());
-                    backend_error("open the undo log", ErrorKind::Conflict, message)
-                        .with_hint("check whether an arpanet2 agent is running")
-                }
-                error => failed(error.into()),
-            },
-        )?;
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(failed)?;
+        let file =
+            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
+                |(_, error)| match error {
+                    nix::Error::EWOULDBLOCK => {
+                        let message =
+                            format!("another process uses the undo log {}", path.display());
+                        backend_error("open the undo log", ErrorKind::Conflict, message)
+                            .with_hint("check whether an arpanet2 agent is running")
+                    }
+                    error => failed(error.into()),
+                },
+            )?;
+        let bytes = input::read_file(&file, MAX_STATE_BYTES).map_err(failed)?;
         check_format(path, &bytes)?;
         let (records, complete_bytes) = parse_log(&bytes).map_err(|(line, error)| {
             let message = format!("line {line} of the undo log {} is invalid", path.display());

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub use self::change::{RecordedChange, VethPair};
@@ -130,7 +131,7 @@ impl UndoLog {
     pub fn read(path: impl AsRef<Path>) -> Result<Vec<RecordedChange>> {
         let path = path.as_ref();
         let message = || format!("can't read the undo log {}", path.display());
-        let bytes = match fs::read(path) {
+        let bytes = match input::read(path, MAX_STATE_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             result => {
                 result.map_err(|error| system_error("read the undo log", message(), error))?

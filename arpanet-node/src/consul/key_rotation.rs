@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use arpanet_consul::ConsulAgent;
 use arpanet_core::admission::{ClusterKey, ClusterKeys};
-use arpanet_core::roster::Role;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -29,7 +28,6 @@ const KEY_OVERLAP: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ConsulKeyRotation {
     agent: Arc<ConsulAgent>,
-    role: Role,
     /// Notified after each rotation.
     rotated: Arc<Notify>,
     current_key: ClusterKey,
@@ -42,13 +40,11 @@ impl ConsulKeyRotation {
     /// Creates the rotation for a Consul agent that has started with `current_key`.
     pub(super) const fn new(
         agent: Arc<ConsulAgent>,
-        role: Role,
         current_key: ClusterKey,
         rotated: Arc<Notify>,
     ) -> Self {
         Self {
             agent,
-            role,
             rotated,
             current_key,
             is_rotated: true,
@@ -82,7 +78,7 @@ impl ConsulKeyRotation {
     /// Can be cancelled at any time. The next call continues.
     async fn run_pending(&mut self) {
         if !self.is_rotated {
-            match self.role.admits() {
+            match self.agent.is_server().await {
                 true => self.rotate_all_agents().await,
                 false => self.rotate_own_agent().await,
             }
@@ -92,7 +88,9 @@ impl ConsulKeyRotation {
         if !self.former_keys.is_empty() {
             sleep(KEY_OVERLAP).await;
         }
-        while let Some(former) = self.former_keys.last() {
+        while let Some(former) = self.former_keys.last()
+            && self.agent.is_server().await
+        {
             match self.agent.remove_key(former, &self.current_key).await {
                 Ok(()) => {
                     self.former_keys.pop();

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::api;
+use crate::descriptor_store::DescriptorStore;
 use crate::dns::ClusterDns;
 use crate::host_network::HostNetworkSubsystem;
 use crate::node_builder::NodeParts;
@@ -81,10 +82,12 @@ impl SimulatedNode {
             &crate::HostConfig::default(),
             Arc::new(NoRouter),
             Arc::new(host.runtime()),
+            DescriptorStore::default(),
             false,
         );
         let state = NodeParts {
             cluster,
+            descriptors: DescriptorStore::default(),
             dns: Arc::new(dns),
             host_network: Arc::new(HostNetworkSubsystem::new(
                 Arc::new(NoRouter),

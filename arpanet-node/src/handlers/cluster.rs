@@ -1,8 +1,9 @@
 //! Nodes of the cluster, and the end of the agent.
 
-use arpanet_client::{ErrorReport, ListedNode, NodeRemoval, Shutdown};
-use arpanet_core::cluster::NodeStatus;
-use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr};
+use arpanet_client::{ErrorReport, ListedNode, Shutdown};
+use arpanet_core::cluster::{NodeStatus, RemovalReport};
+use arpanet_core::roster::NodeRef;
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use tokio::sync::mpsc;
@@ -32,10 +33,19 @@ pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<
     Ok(Json(nodes.into_iter().map(to_listed_node).collect()))
 }
 
+/// Returns the address of the node in a path.
+pub(super) async fn node_address(cluster: &Cluster, node: &NodeRef) -> Result<NodeAddr> {
+    match node {
+        NodeRef::Address(address) => Ok(*address),
+        NodeRef::Name(_) => Ok(cluster.find_node(node).await?.node),
+    }
+}
+
 pub(crate) async fn remove_node(
     State(cluster): State<Cluster>,
-    Path(node): Path<NodeAddr>,
-) -> ApiResult<NodeRemoval> {
+    Path(node): Path<NodeRef>,
+) -> ApiResult<RemovalReport> {
+    let node = node_address(&cluster, &node).await?;
     if node == cluster.local_node() {
         return Err(
             Error::new(ErrorKind::InvalidInput, format!("{node} is this node"))
@@ -43,10 +53,7 @@ pub(crate) async fn remove_node(
                 .into(),
         );
     }
-    cluster.remove_node(node).await?;
-    Ok(Json(NodeRemoval {
-        key_rotated: cluster.discovery().capabilities().key_rotation,
-    }))
+    Ok(Json(cluster.forget(node).await?))
 }
 
 pub(crate) async fn find_peer(
@@ -69,17 +76,19 @@ pub(crate) async fn family_mismatch(State(state): State<NodeParts>) -> Json<Opti
 
 pub(crate) async fn drain(
     State(cluster): State<Cluster>,
-    Path(node): Path<NodeAddr>,
+    Path(node): Path<NodeRef>,
 ) -> ApiResult<()> {
-    cluster.drain(node).await?;
+    cluster.drain(node_address(&cluster, &node).await?).await?;
     Ok(Json(()))
 }
 
 pub(crate) async fn undrain(
     State(cluster): State<Cluster>,
-    Path(node): Path<NodeAddr>,
+    Path(node): Path<NodeRef>,
 ) -> ApiResult<()> {
-    cluster.undrain(node).await?;
+    cluster
+        .undrain(node_address(&cluster, &node).await?)
+        .await?;
     Ok(Json(()))
 }
 

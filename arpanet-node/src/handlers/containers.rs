@@ -4,10 +4,11 @@ use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
-use arpanet_client::{EXEC_HEADER, ListedContainer, LogQuery, UPGRADE_PROTOCOL};
+use arpanet_client::{DRAINED_REASON, EXEC_HEADER, ListedContainer, LogQuery, UPGRADE_PROTOCOL};
+use arpanet_core::health::ContainerHealth;
 use arpanet_core::runtime::{
-    Container, ContainerSpec, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions, NetRequest,
-    Output, OutputStream,
+    Container, ContainerSpec, ContainerState, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions,
+    NetRequest, Output, OutputStream,
 };
 use arpanet_core::{Cluster, ContainerName, Error, ErrorKind};
 use axum::Json;
@@ -25,7 +26,15 @@ use crate::api_error::{ApiError, ApiResult};
 pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedContainer>> {
     let mut containers = cluster.runtime()?.list().await?;
     let mut health = cluster.health();
+    let is_drained = cluster.is_drained(cluster.local_node());
     for container in &mut containers {
+        let has_service =
+            container.state == ContainerState::Running && container.spec.service.is_some();
+        let checked = health.get(&container.name);
+        if is_drained && checked.map_or(has_service, ContainerHealth::is_passing) {
+            let why = DRAINED_REASON.to_owned();
+            health.insert(container.name.clone(), ContainerHealth::Failing { why });
+        }
         let lost = cluster.lost_addresses(container);
         container.problems.extend(lost.iter().map(|winner| {
             format!(
@@ -33,6 +42,8 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
                 winner.container, winner.node
             )
         }));
+        let address_problems = cluster.address_problems(container);
+        container.problems.extend(address_problems);
         // The specification has the addresses of the start, without later changes.
         container.spec.nets = Cluster::container_addresses(container)
             .into_iter()

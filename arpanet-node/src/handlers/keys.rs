@@ -20,8 +20,13 @@ pub(crate) async fn change_password(
 ) -> ApiResult<KeyRotation> {
     // With an invalid verifier, no node could join the cluster any more.
     PasswordHash::from_verifier(&password.verifier)?;
-    let written = cluster.change_password_verifier(password.verifier).await;
-    let written = written.map_err(explain_unsupported)?;
+    let written = if cluster.discovery().capabilities().key_rotation {
+        cluster.change_password_verifier(password.verifier).await?
+    } else {
+        // Verifiers reach other servers only with a new key.
+        cluster.set_local_password(password.verifier).await?;
+        WriteResult::default()
+    };
     Ok(Json(key_rotation(&cluster, written).await?))
 }
 
@@ -30,21 +35,25 @@ fn explain_unsupported(error: Error) -> Error {
         return error;
     }
     error.with_hint(
-        "with weave, key and password cannot change: weave derives its own password from the key when it starts",
+        "with weave, the key cannot change: weave derives its own password from the key when it starts",
     )
 }
 
 async fn key_rotation(cluster: &Cluster, written: WriteResult) -> Result<KeyRotation> {
     let members = cluster.discovery().members().await?;
-    let down = members
-        .into_iter()
-        .filter(|member| member.state == MemberState::Down);
+    let is_running = |node| {
+        let mut members = members.iter();
+        members.any(|member| member.node == node && member.state != MemberState::Down)
+    };
+    // Stopped nodes are only in the roster.
+    let roster = cluster.discovery().roster().await?;
+    let nodes = roster.holders().map(|holder| holder.node);
     Ok(KeyRotation {
         key_id: cluster
             .membership()
             .await
             .map_or(0, |membership| membership.key.id),
         unacknowledged: written.unacknowledged.into_iter().collect(),
-        down: down.map(|member| member.node).collect(),
+        down: nodes.filter(|node| !is_running(*node)).collect(),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use arpanet_client::{ListedInstance, ListedService, Registration};
+use arpanet_client::{DRAINED_REASON, ListedInstance, ListedService, Registration};
 use arpanet_core::discovery::{Health, Instance, ServiceSummary};
 use arpanet_core::{Cluster, InstanceId};
 use axum::Json;
@@ -17,7 +17,7 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<Listed
     Ok(Json(to_listed_services(&cluster, instances)))
 }
 
-/// Groups instances by service. Adds the reasons for failed health checks of this node.
+/// Groups instances by service. Adds the reasons for failed health checks of this node, and for drained instances.
 pub(crate) fn to_listed_services(
     cluster: &Cluster,
     mut instances: Vec<Instance>,
@@ -35,7 +35,11 @@ pub(crate) fn to_listed_services(
                 instance.node == cluster.local_node()
                     && matches!(instance.health, Health::Starting | Health::Critical)
             })
-            .map(ToString::to_string),
+            .map(ToString::to_string)
+            .or_else(|| {
+                (instance.health == Health::Critical && cluster.is_drained(instance.node))
+                    .then(|| DRAINED_REASON.to_owned())
+            }),
     };
     instances.retain(Instance::is_service);
     instances.sort_by(|a, b| (&a.service, &a.id).cmp(&(&b.service, &b.id)));

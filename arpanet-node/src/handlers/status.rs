@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use arpanet_client::{ErrorReport, NodeSummary, StackInfo, Status};
+use arpanet_client::{ErrorReport, ListedNode, NodeSummary, StackInfo, Status, StatusDetails};
 use arpanet_consul::agent::AgentState;
-use arpanet_core::{Error, ErrorKind};
+use arpanet_core::discovery::MemberState;
+use arpanet_core::overlay::PeerState;
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
 use arpanet_wireguard::TunnelKind;
 use axum::Json;
 use axum::extract::State;
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::api_error::ApiResult;
@@ -17,13 +20,14 @@ use crate::node_builder::NodeParts;
 
 /// The status must be available while weave or Consul hang.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a reply of a node whose last pings were lost.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 const STOPPED_CONSUL_ADVICE: &str =
     "Consul does not run on this host; see arpanet2 doctor and the log";
-const NO_LEADER_ADVICE: &str =
-    "Consul needs a majority of its servers: start those that are stopped, or see RECOVERY.md";
+const NO_LEADER_ADVICE: &str = "Consul needs a majority of its servers: start those that are stopped, and remove those that are lost with arpanet2 forget NODE";
 
-pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
+pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDetails> {
     let cluster = &state.cluster;
     let membership = cluster
         .membership()
@@ -31,7 +35,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
     let catalog = cluster.catalog().await?;
     let Json(nodes) = list_nodes(State(cluster.clone())).await?;
-    let mut advice = Vec::new();
+    let mut advice = super::roles::advice(cluster).await;
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
         let is_running = matches!(*consul.state().borrow(), AgentState::Running { .. });
@@ -68,7 +72,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
     }
     let wireguard = state.wireguard.as_ref();
     let tunnel = wireguard.and_then(|overlay| overlay.transport().tunnel_kind());
-    Ok(Json(Status {
+    let status = Status {
         node: NodeSummary {
             address: membership.local_node.node,
             name: membership.local_node.name,
@@ -97,7 +101,54 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<Status> {
         hidden: state.operator_state.hidden_subnets(),
         advice,
         connections,
-    }))
+    };
+    Ok(Json(add_details(cluster, status).await?))
+}
+
+async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails> {
+    let mut details = StatusDetails::from(status);
+    let members = &details.status.nodes;
+    // After `arpanet2 stop`, a node is only in the roster.
+    let roster = cluster.discovery().roster().await?;
+    let stopped = roster
+        .holders()
+        .filter(|holder| members.iter().all(|node| node.address != holder.node));
+    details.stopped_nodes = stopped
+        .map(|holder| ListedNode {
+            address: holder.node,
+            name: holder.name.clone(),
+            role: holder.role,
+            state: MemberState::Down,
+            drained: cluster.is_drained(holder.node),
+            version: None,
+            endpoint: holder.endpoint,
+            rtt_ms: None,
+            path_mtu: None,
+        })
+        .collect();
+    let all = members.iter().chain(&details.stopped_nodes);
+    details.downtimes_s = all
+        .filter_map(|node| Some((node.address, cluster.downtime(node.address)?.as_secs())))
+        .collect();
+    details.uptime_s = cluster.uptime().map(|uptime| uptime.as_secs());
+    details.disconnected_nodes = disconnected_nodes(cluster).await?;
+    Ok(details)
+}
+
+/// Returns the live members that do not respond over the overlay. Tests them again, because they can have returned just now.
+async fn disconnected_nodes(cluster: &Cluster) -> Result<Vec<NodeAddr>> {
+    let nodes = cluster.nodes().await?.into_iter();
+    let tests = nodes
+        .filter(|node| node.state == MemberState::Alive)
+        .filter(|node| node.connection.is_some_and(|state| state != PeerState::Up))
+        .map(|node| async move {
+            let reply = cluster
+                .overlay()
+                .wait_reachable(node.address, RECHECK_TIMEOUT);
+            let has_replied = matches!(timeout(BACKEND_TIMEOUT, reply).await, Ok(Ok(_)));
+            (!has_replied).then_some(node.address)
+        });
+    Ok(join_all(tests).await.into_iter().flatten().collect())
 }
 
 pub(crate) async fn list_host_problems(

@@ -1,99 +1,262 @@
-//! Explains why a packet does or does not arrive: traces its path by what the node knows, then sends one.
+//! Explains why a connection works or fails.
+//!
+//! For a sender on this host, a real lookup and real packets decide the result. The node's knowledge explains it.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+mod names;
+mod probe;
+mod sender;
+mod stub_resolver;
+mod target;
+
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use arpanet_client::{Diagnosis, WhyQuery};
-use arpanet_core::overlay::NetNamespace;
-use arpanet_core::runtime::Container;
+use arpanet_core::discovery::{Instance, MemberState};
+use arpanet_core::roster::Roster;
 use arpanet_core::why::{self, NetworkSnapshot, StepOutcome, TraceStage, TraceStep};
-use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
-use arpanet_netlink::Namespace;
-use arpanet_router::Pinger;
+use arpanet_core::{AppNet, Cluster, Error, NodeAddr, Result, SystemSubnet};
 use axum::Json;
 use axum::extract::{Query, State};
+use futures_util::future::join_all;
+use itertools::Itertools;
 
+use self::names::TargetName;
+use self::probe::Probe;
+use self::sender::{Sender, parse_address};
+use self::target::{Port, Target, reject_ipv6};
 use crate::address_families::FamilyTable;
 use crate::api_error::ApiResult;
 use crate::node_builder::NodeParts;
 
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// The first packet can get lost while it establishes a connection.
-const PING_COUNT: usize = 2;
-/// Exceeds the MTU of all common links, so the kernel sends full-size fragments.
-const LARGE_PING_BYTES: u16 = 9_000;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The limit for a node that is known to be down. Its containers can still respond while only its agent is stopped.
+const DOWN_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Limits the addresses of a name that are tested.
+const MAX_ADDRESSES: usize = 32;
 
 pub(crate) async fn diagnose_path(
-    State(state): State<NodeParts>,
+    State(parts): State<NodeParts>,
     Query(query): Query<WhyQuery>,
 ) -> ApiResult<Diagnosis> {
-    let families = state.family_table().await;
-    Ok(Json(
-        diagnose(&state.cluster, families.as_ref(), &query).await?,
-    ))
+    Ok(Json(diagnose(&parts, &query).await?))
 }
 
-async fn diagnose(
-    cluster: &Cluster,
-    families: Option<&FamilyTable>,
-    query: &WhyQuery,
-) -> Result<Diagnosis> {
+async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
     reject_ipv6(&query.from)?;
-    reject_ipv6(&query.to)?;
-    let snapshot = cluster.network_snapshot().await?;
-    let containers = match cluster.runtime() {
-        Ok(runtime) => runtime.list().await?,
-        Err(_) => Vec::new(),
+    let target = Target::parse(&query.to)?;
+    let cluster = &parts.cluster;
+    let state = ClusterState {
+        cluster,
+        snapshot: cluster.network_snapshot().await?,
+        instances: cluster.instances().await?,
+        roster: cluster.discovery().roster().await?,
+        families: parts.family_table().await,
     };
-    let from = resolve_sender(cluster, &snapshot, &query.from).await?;
-    let (mut steps, to) = resolve_receiver(cluster, &snapshot, from, &query.to).await?;
-    let mismatch =
-        |receivers: &[NodeAddr]| families?.mismatch(node_of(&snapshot, from)?, receivers);
-    let Some(to) = to else {
-        // DNS excludes the instances of unreachable nodes.
-        let mut instances = cluster.instances().await?;
-        instances.retain(|instance| instance.has_name(without_port(&query.to)));
-        let mut receivers: Vec<_> = instances.iter().map(|instance| instance.node).collect();
-        receivers.sort_unstable();
-        receivers.dedup();
-        explain_mismatch(&mut steps, mismatch(&receivers));
-        return Ok(Diagnosis {
-            from,
-            to,
-            steps,
-            is_reachable: false,
-        });
+    let sender = Sender::find(&state, &query.from).await?;
+    let name = TargetName::new(&state, target.host);
+    let (mut steps, addresses) = match parse_address(target.host) {
+        Some(ip) => (Vec::new(), vec![ip]),
+        None => name.resolve(&sender, &parts.dns).await,
     };
-    steps.extend(why::trace_packet(&snapshot, from, to));
-    explain_mismatch(&mut steps, mismatch(node_of(&snapshot, to).as_slice()));
-    let is_blocked = steps.iter().any(|step| step.outcome == StepOutcome::Stops);
-    let probe = probe(&snapshot, &containers, from, to, is_blocked).await;
-    let is_reachable = match probe.outcome {
-        StepOutcome::Passes => true,
-        StepOutcome::Unknown => !is_blocked,
-        _ => false,
-    };
-    steps.push(probe);
+    let paths = addresses.iter().take(MAX_ADDRESSES).map(|to| {
+        let mut services = name.instances.iter().filter(|one| one.is_service());
+        let service = services.find(|one| one.ip == *to && one.port != 0);
+        state.follow(&sender, *to, target.port, service.map(|one| one.port))
+    });
+    let paths = join_all(paths).await;
+    steps.extend(summarize(&paths, addresses.len()));
+    // A client can get any of the addresses, so a failing one is shown.
+    if let Some(mut path) = paths.into_iter().min_by_key(|path| path.is_reachable) {
+        path.steps.splice(..0, steps);
+        return Ok(path);
+    }
+    // DNS excludes the instances of unreachable nodes.
+    let from = first_address(&sender);
+    let receivers = name.instances.iter().map(|instance| instance.node);
+    let receivers: Vec<_> = receivers.sorted().dedup().collect();
+    explain_mismatch(&mut steps, state.mismatch(from, &receivers));
     Ok(Diagnosis {
         from,
-        to: Some(to),
+        to: None,
         steps,
-        is_reachable,
+        is_reachable: false,
     })
 }
 
-fn reject_ipv6(text: &str) -> Result<()> {
-    if text.parse::<Ipv6Addr>().is_err() && !text.starts_with('[') {
-        return Ok(());
-    }
-    let message = format!("{text} is an IPv6 address, and the overlay has only IPv4 addresses");
-    Err(Error::new(ErrorKind::InvalidInput, message)
-        .with_hint("to check the connection to a host, use the address of its node, such as 0.2"))
+/// Counts the addresses of a name that work, if there are several and packets were sent.
+fn summarize(paths: &[Diagnosis], total: usize) -> Option<TraceStep> {
+    let working = paths.iter().filter(|path| path.is_reachable).count();
+    let is_tested =
+        |step: &TraceStep| step.stage == TraceStage::Probe && step.outcome != StepOutcome::Unknown;
+    (total > 1 && paths[0].steps.iter().any(is_tested)).then(|| {
+        let (count, tested) = (
+            paths.len(),
+            if paths.len() < total { " tested" } else { "" },
+        );
+        let example = if working < count {
+            "one that fails"
+        } else {
+            "the first"
+        };
+        let finding =
+            format!("{working} of {count}{tested} addresses work; the next steps follow {example}");
+        TraceStep::passes(TraceStage::Name, finding)
+    })
 }
 
-fn node_of(snapshot: &NetworkSnapshot, ip: Ipv4Addr) -> Option<NodeAddr> {
-    let owner = NodeAddr::owner_of(ip).map(|(node, _)| node);
-    owner.or_else(|| Some(snapshot.claims.get(&ip)?.node))
+fn first_address(sender: &Sender) -> Ipv4Addr {
+    let first = sender.addresses.first();
+    first.copied().unwrap_or(Ipv4Addr::UNSPECIFIED)
+}
+
+fn is_stopped(steps: &[TraceStep]) -> bool {
+    steps.iter().any(|step| step.outcome == StepOutcome::Stops)
+}
+
+/// The knowledge of this node at the time of a query.
+struct ClusterState<'a> {
+    cluster: &'a Cluster,
+    snapshot: NetworkSnapshot,
+    instances: Vec<Instance>,
+    roster: Roster,
+    families: Option<FamilyTable>,
+}
+
+impl ClusterState<'_> {
+    /// Traces and tests the path to one address.
+    async fn follow(
+        &self,
+        sender: &Sender,
+        to: Ipv4Addr,
+        port: Option<Port>,
+        service_port: Option<u16>,
+    ) -> Diagnosis {
+        let source = sender.source_for(to);
+        let overlay_source = source.filter(|ip| sender.addresses.contains(ip));
+        let is_in_cluster = self.uses(to)
+            || (overlay_source.is_some() && arpanet_core::addr::OVERLAY.contains(&to));
+        let from = match is_in_cluster {
+            true => overlay_source
+                .or(sender.addresses.first().copied())
+                .or(source),
+            false => source,
+        };
+        let from = from.unwrap_or_else(|| first_address(sender));
+        let mut steps = match (is_in_cluster, source) {
+            (true, _) if sender.addresses.is_empty() => vec![TraceStep::stops(
+                TraceStage::Attachment,
+                format!("{to} belongs to the cluster, and the sender has no address in it"),
+                "arpanet2 networks lists the networks, and docker network connect adds a container to one",
+            )],
+            (true, _) => why::trace_packet(&self.snapshot, from, to),
+            (false, None) if sender.namespace.is_some() => vec![TraceStep::stops(
+                TraceStage::Rule,
+                format!("{to} is outside of the cluster, and the sender has no route to it"),
+                "a container needs a default route, which internal networks and the process runtime do not provide",
+            )],
+            (false, _) => vec![TraceStep::passes(
+                TraceStage::Claim,
+                format!("{to} is outside of the cluster, so the ordinary routes apply"),
+            )],
+        };
+        let receiver = self.node_of(to).filter(|_| is_in_cluster);
+        explain_mismatch(&mut steps, self.mismatch(from, receiver.as_slice()));
+        let is_blocked = is_stopped(&steps);
+        let is_reachable = if let Some(namespace) = &sender.namespace {
+            let is_down = receiver.is_some_and(|node| {
+                matches!(
+                    self.snapshot.members.get(&node),
+                    None | Some(MemberState::Down)
+                )
+            });
+            let probe = Probe {
+                namespace,
+                to,
+                port,
+                service_port,
+                is_in_cluster,
+                is_blocked,
+                timeout: if is_down {
+                    DOWN_PROBE_TIMEOUT
+                } else {
+                    PROBE_TIMEOUT
+                },
+            };
+            let results = probe.run().await;
+            let is_reachable = !is_stopped(&results);
+            steps.extend(results);
+            is_reachable
+        } else {
+            steps.push(self.explain_missing_probe(from));
+            // Only packets show the state of a port, or of a network outside of the cluster.
+            !is_blocked && is_in_cluster && port.is_none()
+        };
+        Diagnosis {
+            from,
+            to: Some(to),
+            steps,
+            is_reachable,
+        }
+    }
+
+    fn explain_missing_probe(&self, from: Ipv4Addr) -> TraceStep {
+        let local_node = self.snapshot.local_node;
+        let (reason, hint) = match self.node_of(from).filter(|node| *node != local_node) {
+            Some(node) => (
+                format!("{from} is not on node {local_node}"),
+                format!("run the same command on node {node}"),
+            ),
+            None => (
+                format!("{from} is not node {local_node} or one of its running containers"),
+                "name a container or a node as the sender".to_owned(),
+            ),
+        };
+        TraceStep::unknown(
+            TraceStage::Probe,
+            format!("no packet was sent: {reason}"),
+            hint,
+        )
+    }
+
+    /// Whether the cluster uses an address. The other parts of 10.0.0.0/8 can belong to the hosts' own network.
+    fn uses(&self, ip: Ipv4Addr) -> bool {
+        match NodeAddr::owner_of(ip) {
+            Some((node, SystemSubnet::Plugin(_))) => {
+                self.roster.holder(node).is_some()
+                    && self.instances.iter().any(|instance| instance.ip == ip)
+            }
+            Some(_) => true,
+            None => {
+                let claims = &self.snapshot.claims;
+                let of_containers = claims.values().filter_map(|claim| claim.net());
+                let mut networks = of_containers.chain(self.cluster.network_subnets());
+                claims.contains_key(&ip) || networks.any(|net| net.contains(ip))
+            }
+        }
+    }
+
+    fn node_of(&self, ip: Ipv4Addr) -> Option<NodeAddr> {
+        let owner = NodeAddr::owner_of(ip).map(|(node, _)| node);
+        owner.or_else(|| Some(self.snapshot.claims.get(&ip)?.node))
+    }
+
+    /// Finds a node, also a stopped one.
+    fn node_named(&self, name: &str) -> Option<NodeAddr> {
+        let mut holders = self.roster.holders();
+        let holder = holders.find(|holder| holder.name.as_str().eq_ignore_ascii_case(name));
+        Some(holder?.node)
+    }
+
+    fn network_of(&self, sender: &Sender) -> Option<AppNet> {
+        self.snapshot.claims.get(sender.addresses.first()?)?.net()
+    }
+
+    fn mismatch(&self, from: Ipv4Addr, receivers: &[NodeAddr]) -> Option<Error> {
+        self.families
+            .as_ref()?
+            .mismatch(self.node_of(from)?, receivers)
+    }
 }
 
 /// Replaces the steps that show only the effects of a missing common address family.
@@ -110,146 +273,4 @@ fn explain_mismatch(steps: &mut Vec<TraceStep>, mismatch: Option<Error>) {
         mismatch.to_string(),
         hint,
     ));
-}
-
-/// Removes a port, which does not affect the path.
-fn without_port(text: &str) -> &str {
-    match text.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => text,
-    }
-}
-
-/// Resolves an IP address, a node by its address or name, or a container of this host.
-async fn resolve_address(
-    cluster: &Cluster,
-    snapshot: &NetworkSnapshot,
-    text: &str,
-) -> Result<Option<Ipv4Addr>> {
-    if let Ok(ip) = text.parse() {
-        return Ok(Some(ip));
-    }
-    if let Ok(node) = text.parse::<NodeAddr>() {
-        return Ok(Some(node.overlay()));
-    }
-    let mut attached = snapshot.attached.iter();
-    if let Some((ip, _)) = attached.find(|(_, container)| container.as_str() == text) {
-        return Ok(Some(*ip));
-    }
-    let nodes = cluster.nodes().await?;
-    let node = nodes.into_iter().find(|node| node.name.as_str() == text);
-    Ok(node.map(|node| node.address.overlay()))
-}
-
-async fn resolve_sender(
-    cluster: &Cluster,
-    snapshot: &NetworkSnapshot,
-    text: &str,
-) -> Result<Ipv4Addr> {
-    if let Some(ip) = resolve_address(cluster, snapshot, text).await? {
-        return Ok(ip);
-    }
-    let instances = cluster.instances().await?;
-    let instance = instances
-        .into_iter()
-        .filter(|instance| instance.has_name(text))
-        .min_by_key(|instance| instance.spelling_distance(text).unwrap_or(0));
-    instance.map(|instance| instance.ip).ok_or_else(|| {
-        Error::new(
-            ErrorKind::NotFound,
-            format!("{text} is not an address, node, service, or container of this host in an arpanet network"),
-        )
-        .with_hint("arpanet2 ps, arpanet2 nodes and arpanet2 services list them")
-    })
-}
-
-/// Prefers services to other names, because clients on other hosts use service names.
-async fn resolve_receiver(
-    cluster: &Cluster,
-    snapshot: &NetworkSnapshot,
-    from: Ipv4Addr,
-    text: &str,
-) -> Result<(Vec<TraceStep>, Option<Ipv4Addr>)> {
-    let text = without_port(text);
-    let instances = cluster.instances().await?;
-    let is_service = instances.iter().any(|instance| {
-        instance.has_name(text) && instance.spelling_distance(text).unwrap_or(0) == 0
-    });
-    if !is_service && let Some(ip) = resolve_address(cluster, snapshot, text).await? {
-        return Ok((Vec::new(), Some(ip)));
-    }
-    let net = snapshot.claims.get(&from).and_then(|claim| claim.net());
-    Ok(why::trace_name(text, net, &instances))
-}
-
-/// Pings the receiver from the namespace of the sender if that is on this node.
-async fn probe(
-    snapshot: &NetworkSnapshot,
-    containers: &[Container],
-    from: Ipv4Addr,
-    to: Ipv4Addr,
-    is_blocked: bool,
-) -> TraceStep {
-    let skipped = |reason: String, hint: &str| TraceStep::unknown(TraceStage::Probe, reason, hint);
-    let namespace = if from == snapshot.local_node.overlay() {
-        Namespace::current()
-    } else if let Some(name) = snapshot.attached.get(&from) {
-        let mut containers = containers.iter();
-        let container = containers.find(|container| container.name == *name);
-        match container.and_then(|container| container.namespace.as_ref()) {
-            Some(NetNamespace::Path(path)) => Namespace::open(path),
-            _ => {
-                let reason = format!("no packet was sent: {name} has no network namespace");
-                return skipped(reason, "start the container");
-            }
-        }
-    } else {
-        let node = snapshot.local_node;
-        return skipped(
-            format!("no packet was sent: {from} is not on node {node}"),
-            "run arpanet2 why on the node of the sender",
-        );
-    };
-    let pinger = match namespace.and_then(|namespace| Pinger::new(&namespace)) {
-        Ok(pinger) => pinger,
-        Err(error) => {
-            let reason = format!("no packet could be sent: {error}");
-            return skipped(reason, "run the agent as root");
-        }
-    };
-    if let Some(time) = ping(&pinger, to, 0).await {
-        if ping(&pinger, to, LARGE_PING_BYTES).await.is_none() {
-            return TraceStep::stops(
-                TraceStage::Probe,
-                format!("{to} replies to small packets, but full-size packets are lost"),
-                "the path between the hosts has a smaller MTU than their links; the nodes adapt to it, so try again in a minute",
-            );
-        }
-        let milliseconds = time.as_secs_f64() * 1_000.0;
-        let mut finding = format!("{to} replied in {milliseconds:.2} ms");
-        if is_blocked {
-            finding.push_str(", although an earlier step fails");
-        }
-        return TraceStep::passes(TraceStage::Probe, finding);
-    }
-    let seconds = PING_TIMEOUT.as_secs() * 2;
-    let hint = if is_blocked {
-        "an earlier step explains it"
-    } else {
-        "all other steps pass: the receiver may ignore ICMP echo requests, or have stopped just now"
-    };
-    TraceStep::stops(
-        TraceStage::Probe,
-        format!("{to} did not reply within {seconds} s"),
-        hint,
-    )
-}
-
-async fn ping(pinger: &Pinger, to: Ipv4Addr, size: u16) -> Option<Duration> {
-    for _ in 0..PING_COUNT {
-        if let Some(time) = pinger.ping_with_size(to, size, PING_TIMEOUT).await {
-            return Some(time);
-        }
-    }
-    None
 }

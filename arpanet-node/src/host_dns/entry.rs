@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
 use arpanet_core::Result;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use arpanet_util::sandbox::with_host_mounts;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
 use rustix::io::Errno;
@@ -30,8 +31,8 @@ pub(crate) fn remove_entry() -> Result<()> {
     let results = [RESOLV_CONF, TAILSCALE_BACKUP, NETBIRD_BACKUP]
         .map(Path::new)
         .map(|path| {
-            let removed =
-                fs::read(path).and_then(|text| rewrite(path, &text, &with_entry(&text, false)));
+            let removed = input::read(path, MAX_SETTINGS_BYTES)
+                .and_then(|text| rewrite(path, &text, &with_entry(&text, false)));
             if_exists(removed)
                 .map(drop)
                 .map_err(file_error("update", path))
@@ -55,7 +56,7 @@ fn rewrite(path: &Path, old: &[u8], new: &[u8]) -> io::Result<()> {
         copy_attributes(&path, file)?;
         file.sync_all()?;
         // Another program can have written the file during the sync.
-        if fs::read(&path)? == old {
+        if input::read(&path, MAX_SETTINGS_BYTES)? == old {
             temporary.persist(&path)?;
         }
         Ok(())

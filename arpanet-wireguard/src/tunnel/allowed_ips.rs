@@ -44,6 +44,15 @@ impl<T: Clone> AllowedIps<T> {
         self.prefixes.retain(|(_, owner)| !matches(owner));
     }
 
+    /// Iterates over all prefixes and their owners.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Ipv4Net, &T)> {
+        let addresses = self
+            .addresses
+            .iter()
+            .map(|(addr, owner)| ((*addr).into(), owner));
+        addresses.chain(self.prefixes.iter().map(|(net, owner)| (*net, owner)))
+    }
+
     /// Returns the owner of an address.
     pub(super) fn lookup(&self, addr: Ipv4Addr) -> Option<&T> {
         self.addresses.get(&addr).or_else(|| {

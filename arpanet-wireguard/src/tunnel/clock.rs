@@ -4,11 +4,12 @@ use std::ops::Add;
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 
 /// A point in time on the kernel's boot clock, which continues while the machine is suspended.
 ///
 /// `std::time::Instant` stops during a suspend. A session would then seem valid here after the peer has deleted it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct BootInstant(Duration);
 
 impl BootInstant {

@@ -62,9 +62,9 @@ pub(super) struct TunnelEngine {
     pub(super) counters: DropCounters,
     pub(super) mtu: u16,
     pub(super) index_table: IndexTable,
-    key: PrivateKey,
+    pub(super) key: PrivateKey,
     cookie_checker: Mutex<CookieChecker>,
-    timestamps: Mutex<TimestampSource>,
+    pub(super) timestamps: Mutex<TimestampSource>,
     peer_map: RwLock<PeerMap>,
     is_stopping: AtomicBool,
     /// Becomes readable when the tunnel stops, and stays so.
@@ -271,7 +271,8 @@ impl TunnelEngine {
         now: BootInstant,
     ) {
         let is_newer_than = |current: Option<&Arc<Keypair>>| {
-            current.is_none_or(|current| current.created_at < keypair.created_at)
+            keypair.can_send()
+                && current.is_none_or(|current| current.created_at < keypair.created_at)
         };
         let send_path = peer.send_path();
         let is_newer = is_newer_than(send_path.keypair.as_ref());
@@ -367,7 +368,7 @@ impl TunnelEngine {
             .then_some(())
     }
 
-    fn add_keypair(
+    pub(super) fn add_keypair(
         &self,
         peer: &Arc<TunnelPeer>,
         state: &mut PeerHandshakes,
@@ -475,7 +476,7 @@ impl TunnelEngine {
         }
     }
 
-    fn all_peers(&self) -> Vec<Arc<TunnelPeer>> {
+    pub(super) fn all_peers(&self) -> Vec<Arc<TunnelPeer>> {
         self.peer_map().by_key.values().cloned().collect()
     }
 

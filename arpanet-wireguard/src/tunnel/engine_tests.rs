@@ -5,7 +5,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 
 use super::*;
+use crate::tunnel::index_table::IndexEntry;
 use crate::tunnel::protocol::{MessageType, data_receiver_index, receiver_index};
+use crate::tunnel::saved_tunnel::SavedTunnel;
 
 struct LoopbackTunnel {
     engine: TunnelEngine,
@@ -78,6 +80,42 @@ fn restarts_sessions_when_the_kernel_logs_a_clone() {
         initiation.unwrap();
     });
     assert!(peer.send_path().keypair.is_none());
+}
+
+#[test]
+fn a_restored_tunnel_receives_with_the_old_session_and_sends_with_a_new_one() {
+    let (a, b, peer) = connect();
+    let now = BootInstant::now();
+    let mut received = b.receive(MessageType::Data, now);
+    let index = data_receiver_index(&received).unwrap();
+    let accepts = |engine: &TunnelEngine, message: &mut [u8]| {
+        let keypair = engine.index_table.get(index).unwrap().keypair.unwrap();
+        let mut packets = vec![keypair.open(message).unwrap()];
+        keypair.remove_replays(&mut packets);
+        !packets.is_empty()
+    };
+    assert!(accepts(&b.engine, &mut received.clone()));
+    let file = SavedTunnel::of(&b.engine).write().unwrap();
+    a.engine.send_packet(&peer, &[0x45; 20], now);
+
+    let read = || SavedTunnel::read(file.try_clone().unwrap().into());
+    let saved = read().unwrap();
+    assert!(read().is_err(), "the state can be read only once");
+    let socket = TunnelSocket::new(b.udp.try_clone().unwrap(), Arc::default());
+    let engine = TunnelEngine::new(&saved.private_key(), vec![socket], 1420).unwrap();
+    saved.restore(&engine);
+    let b = LoopbackTunnel { engine, udp: b.udp };
+    assert!(accepts(&b.engine, &mut b.receive(MessageType::Data, now)));
+    assert!(!accepts(&b.engine, &mut received), "a replay");
+
+    let IndexEntry { peer, keypair } = b.engine.index_table.get(index).unwrap();
+    let endpoint = a.udp.local_addr().unwrap();
+    b.engine
+        .update_peer_after_receive(&peer, &keypair.unwrap(), endpoint, now);
+    assert!(peer.send_path().keypair.is_none());
+    a.receive(MessageType::Initiation, now + Duration::from_secs(1));
+    b.receive(MessageType::Response, now);
+    assert!(peer.send_path().keypair.unwrap().can_send());
 }
 
 #[test]

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use tun_rs::SyncDevice;
 
 use super::clock::BootInstant;
 use super::demux::DEMUX_MAGIC;
@@ -16,13 +15,14 @@ use super::engine::{PeerMap, TunnelEngine, increment};
 use super::index_table::IndexEntry;
 use super::peer::TunnelPeer;
 use super::protocol::{Keypair, MacCheck, MessageType, data_receiver_index, receiver_index};
+use super::queue::TunQueue;
 use super::socket::{ReceiveBuffers, TunnelSocket};
 use super::writer::TunWriter;
 
 /// Runs until the tunnel stops. Fails if the device has been deleted.
 pub(super) fn run(
     engine: &TunnelEngine,
-    device: &SyncDevice,
+    device: &TunQueue,
     socket: &TunnelSocket,
     demux_queue: &mpsc::Sender<(Bytes, SocketAddr)>,
 ) -> io::Result<()> {
@@ -52,7 +52,7 @@ pub(super) fn run(
 /// The datagrams of one receive call. Packets are decrypted in place and written from there.
 struct ReceiveBatch<'a, 'b> {
     engine: &'a TunnelEngine,
-    device: &'a SyncDevice,
+    device: &'a TunQueue,
     demux_queue: &'a mpsc::Sender<(Bytes, SocketAddr)>,
     now: BootInstant,
     writer: TunWriter<'b>,

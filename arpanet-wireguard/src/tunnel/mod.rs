@@ -20,7 +20,9 @@ mod key;
 mod outbound;
 mod peer;
 mod protocol;
+mod queue;
 mod recording;
+mod saved_tunnel;
 mod socket;
 mod source_addresses;
 mod userspace;
@@ -43,7 +45,7 @@ pub use userspace::{UserspaceTunnel, UserspaceTunnelConfig, tunnel_mtu};
 
 /// Creates the TUN device of this configuration and closes it.
 pub(crate) fn create_device(config: &UserspaceTunnelConfig) -> Result<()> {
-    device::open(&config.namespace, &config.device, config.mtu, 1).map(drop)
+    device::open(config, 1).map(drop)
 }
 
 /// The complete configuration of a peer.

@@ -7,12 +7,13 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tun_rs::{SyncDevice, VIRTIO_NET_HDR_LEN};
+use tun_rs::VIRTIO_NET_HDR_LEN;
 
 use super::clock::BootInstant;
 use super::engine::TunnelEngine;
 use super::peer::TunnelPeer;
 use super::protocol::{DATA_HEADER_LEN, DATA_OVERHEAD, Keypair, TAG_LEN};
+use super::queue::TunQueue;
 use super::socket::TunnelSocket;
 
 /// Maximum length of a packet. It limits the device's MTU.
@@ -48,7 +49,7 @@ impl AsMut<[u8]> for PacketBuffer {
 /// Runs until the tunnel stops. Fails if the device has been deleted.
 pub(super) fn run(
     engine: &TunnelEngine,
-    device: &SyncDevice,
+    device: &TunQueue,
     socket: &TunnelSocket,
 ) -> io::Result<()> {
     let mut batch = SendBatch {
@@ -63,7 +64,7 @@ pub(super) fn run(
     while !engine.is_stopped() {
         let mut used = 0;
         while used < BATCH_TARGET {
-            match device.recv_multiple(
+            match device.receive(
                 &mut read_buffer,
                 &mut batch.buffers[used..],
                 &mut batch.sizes[used..],

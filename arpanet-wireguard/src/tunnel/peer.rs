@@ -17,6 +17,8 @@ use super::{PublicKey, TunnelPeerStatus};
 /// Maximum number of packets that wait for a session. It suffices to open connections without retransmissions, and limits
 /// the memory for a thousand unreachable peers.
 const MAX_STAGED_PACKETS: usize = 32;
+/// The same limit after a restart, whose packets arrive at once. It is the length of the device's queue.
+const MAX_STAGED_PACKETS_AFTER_RESTART: usize = 1000;
 /// Time after an initiation in which no further one is sent on request.
 const REPEATED_INITIATION_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of own initiations that can be answered. Both sides may have sent two before they receive one.
@@ -63,6 +65,7 @@ impl TunnelPeer {
                 last_accepted: None,
                 keypairs: VecDeque::new(),
                 staged_packets: VecDeque::new(),
+                max_staged_packets: MAX_STAGED_PACKETS,
             }),
         }
     }
@@ -211,10 +214,11 @@ pub(super) struct PeerHandshakes {
     /// When the last initiation was sent.
     last_initiation_sent: Option<BootInstant>,
     /// Timestamp and arrival of the peer's last accepted initiation.
-    last_accepted: Option<(Timestamp, BootInstant)>,
+    pub(super) last_accepted: Option<(Timestamp, BootInstant)>,
     /// Sessions by age. The latest is the last.
-    keypairs: VecDeque<Arc<Keypair>>,
+    pub(super) keypairs: VecDeque<Arc<Keypair>>,
     staged_packets: VecDeque<Box<[u8]>>,
+    max_staged_packets: usize,
 }
 
 /// Session indices that are no longer in use.
@@ -310,9 +314,14 @@ impl PeerHandshakes {
         freed
     }
 
+    /// Makes room for the packets that have waited during a restart, until the next session or the end of its handshake.
+    pub(super) const fn expect_waiting_packets(&mut self) {
+        self.max_staged_packets = MAX_STAGED_PACKETS_AFTER_RESTART;
+    }
+
     /// Stores a packet until there is a session. Returns `false` if the queue is full.
     pub(super) fn stage_packet(&mut self, packet: &[u8]) -> bool {
-        let has_space = self.staged_packets.len() < MAX_STAGED_PACKETS;
+        let has_space = self.staged_packets.len() < self.max_staged_packets;
         if has_space {
             self.staged_packets.push_back(packet.into());
         }
@@ -320,6 +329,7 @@ impl PeerHandshakes {
     }
 
     pub(super) fn take_staged_packets(&mut self) -> VecDeque<Box<[u8]>> {
+        self.max_staged_packets = MAX_STAGED_PACKETS;
         std::mem::take(&mut self.staged_packets)
     }
 
@@ -331,7 +341,7 @@ impl PeerHandshakes {
                     return (HandshakeTimer::Retry, FreedIndices::new());
                 }
                 self.attempt = None;
-                self.staged_packets.clear();
+                self.take_staged_packets();
                 (
                     HandshakeTimer::GivenUp,
                     initiation_indices(self.initiations.drain(..)),

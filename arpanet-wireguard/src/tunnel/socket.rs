@@ -64,14 +64,14 @@ pub(super) fn enlarge_buffers(udp: &UdpSocket) {
     }
 }
 
-/// Opens more sockets on the port of `first`, so that there are `count`. The kernel assigns each sender to one of them, so
+/// Opens or closes sockets on the port of the first one, so that there are `count`. The kernel assigns each sender to one of them, so
 /// datagrams stay in order. Other programs can't bind the port unless they share it too.
 pub(super) fn bind_shared_sockets(
-    first: UdpSocket,
+    mut sockets: Vec<UdpSocket>,
     namespace: &Namespace,
     count: usize,
 ) -> io::Result<Vec<UdpSocket>> {
-    let mut sockets = vec![first];
+    sockets.truncate(count);
     if count > 1 {
         setsockopt(&sockets[0], sockopt::ReusePort, &true)?;
     }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::net::{Ipv6Addr, UdpSocket};
 use std::num::NonZero;
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
@@ -16,12 +17,14 @@ use super::demux::QUEUE_LEN;
 use super::engine::{TunnelEngine, stopped_error};
 use super::interruption::InterruptionMonitor;
 use super::outbound::MAX_PACKET;
+use super::saved_tunnel::SavedTunnel;
 use super::socket::{TunnelSocket, bind_shared_sockets};
 use super::source_addresses::SourceAddresses;
 use super::{
     DemuxChannel, PeerConfig, PrivateKey, PublicKey, Tunnel, TunnelPeerStatus, device, inbound,
     outbound,
 };
+use crate::descriptor_store::{self, DescriptorGuard, DescriptorStore, NoStore, SESSIONS, SOCKETS};
 
 /// Maximum number of bytes that WireGuard, UDP and IPv6 add to a packet.
 const MAX_OVERHEAD: u16 = 80;
@@ -56,6 +59,11 @@ pub struct UserspaceTunnelConfig {
     pub threads: Option<(Namespace, usize)>,
     /// Source address of IPv6 datagrams to peers that have sent none yet. Default: the kernel selects one.
     pub ipv6_source: Option<Ipv6Addr>,
+    /// Further sockets of a previous process on the same port.
+    pub(crate) more_sockets: Vec<UdpSocket>,
+    /// If it has the state of a tunnel with the same `owner`, that tunnel's key replaces `private_key`.
+    pub(crate) store: Arc<dyn DescriptorStore>,
+    pub(crate) owner: String,
 }
 
 impl UserspaceTunnelConfig {
@@ -70,6 +78,9 @@ impl UserspaceTunnelConfig {
             mtu: tunnel_mtu(1500),
             threads: None,
             ipv6_source: None,
+            more_sockets: Vec::new(),
+            store: Arc::new(NoStore),
+            owner: String::new(),
         }
     }
 
@@ -111,6 +122,10 @@ pub struct UserspaceTunnel {
     engine: Arc<TunnelEngine>,
     demux_channel: DemuxChannel,
     threads: Mutex<Vec<JoinHandle<io::Result<()>>>>,
+    store: Arc<dyn DescriptorStore>,
+    owner: String,
+    /// Empty after the tunnel has stopped.
+    guards: Mutex<Vec<DescriptorGuard>>,
 }
 
 impl UserspaceTunnel {
@@ -130,24 +145,41 @@ impl UserspaceTunnel {
             ));
         }
         let threads = config.threads.as_ref().map_or(1, |(_, count)| *count);
-        let device = device::open(&config.namespace, &config.device, config.mtu, threads)?;
+        let (device, mut guards) = device::open(&config, threads)?;
         let queues = device.queues.len();
-        let sockets = match &config.threads {
-            Some((underlay, _)) => {
-                bind_shared_sockets(config.socket, underlay, queues).map_err(share_error)?
-            }
-            None => vec![config.socket],
-        };
+        let port = config.socket.local_addr().map_err(share_error)?.port();
+        let mut sockets = config.more_sockets;
+        sockets.insert(0, config.socket);
+        if let Some((underlay, _)) = &config.threads {
+            sockets = bind_shared_sockets(sockets, underlay, queues).map_err(share_error)?;
+        }
+        let descriptors = sockets.iter().map(AsFd::as_fd);
+        guards.extend(descriptor_store::hold_all(
+            &*config.store,
+            SOCKETS,
+            port,
+            descriptors,
+        ));
         let sources = Arc::new(SourceAddresses::new(config.ipv6_source));
         let sockets = sockets
             .into_iter()
             .map(|socket| TunnelSocket::new(socket, Arc::clone(&sources)))
             .collect();
-        let engine = Arc::new(TunnelEngine::new(&config.private_key, sockets, config.mtu)?);
+        let saved = take_saved_tunnel(&*config.store, &config.owner);
+        let key = saved
+            .as_ref()
+            .map_or(config.private_key, SavedTunnel::private_key);
+        let engine = Arc::new(TunnelEngine::new(&key, sockets, config.mtu)?);
+        if let Some(saved) = saved {
+            saved.restore(&engine);
+        }
         let (demux_sender, demux_receiver) = mpsc::channel(QUEUE_LEN);
         let tunnel = Self {
             demux_channel: DemuxChannel::new(Arc::clone(&engine), demux_receiver),
             threads: Mutex::default(),
+            store: config.store,
+            owner: config.owner,
+            guards: Mutex::new(guards),
             engine,
         };
         let device = Arc::new(device);
@@ -181,6 +213,28 @@ impl UserspaceTunnel {
         self.demux_channel.clone()
     }
 
+    pub(crate) fn public_key(&self) -> PublicKey {
+        self.engine.key.public_key()
+    }
+
+    /// Leaves the state to the next process if the store is kept. Otherwise, removes the device and the sockets from the store.
+    fn hand_over(&self) {
+        let guards =
+            std::mem::take(&mut *self.guards.lock().unwrap_or_else(PoisonError::into_inner));
+        if guards.is_empty() || !self.store.is_kept() {
+            return;
+        }
+        match SavedTunnel::of(&self.engine).write() {
+            Ok(file) => drop(descriptor_store::hold_all(
+                &*self.store,
+                SESSIONS,
+                &self.owner,
+                [file.as_fd()],
+            )),
+            Err(error) => tracing::warn!(%error, "can't save the sessions of the tunnel"),
+        }
+    }
+
     fn spawn(
         &self,
         name: &str,
@@ -210,6 +264,15 @@ impl UserspaceTunnel {
         }
         Ok(&self.engine)
     }
+}
+
+fn take_saved_tunnel(store: &dyn DescriptorStore, owner: &str) -> Option<SavedTunnel> {
+    let file = descriptor_store::take_matching(store, SESSIONS, owner).pop()?;
+    SavedTunnel::read(file)
+        .inspect_err(
+            |error| tracing::warn!(%error, "can't read the sessions of the previous tunnel"),
+        )
+        .ok()
 }
 
 fn share_error(error: io::Error) -> Error {
@@ -268,6 +331,7 @@ impl Tunnel for UserspaceTunnel {
                 }
             }
         }
+        self.hand_over();
         first_error.map_or(Ok(()), Err)
     }
 }

@@ -3,21 +3,21 @@
 use std::io::{self, IoSlice};
 
 use nix::sys::uio::writev;
-use tun_rs::SyncDevice;
 
 use super::gro::GroBatch;
+use super::queue::TunQueue;
 
 /// Collects packets and writes them in batches. Their inner checksums are not verified, as in the kernel's WireGuard,
 /// because the tunnel has authenticated the packets.
 pub(super) struct TunWriter<'a>(GroBatch<&'a [u8]>);
 
 impl<'a> TunWriter<'a> {
-    pub(super) fn new(device: &SyncDevice) -> Self {
-        Self(GroBatch::new(device.udp_gso()))
+    pub(super) fn new(device: &TunQueue) -> Self {
+        Self(GroBatch::new(device.has_udp_gso))
     }
 
     /// Adds a packet. Writes the previous ones first if it can't be joined to them.
-    pub(super) fn push(&mut self, packet: &'a [u8], device: &SyncDevice) -> io::Result<()> {
+    pub(super) fn push(&mut self, packet: &'a [u8], device: &TunQueue) -> io::Result<()> {
         if let Some(packet) = self.0.try_push(packet) {
             self.flush(device)?;
             // An empty batch accepts any packet.
@@ -27,7 +27,7 @@ impl<'a> TunWriter<'a> {
     }
 
     /// Writes the collected packets.
-    pub(super) fn flush(&mut self, device: &SyncDevice) -> io::Result<()> {
+    pub(super) fn flush(&mut self, device: &TunQueue) -> io::Result<()> {
         if self.0.is_empty() {
             return Ok(());
         }

@@ -1,6 +1,6 @@
 //! Checks of the Docker engine.
 
-mod settings;
+pub(super) mod settings;
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +16,8 @@ use arpanet_netlink::{
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, RuntimeKind};
 use ipnet::Ipv4Net;
 
-use super::Finding;
+use super::egress::is_forwarding_enabled;
+use super::{Finding, is_arpanet};
 use crate::context::CommandContext;
 
 /// The oldest supported versions, as major and minor number.
@@ -27,7 +28,7 @@ const MIN_PODMAN_VERSION: (u32, u32) = (4, 0);
 const PLAINTEXT_API_PORT: u16 = 2375;
 
 /// Returns no findings if the configuration selects another runtime, or if no engine is installed.
-pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
+pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
     let config = context.config.docker_config();
     if context.config.runtime_kind() != RuntimeKind::Docker {
         return Ok(Vec::new());
@@ -43,7 +44,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         check_version(&info.version, info.is_podman),
         check_storage(&info.storage_driver),
         check_cgroups(&info.cgroup_driver),
-        check_forwarding(info.ipv4_forwarding),
+        check_forwarding(is_forwarding_enabled().unwrap_or(info.ipv4_forwarding)),
     ];
     findings.extend(check_networks(&info.networks, &context.config.networks));
     findings.push(check_plaintext_api(process_using_port(
@@ -58,7 +59,7 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         findings.extend(check_mounts(&config.socket));
     }
     let bridge = DockerRuntime::open(config)?.bridge_address().await?;
-    findings.extend(bridge.map(|ip| check_dns(ip, dns_process(ip))));
+    findings.extend(bridge.map(|ip| check_dns(ip, dns_process(ip), is_running)));
     findings.extend(check_mtu(&info.networks).await?);
     Ok(findings)
 }
@@ -143,9 +144,10 @@ fn check_forwarding(is_enabled: bool) -> Finding {
 const OVERLAY_NETWORK: Ipv4Net = Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 0, 0, 0), 8);
 
 fn check_networks(networks: &[EngineNetwork], app_networks: &[AppNet]) -> Vec<Finding> {
+    // Networks of `docker network create --config-only` have the driver null, and no routes.
     let other_drivers = networks
         .iter()
-        .filter(|network| network.driver != DRIVER_NAME);
+        .filter(|network| ![DRIVER_NAME, "null"].contains(&network.driver.as_str()));
     let mut findings = Vec::new();
     for network in other_drivers {
         for subnet in network
@@ -206,13 +208,17 @@ fn dns_process(ip: Ipv4Addr) -> Option<String> {
 }
 
 /// Containers that are not attached to the overlay use the DNS server on the bridge.
-fn check_dns(bridge: Ipv4Addr, process: Option<String>) -> Finding {
+fn check_dns(bridge: Ipv4Addr, process: Option<String>, is_running: bool) -> Finding {
     match process {
         None => Finding::pass(
             "dns",
             format!("port 53 is free on Docker's bridge {bridge}"),
         ),
-        Some(process) if process.starts_with("arpanet2 ") => Finding::pass(
+        Some(process) if is_arpanet(&process) && !is_running => Finding::pass(
+            "dns",
+            format!("port 53 on Docker's bridge {bridge} is kept for the next agent"),
+        ),
+        Some(process) if is_arpanet(&process) => Finding::pass(
             "dns",
             format!("DNS is available on Docker's bridge {bridge}"),
         ),
@@ -272,6 +278,7 @@ mod tests {
             |driver, subnet| render(&check_networks(&[network(driver, subnet)], &app_networks));
         assert!(check("bridge", "172.18.0.0/16").starts_with("ok"));
         assert!(check("arpanet", "10.1.0.0/16").starts_with("ok"));
+        assert!(check("null", "10.1.0.0/16").starts_with("ok"));
         assert!(check("bridge", "10.7.0.0/24").starts_with("note"));
         assert!(check("bridge", "10.1.2.0/24").starts_with("FAIL"));
         assert!(check("overlay", "10.254.0.0/16").starts_with("FAIL"));
@@ -287,7 +294,7 @@ mod tests {
             check_cgroups("none"),
             check_forwarding(false),
             check_plaintext_api(Some("dockerd (7)".to_owned())),
-            check_dns([172, 17, 0, 1].into(), Some("dnsmasq (8)".to_owned())),
+            check_dns([172, 17, 0, 1].into(), Some("dnsmasq (8)".to_owned()), true),
         ] {
             assert!(finding.hint.is_some(), "{finding:?}");
         }

@@ -6,17 +6,15 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use arpanet_core::Result;
-use arpanet_netlink::{Namespace, Netlink, VethEnd};
+use arpanet_netlink::Namespace;
 use arpanet_node::state_files::NodeState;
 use arpanet_node::systemd::{self, run_program};
-use ipnet::{IpNet, Ipv4Net};
 
 use super::Finding;
+use super::bridge::Bridge;
 use crate::context::CommandContext;
 
 const BRIDGE: &str = "docker0";
-const PROBE_LINK: &str = "probe0";
 /// A DNS header without a question. Servers respond with an error.
 const PROBE: [u8; 12] = [0; 12];
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,19 +32,13 @@ pub(super) async fn findings(context: &CommandContext) -> Vec<Finding> {
 
 async fn check_bridge() -> Option<Finding> {
     let host = Namespace::current().ok()?.netlink().ok()?;
-    let mut addresses = host.addresses().await.ok()?.into_iter();
-    let bridge = addresses.find_map(|address| match address.address {
-        // The probe borrows the last address, which a container could have in a small network.
-        IpNet::V4(net) if address.link == BRIDGE && net.prefix_len() <= 24 => Some(net),
-        _ => None,
-    })?;
-    let (ip, port) = (bridge.addr(), format!("arpanet{}", std::process::id()));
-    let container = connect_namespace(&host, &port, bridge).await;
-    let is_accepted = container
-        .ok()
-        .and_then(|container| is_accepted(&container, (ip, 53).into()));
-    host.delete_link(&port).await.ok()?;
-    Some(match is_accepted? {
+    let bridge = Bridge::find(&host, BRIDGE).await?;
+    if let Some((message, hint)) = bridge.routing_problem().await {
+        return Some(Finding::note("routing", message, hint));
+    }
+    let ip = bridge.address.addr();
+    let test = async |container: &Namespace| is_accepted(container, (ip, 53).into());
+    Some(match bridge.probe(test).await? {
         true => Finding::pass("firewall", "DNS queries from Docker's bridge are accepted"),
         false => Finding::note(
             "firewall",
@@ -60,30 +52,6 @@ async fn check_bridge() -> Option<Finding> {
             ),
         ),
     })
-}
-
-/// Creates a namespace that is connected to the bridge like a container.
-async fn connect_namespace(host: &Netlink, port: &str, bridge: Ipv4Net) -> Result<Namespace> {
-    let namespace = Namespace::create()?;
-    let inside = namespace.netlink()?;
-    // A bridge takes the lowest MTU and the lowest Ethernet address of its ports.
-    let mtu = host.require_link(BRIDGE).await?.mtu;
-    let near = VethEnd::new(port, host.namespace())
-        .mtu(mtu)
-        .mac(arpanet_netlink::MacAddr::new([0xFE; 6]));
-    host.add_veth(&near, &VethEnd::new(PROBE_LINK, &namespace).mtu(mtu))
-        .await?;
-    host.set_master(port, Some(BRIDGE)).await?;
-    let ip = Ipv4Addr::from_bits(bridge.broadcast().to_bits() - 1);
-    inside
-        .add_address(PROBE_LINK, Ipv4Net::new_assert(ip, bridge.prefix_len()))
-        .await?;
-    inside.set_link_up(PROBE_LINK, true).await?;
-    host.set_link_up(port, true).await?;
-    for link in [port, BRIDGE] {
-        host.wait_for_carrier(link, Duration::from_secs(2)).await?;
-    }
-    Ok(namespace)
 }
 
 fn check_overlay(context: &CommandContext) -> Option<Finding> {

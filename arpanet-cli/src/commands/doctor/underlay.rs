@@ -22,7 +22,7 @@ use crate::endpoint::check_weave_family;
 
 const PROBE_LINK: &str = "probe0";
 /// The senders of probes: an address for documentation (RFC 5737), and a unique local one.
-const PROBE_IPV4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 162);
+pub(super) const PROBE_IPV4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 162);
 const PROBE_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd61, 0x7270, 0x616e, 0, 0, 0, 0, 0xa2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_COUNT: u32 = 6;
@@ -81,8 +81,8 @@ async fn check_ipv6_firewall(
     ipv6: IpAddr,
     mut ports: Vec<Port>,
 ) -> Option<Finding> {
-    let link = format!("arpanetu{}", std::process::id());
-    let sender = connect_namespace(host, &link).await;
+    let link = probe_link_name();
+    let sender = connect_dual_stack_namespace(host, &link).await;
     let mut is_conclusive = sender.is_ok();
     if let Ok(sender) = &sender {
         let arrives = |ip, port| arrives(sender, &link, ip, port);
@@ -117,8 +117,12 @@ async fn check_ipv6_firewall(
     Some(Finding::note("firewall", message, hint))
 }
 
-/// Creates a namespace that is connected to the host like a neighbour.
-async fn connect_namespace(host: &Netlink, link: &str) -> Result<Namespace> {
+pub(super) fn probe_link_name() -> String {
+    format!("arpanetu{}", std::process::id())
+}
+
+/// Creates a namespace with the address [`PROBE_IPV4`] that is connected to the host like a neighbour.
+pub(super) async fn connect_namespace(host: &Netlink, link: &str) -> Result<Namespace> {
     let namespace = Namespace::create()?;
     let inside = namespace.netlink()?;
     // With equal Ethernet addresses, the ends need no neighbour discovery.
@@ -131,16 +135,22 @@ async fn connect_namespace(host: &Netlink, link: &str) -> Result<Namespace> {
     host.wait_for_carrier(link, Duration::from_secs(2)).await?;
     inside.add_address(PROBE_LINK, PROBE_IPV4.into()).await?;
     inside
+        .set_route(&Route::new(Default::default()).link(PROBE_LINK))
+        .await?;
+    // For replies and reverse path filters.
+    host.set_route(&Route::new(PROBE_IPV4.into()).link(link))
+        .await?;
+    Ok(namespace)
+}
+
+async fn connect_dual_stack_namespace(host: &Netlink, link: &str) -> Result<Namespace> {
+    let namespace = connect_namespace(host, link).await?;
+    let inside = namespace.netlink()?;
+    inside
         .add_ipv6_address(PROBE_LINK, PROBE_IPV6.into())
         .await?;
     inside
-        .set_route(&Route::new(Default::default()).link(PROBE_LINK))
-        .await?;
-    inside
         .set_ipv6_route(Default::default(), PROBE_LINK, None)
-        .await?;
-    // For reverse path filters.
-    host.set_route(&Route::new(PROBE_IPV4.into()).link(link))
         .await?;
     host.set_ipv6_route(PROBE_IPV6.into(), link, None).await?;
     Ok(namespace)

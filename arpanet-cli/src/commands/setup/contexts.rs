@@ -11,6 +11,7 @@ use arpanet_node::Paths;
 use arpanet_node::files::{create_dir, file_error, remove_dir, remove_file, write_public};
 use arpanet_node::state_files::{read_json, write_json};
 use arpanet_util::file::sync_parent;
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use serde::Serialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -128,7 +129,8 @@ impl DockerContext {
 
     fn is_written(&self, paths: &Paths) -> bool {
         let links = self.certificate_links(paths);
-        std::fs::read_to_string(self.metadata_file()).is_ok_and(|text| text == self.metadata())
+        input::read_to_string(self.metadata_file(), MAX_SETTINGS_BYTES)
+            .is_ok_and(|text| text == self.metadata())
             && links.iter().all(|(link, target)| {
                 std::fs::read_link(link).is_ok_and(|current| current == *target)
             })

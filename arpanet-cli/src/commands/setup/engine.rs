@@ -7,6 +7,7 @@ use arpanet_core::{Error, ErrorKind, Result, Runtime};
 use arpanet_docker::{CONFIG_BACKUP_EXTENSION, DockerRuntime, EngineInfo, EngineProcess};
 use arpanet_node::files::{file_error, if_exists, remove_file, write_public};
 use arpanet_node::systemd::{self, DOCKER_UNIT, systemctl};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use serde::Serialize;
 
 use super::daemon::{self, DaemonSettings};
@@ -231,7 +232,7 @@ fn config_path(root: &Path, command_line: &[String]) -> PathBuf {
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    if_exists(std::fs::read_to_string(path)).map_err(file_error("read", path))
+    if_exists(input::read_to_string(path, MAX_SETTINGS_BYTES)).map_err(file_error("read", path))
 }
 
 #[cfg(test)]

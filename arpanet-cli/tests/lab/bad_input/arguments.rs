@@ -24,6 +24,19 @@ fn rejects_invalid_arguments_with_valid_examples() {
             "server 0.2 Apples 0.1",
             ["IP of the seed 0.1 is missing", ""],
         ),
+        (
+            "server 0.2 0.1 192.168.8.120 Apples",
+            ["password must precede", "server 0.2 PASSWORD 0.1 SEED-IP"],
+        ),
+        (
+            "client 0.2 Apples node1 192.168.8.120",
+            ["node1", "not its name"],
+        ),
+        (
+            "boot 0.1 --password-file /dev/zero",
+            ["/dev/zero", "limit of 64 KiB"],
+        ),
+        ("--config /dev/zero status", ["/dev/zero", "limit of 1 MiB"]),
         ("boot 0.1", ["no password", "ARPANET2_PASSWORD"]),
         ("boot 0.1 ", ["1 to 1,024 bytes", ""]),
         (

@@ -34,16 +34,26 @@ fn connections_and_names_survive_network_managers() {
             &second,
             "systemctl restart NetworkManager; nm-online -s; nmcli connection up lan",
         ),
-        (
-            &second,
-            "firewall-offline-cmd --add-port=51820-51821/udp; systemctl start firewalld; firewall-cmd --reload",
-        ),
-        (&second, "iptables -F; iptables -t nat -F"),
     ] {
         eprintln!("{disruption}");
         machine.run(disruption);
         second.wait_until(FETCH);
         machine.wait_until("getent hosts web.service.consul | grep 10.1.0.5; curl -sm3 http://node1.node.consul:8080; arpanet2 doctor");
+    }
+    // The overlay needs none of Docker's rules, but traffic to other destinations does.
+    let ping = "docker exec client ping -c1 -W1 192.168.8.1";
+    for disruption in [
+        "iptables -F; iptables -t nat -F",
+        "firewall-offline-cmd --add-port=51820-51821/udp; systemctl start firewalld; firewall-cmd --reload",
+    ] {
+        eprintln!("{disruption}");
+        second.run(disruption);
+        second.wait_until(&format!("{FETCH}; curl -sm3 http://node1.node.consul:8080"));
+        second.wait_until(&format!("! {ping}"));
+        let report = second.try_run("arpanet2 doctor").out;
+        assert_contains(&report, &["FAIL egress", "run: systemctl restart docker"]);
+        second.run("systemctl restart docker");
+        second.wait_until(&format!("{FETCH}; {ping}; arpanet2 doctor"));
     }
     // Names outside of the domain still belong to the host's own DNS server.
     for machine in [&first, &second] {

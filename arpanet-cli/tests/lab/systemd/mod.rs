@@ -2,6 +2,9 @@
 
 mod classic;
 mod host_network;
+mod journal;
 mod machine;
 mod package;
+mod recovery;
+mod restart;
 mod service;

@@ -66,7 +66,7 @@ fn containers_stay_connected_from_installation_to_purge() {
         "dpkg --remove arpanet2; {INSTALL}; arpanet2 status"
     ));
     second.run("dpkg --purge arpanet2");
-    first.wait_until("! arpanet2 nodes | grep node2");
+    first.wait_until("! arpanet2 nodes | grep node2 | grep -v stopped");
     first.run("dpkg --purge arpanet2");
     assert_eq!(machines.each_ref().map(Machine::footprint), footprints);
 }

@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use tokio::time::Instant;
 
-use crate::ContainerName;
 use crate::health::{CheckStatus, ContainerHealth, ProbeRequest, ThresholdCounter};
 use crate::overlay::NetNamespace;
 use crate::runtime::{Check, Container};
+use crate::{ContainerName, label};
 
 /// Identifies one run of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,10 +180,17 @@ impl CheckScheduler {
     }
 
     /// Returns the health by the container's own checks and the engine's, or `None` if it has neither.
+    ///
+    /// A check with an invalid label fails.
     pub(crate) fn health(&self, container: &Container) -> Option<ContainerHealth> {
         let by_engine = container.health.map(ContainerHealth::from_engine);
-        let by_checks =
-            (!container.spec.checks.is_empty()).then(|| self.health_by_checks(container));
+        let by_checks = match container.spec.checks.is_empty() {
+            false => Some(self.health_by_checks(container)),
+            true if container.problems.is_empty() => None,
+            true => label::parse(&container.spec.labels, None)
+                .invalid_check
+                .map(|why| ContainerHealth::Failing { why }),
+        };
         match (by_checks, by_engine) {
             (Some(by_checks), Some(by_engine)) => Some(by_checks.worse_of(by_engine)),
             (by_checks, by_engine) => by_checks.or(by_engine),

@@ -69,6 +69,8 @@ pub(crate) struct AllocatorState {
     last_search: Option<Instant>,
     /// Addresses without an owner by /16, and when they were first found.
     unowned: BTreeMap<AppNet, (Instant, AddressSet)>,
+    /// Since when a restored node knows the ranges of all members.
+    pub(super) complete_since: Option<Instant>,
     /// Whether the next reconciliation must update the ranges.
     pub(crate) needs_update: bool,
     /// Whether members have changed, so that all networks have to be checked again.
@@ -229,6 +231,7 @@ impl NodeView {
             return;
         };
         self.allocator.needs_update = false;
+        self.correct_restored_ranges(owner);
         self.collect_range_changes(local_node);
         self.complete_transfers(owner);
         self.answer_requests(owner);
@@ -363,6 +366,15 @@ impl NodeView {
         covered.into_iter().collect::<AddressSet>().complement()
     }
 
+    /// Whether all other members are reachable, and have published their ranges.
+    pub(super) fn knows_all_ranges(&self, local_node: NodeAddr) -> bool {
+        self.roster.holders().all(|holder| {
+            let node = holder.node;
+            let has_published = self.records.is_current(node, record::RANGE_REQUESTS_KEY);
+            node == local_node || (self.is_alive(node) && has_published)
+        })
+    }
+
     /// Reclaims addresses without an owner, such as those of removed nodes and interrupted transfers.
     ///
     /// Only the member with the lowest address does this. All members must be reachable and have published their ranges.
@@ -379,12 +391,7 @@ impl NodeView {
             return;
         }
         self.allocator.last_search = Some(Instant::now());
-        let is_complete = self.roster.holders().all(|holder| {
-            let node = holder.node;
-            let has_published = self.records.is_current(node, record::RANGE_REQUESTS_KEY);
-            node == local.node || (self.is_alive(node) && has_published)
-        });
-        if !is_complete {
+        if !self.knows_all_ranges(local.node) {
             self.allocator.unowned.clear();
             return;
         }

@@ -11,6 +11,7 @@ mod local_claims;
 mod overrides;
 mod ranges;
 mod reservations;
+mod restored_ranges;
 mod returning_claims;
 mod subnets;
 

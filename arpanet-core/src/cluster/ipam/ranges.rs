@@ -148,7 +148,7 @@ pub(crate) fn count_addresses(runs: &[(u16, u16)]) -> u32 {
 
 impl OwnedRanges {
     /// Returns the local node's addresses of a /16.
-    fn owned_mut(&mut self, local: RangeOwner, block: AppNet) -> &mut AddressSet {
+    pub(super) fn owned_mut(&mut self, local: RangeOwner, block: AppNet) -> &mut AddressSet {
         self.owned
             .entry(block)
             .or_insert_with(|| match local.is_founder {

@@ -3,11 +3,11 @@
 use tokio::sync::MutexGuard;
 
 use super::Lifecycle;
+use crate::Result;
 use crate::admission::{ClusterKeys, Password, PasswordVerifier};
 use crate::cluster::reconcile::{AppliedState, ReconcileReport};
 use crate::cluster::{Cluster, NodeInner};
 use crate::discovery::WriteResult;
-use crate::{Error, ErrorKind, Result};
 
 impl Cluster {
     /// Rotates the cluster key. Each call creates another key.
@@ -16,11 +16,11 @@ impl Cluster {
     /// reconnect. Container traffic does not use this key.
     ///
     /// # Errors
-    /// - [`ErrorKind::PermissionDenied`] on a client node
-    /// - [`ErrorKind::Unsupported`] if discovery has no key rotation
-    /// - [`ErrorKind::Unavailable`] while this node is not in a cluster
+    /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) on a client node
+    /// - [`Unsupported`](crate::ErrorKind::Unsupported) if discovery has no key rotation
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) while this node is not in a cluster
     pub async fn rekey(&self) -> Result<WriteResult> {
-        self.check_may_rotate_key().await?;
+        self.node.check_is_server("change keys")?;
         self.rotate_key(None).await
     }
 
@@ -32,13 +32,13 @@ impl Cluster {
     /// Same as [`rekey`](Self::rekey), and those of
     /// [`Admission::create_password_verifier`](crate::admission::Admission::create_password_verifier).
     pub async fn change_password(&self, password: &Password) -> Result<WriteResult> {
-        self.check_may_rotate_key().await?;
+        self.node.check_is_server("change keys")?;
         let verifier = self
             .node
             .admission
             .create_password_verifier(password)
             .await?;
-        self.rotate_key(Some(verifier)).await
+        self.change_password_verifier(verifier).await
     }
 
     /// Same as [`change_password`](Self::change_password), for callers that must not send the password to this process.
@@ -52,24 +52,35 @@ impl Cluster {
         &self,
         verifier: PasswordVerifier,
     ) -> Result<WriteResult> {
-        self.check_may_rotate_key().await?;
+        self.node.check_is_server("change keys")?;
         self.rotate_key(Some(verifier)).await
     }
 
-    async fn check_may_rotate_key(&self) -> Result<()> {
-        let membership = self.membership().await.ok_or_else(|| {
-            let message = format!("node {} is not in a cluster", self.node.addr);
-            Error::new(ErrorKind::Unavailable, message)
-        })?;
-        if membership.local_node.role.admits() {
-            return Ok(());
-        }
-        let message = format!("node {} is a client and cannot change keys", self.node.addr);
-        Err(Error::new(ErrorKind::PermissionDenied, message)
-            .with_hint("do it on a boot or server node"))
+    /// Sets the password of this server alone, for clusters without key rotation. Other servers keep their passwords.
+    ///
+    /// The password is stored when this returns. With key rotation, use
+    /// [`change_password_verifier`](Self::change_password_verifier), because each new key can replace it.
+    ///
+    /// # Errors
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) on a client node, and those of the store.
+    pub async fn set_local_password(&self, verifier: PasswordVerifier) -> Result<()> {
+        let node = &self.node;
+        node.check_is_server("change keys")?;
+        let verifier = Some(verifier);
+        let _lifecycle = node.lifecycle.lock().await;
+        // `flush` retries a failed write, and returns its error.
+        let _ = node.membership.update(
+            |membership| membership.password_verifier == verifier,
+            |membership| membership.password_verifier.clone_from(&verifier),
+        );
+        node.serve_admission(&*node.current_membership()?).await?;
+        node.membership.flush().await
     }
 
-    async fn rotate_key(&self, verifier: Option<PasswordVerifier>) -> Result<WriteResult> {
+    pub(super) async fn rotate_key(
+        &self,
+        verifier: Option<PasswordVerifier>,
+    ) -> Result<WriteResult> {
         let node = &self.node;
         let result = node.discovery.rotate_key(verifier).await?;
         let keys = node.discovery.watch_keys().await?.borrow().clone();

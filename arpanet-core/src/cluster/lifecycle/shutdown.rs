@@ -59,8 +59,10 @@ impl Cluster {
         let node = &self.node;
         let mut lifecycle = node.lifecycle.lock().await;
         let mut results = Vec::new();
-        if let Lifecycle::Up { task, .. } = &*lifecycle {
-            task.abort();
+        if let Lifecycle::Up { tasks, .. } = &*lifecycle {
+            for task in tasks {
+                task.abort();
+            }
             results.push(node.admission.stop().await);
             for subsystem in node.subsystems.iter().rev() {
                 results.push(subsystem.stop().await);

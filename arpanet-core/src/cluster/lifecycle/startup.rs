@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Lifecycle;
 use super::rollback::{JoinParams, RollbackStep};
+use super::{AppliedRole, Lifecycle};
 use crate::addr::PluginBlock;
 use crate::admission::{Membership, NodeInfo, Password, Seed};
 use crate::cluster::record::{self, NodeRecord};
@@ -86,6 +86,7 @@ impl Cluster {
     }
 
     async fn start(&self, mode: StartMode<'_>) -> Result<()> {
+        let mut applied_role = self.node.applied_role.lock().await;
         let mut lifecycle = self.node.lifecycle.lock().await;
         if matches!(*lifecycle, Lifecycle::Up { .. }) {
             return Err(Error::new(
@@ -93,6 +94,7 @@ impl Cluster {
                 format!("node {} is already in a cluster", self.node.addr),
             ));
         }
+        *applied_role = AppliedRole::default();
         let mut rollback = Vec::new();
         match run_startup_steps(&self.node, &mode, &mut rollback).await {
             Ok(running) => {
@@ -123,6 +125,7 @@ impl NodeInner {
             overlay: Some(self.overlay.name().to_owned()),
             plugins: Some(plugins),
             has_network_table: true,
+            has_role_changes: true,
         })?;
         self.discovery
             .publish(record::NODE_KEY, value)
@@ -370,5 +373,6 @@ async fn run_startup_steps<'a>(
     let served_keys = membership.keys();
     node.membership.open(membership, is_stored);
     node.view().shared.is_open = true;
-    Ok(Lifecycle::Up { task, served_keys })
+    let tasks = [task, node.spawn_role_follower()];
+    Ok(Lifecycle::Up { tasks, served_keys })
 }

@@ -221,9 +221,10 @@ impl NodeInner {
         let mut tokens = Vec::new();
         for request in requests {
             if let NetRequest::Named(name) = request
-                && let Some(net) = view.find_network(name)
+                && let Some(network) = view.requested_network(name)
             {
-                tokens.push(view.bind(net, name.as_str())?);
+                let (net, name) = (network.net, network.name.clone());
+                tokens.push(view.bind(net, &name)?);
             }
         }
         Ok(tokens)

@@ -64,10 +64,22 @@ impl NodeView {
         let NetRequest::Named(name) = request else {
             return Ok(request.clone());
         };
-        let net = self
-            .find_network(name)
-            .ok_or_else(|| unknown_network_error(name))?;
-        Ok(NetRequest::Net(net))
+        let network = self.requested_network(name);
+        let network = network.ok_or_else(|| unknown_network_error(name))?;
+        Ok(NetRequest::Net(network.net))
+    }
+
+    /// Returns the network with this name, or else the only one whose name differs just in letter case.
+    ///
+    /// Requests have names in lower case, while Docker allows capital letters.
+    fn requested_network(&self, name: &ServiceName) -> Option<&NetworkEntry> {
+        let table = &self.records.networks;
+        table.find(name.as_str()).or_else(|| {
+            let names = table.names();
+            let names = names.filter(|other| other.eq_ignore_ascii_case(name.as_str()));
+            let mut networks = names.filter_map(|other| table.find(other));
+            networks.next().filter(|_| networks.next().is_none())
+        })
     }
 
     pub(crate) fn networks(&self) -> Vec<NamedNetwork> {

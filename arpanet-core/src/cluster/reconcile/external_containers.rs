@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-use crate::cluster::NodeInner;
 use crate::cluster::ipam::{AddressOverrides, effective_addresses};
 use crate::cluster::node_view::NodeView;
+use crate::cluster::{Cluster, NodeInner};
 use crate::runtime::{Container, ContainerState, NetRequest};
-use crate::{AppNet, ContainerName, Error, ErrorKind, Result};
+use crate::{AppNet, ContainerName, Error, ErrorKind, Result, label};
 
 /// Whether the container can be attached now.
 fn is_attachable(container: &Container) -> bool {
@@ -52,6 +52,8 @@ impl NodeView {
             })
         });
         self.containers.maybe_unassigned.clone_from(&names);
+        let problems = &mut self.containers.assignment_problems;
+        problems.retain(|name, _| names.contains(name));
         names
     }
 
@@ -64,6 +66,28 @@ impl NodeView {
                 let problems = container.problems.iter();
                 problems.map(|problem| (&container.name, problem))
             })
+    }
+}
+
+impl Cluster {
+    /// Describes why a container of this node lacks an address that its labels request, such as a network that does not exist.
+    #[must_use]
+    pub fn address_problems(&self, container: &Container) -> Vec<String> {
+        let view = self.node.view();
+        let exists = |name: &str| view.records.networks.find(name).is_some();
+        let nets = container.spec.labels.get(label::NET);
+        let names = nets.into_iter().flat_map(|nets| nets.split(','));
+        let ambiguous = names.map(str::trim).filter_map(|name| {
+            let lower = name.to_ascii_lowercase();
+            (lower != name && exists(name) && exists(&lower)).then(|| {
+                format!(
+                    "{}={name} selects the network {lower}, because it ignores letter case (use the subnet of {name})",
+                    label::NET
+                )
+            })
+        });
+        let failed = view.containers.assignment_problems.get(&container.name);
+        ambiguous.chain(failed.cloned()).collect()
     }
 }
 
@@ -93,6 +117,12 @@ impl NodeInner {
                 Err(error) => errors.extend([(name, error)]),
             }
         }
+        let problems = errors.iter().map(|(name, error)| {
+            let hint = error.hint().map(|hint| format!(" ({hint})"));
+            let problem = format!("has no address: {error}{}", hint.unwrap_or_default());
+            (name.clone(), problem)
+        });
+        self.view().containers.assignment_problems = problems.collect();
         (errors, is_waiting)
     }
 

@@ -1,13 +1,14 @@
 //! The stored state of the synchronization: the meaning of each network of the engine, and unfinished changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::network::{Network, NetworkId};
 use arpanet_core::{AppNet, Result};
 use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format;
 use bollard::models::EndpointSettings;
 use serde::{Deserialize, Serialize};
@@ -80,7 +81,7 @@ impl SyncState {
 
 /// Opens the state in this file. A damaged file counts as empty: the networks are then matched by name and subnet.
 pub(super) fn open(path: PathBuf) -> Result<PersistedValue<SyncState>> {
-    let (state, unknown_fields) = match fs::read(&path) {
+    let (state, unknown_fields) = match input::read(&path, MAX_STATE_BYTES) {
         Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "the list of the engine's networks is damaged");
             Default::default()

@@ -14,6 +14,7 @@ use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::discovery::{Record, RecordKey};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
+use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -98,7 +99,7 @@ impl NetworkSync {
     ) -> Result<Self> {
         let path: PathBuf = file.into();
         let file = path.clone();
-        let text = run_blocking(move || Ok(std::fs::read(&file).ok())).await?;
+        let text = run_blocking(move || Ok(input::read(&file, MAX_STATE_BYTES).ok())).await?;
         // An unreadable file is ignored, because other nodes or the engine have the same data.
         let (revisions, unknown_fields) = text
             .and_then(|text| state_format::decode(&text).ok())

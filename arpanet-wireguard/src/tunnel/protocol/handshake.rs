@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use blake2::{Blake2s256, Digest};
 use chacha20poly1305::{AeadInPlace, ChaCha20Poly1305, KeyInit};
 use hkdf::SimpleHkdf;
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::super::clock::BootInstant;
@@ -43,7 +44,7 @@ pub(in super::super) enum HandshakeError {
 }
 
 /// The time of an initiation, in the format TAI64N. Peers reject initiations that are not later than the last accepted one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(in super::super) struct Timestamp([u8; TIMESTAMP_LEN]);
 
 impl Timestamp {
@@ -65,7 +66,7 @@ impl Timestamp {
 }
 
 /// Generates increasing timestamps for a tunnel, even when the wall clock goes back.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in super::super) struct TimestampSource {
     /// The largest difference between the wall clock and the boot clock so far.
     offset: Duration,

@@ -7,6 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::error::Unspecified;
+use serde::{Deserialize, Serialize};
+use zeroize::{Zeroize, Zeroizing};
 
 use super::super::clock::BootInstant;
 use super::handshake::HandshakeKeys;
@@ -26,10 +28,29 @@ pub(in super::super) struct Keypair {
     /// Whether this node started the handshake. Only the initiator renews a session because of its age.
     pub(in super::super) is_initiator: bool,
     pub(in super::super) created_at: BootInstant,
-    send_key: SessionKey,
+    /// `None` in a session of the previous process.
+    send_key: Option<SessionKey>,
     receive_key: SessionKey,
+    /// `ring` does not reveal its keys.
+    receive_secret: Zeroizing<[u8; 32]>,
     next_counter: AtomicU64,
     replay_window: Mutex<ReplayFilter>,
+}
+
+/// The receiving half of a session.
+#[derive(Serialize, Deserialize)]
+pub(in super::super) struct SavedSession {
+    local_index: u32,
+    created_at: BootInstant,
+    receive_key: [u8; 32],
+    /// Packets with a lower counter may have been received.
+    next_counter: u64,
+}
+
+impl Drop for SavedSession {
+    fn drop(&mut self) {
+        self.receive_key.zeroize();
+    }
 }
 
 impl Keypair {
@@ -44,11 +65,46 @@ impl Keypair {
             remote_index: keys.remote_index,
             is_initiator: initiator,
             created_at: now,
-            send_key: SessionKey::new(&keys.send)?,
+            send_key: Some(SessionKey::new(&keys.send)?),
             receive_key: SessionKey::new(&keys.receive)?,
+            receive_secret: keys.receive.clone(),
             next_counter: AtomicU64::new(0),
             replay_window: Mutex::default(),
         })
+    }
+
+    /// Returns what another process needs to receive the further packets of this session.
+    pub(in super::super) fn save(&self) -> SavedSession {
+        let window = self
+            .replay_window
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        SavedSession {
+            local_index: self.local_index,
+            created_at: self.created_at,
+            receive_key: *self.receive_secret,
+            next_counter: window.next_counter(),
+        }
+    }
+
+    /// Creates a session that can only receive.
+    pub(in super::super) fn restore(saved: &SavedSession) -> Option<Self> {
+        Some(Self {
+            local_index: saved.local_index,
+            remote_index: 0,
+            is_initiator: false,
+            created_at: saved.created_at,
+            send_key: None,
+            receive_key: SessionKey::new(&saved.receive_key)?,
+            receive_secret: saved.receive_key.into(),
+            next_counter: AtomicU64::new(0),
+            replay_window: Mutex::new(ReplayFilter::starting_at(saved.next_counter)),
+        })
+    }
+
+    /// Whether the session has a key for sending.
+    pub(in super::super) const fn can_send(&self) -> bool {
+        self.send_key.is_some()
     }
 
     /// Whether the session can still encrypt and decrypt packets.
@@ -101,10 +157,10 @@ impl Keypair {
         header[..4].copy_from_slice(&type_bytes(MessageType::Data));
         header[4..8].copy_from_slice(&self.remote_index.to_le_bytes());
         header[8..].copy_from_slice(&counter.to_le_bytes());
-        let sealed =
-            self.send_key
-                .0
-                .seal_in_place_separate_tag(nonce(counter), Aad::empty(), packet)?;
+        let key = self.send_key.as_ref().ok_or(Unspecified)?;
+        let sealed = key
+            .0
+            .seal_in_place_separate_tag(nonce(counter), Aad::empty(), packet)?;
         tag.copy_from_slice(sealed.as_ref());
         Ok(())
     }
@@ -271,9 +327,9 @@ mod tests {
         const { assert!(std::mem::needs_drop::<SessionKey>()) }
         let (mut a, _) = pair();
         // Calls what `drop` calls, so that the result can be checked.
-        a.send_key.wipe();
+        a.send_key.as_mut().unwrap().wipe();
         a.receive_key.wipe();
-        for key in [&a.send_key, &a.receive_key] {
+        for key in [a.send_key.as_ref().unwrap(), &a.receive_key] {
             let (mut wiped, mut zeros) = ([5; 16], [5; 16]);
             let seal = |key: &LessSafeKey, packet: &mut [u8]| {
                 let tag = key.seal_in_place_separate_tag(nonce(0), Aad::empty(), packet);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(super) use cookie::{CookieChecker, CookieGenerator, MacCheck};
 pub(super) use handshake::{Initiation, ReceivedInitiation, Timestamp, TimestampSource};
-pub(super) use keypair::Keypair;
+pub(super) use keypair::{Keypair, SavedSession};
 #[cfg(any(test, fuzzing))]
 pub(super) use message::{COOKIE_REPLY_LEN, INITIATION_LEN, RESPONSE_LEN, type_bytes};
 pub(super) use message::{

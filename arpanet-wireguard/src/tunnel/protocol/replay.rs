@@ -23,6 +23,23 @@ impl Default for ReplayFilter {
 }
 
 impl ReplayFilter {
+    /// Creates a filter that rejects all counters below this one.
+    pub(super) fn starting_at(next_counter: u64) -> Self {
+        let mut filter = Self::default();
+        if let Some(last) = next_counter.checked_sub(1) {
+            filter.next_counter = next_counter;
+            filter.seen.fill(u64::MAX);
+            filter.seen[(last / WORD_BITS % WORD_COUNT) as usize] >>=
+                WORD_BITS - 1 - last % WORD_BITS;
+        }
+        filter
+    }
+
+    /// Returns the highest received counter plus one.
+    pub(super) const fn next_counter(&self) -> u64 {
+        self.next_counter
+    }
+
     /// Records a counter. Returns `false` if it was received before or is too old. The packet must have been authenticated.
     pub(super) fn accept(&mut self, counter: u64) -> bool {
         if counter >= self.next_counter {
@@ -63,6 +80,19 @@ mod tests {
         assert!(!window.accept(10));
         assert!(window.accept(u64::MAX - 1));
         assert!(!window.accept(WINDOW_SIZE + 10));
+    }
+
+    #[test]
+    fn continues_after_a_counter() {
+        for next in [0, 1, 63, 64, 65, 3 * WINDOW_SIZE] {
+            let mut window = ReplayFilter::starting_at(next);
+            assert!(window.accept(next + 100));
+            assert!((0..next).all(|counter| !window.accept(counter)), "{next}");
+            assert!(
+                (next..next + 100).all(|counter| window.accept(counter)),
+                "{next}"
+            );
+        }
     }
 
     proptest! {

@@ -10,10 +10,10 @@ use itertools::Itertools;
 use super::{Finding, OVERLAY_NETWORK, overlap};
 
 const CHECK: &str = "daemon.json";
-pub(super) const NAME_OPTION: &str = "com.docker.network.bridge.name";
+pub(crate) const NAME_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
-const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
+pub(crate) const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
 const DEFAULT_MTU: &str = "1500";
 
 pub(super) fn findings(settings: &EngineSettings, networks: &[EngineNetwork]) -> Vec<Finding> {

@@ -1,0 +1,29 @@
+//! Checks whether the other nodes and the service catalog are reachable.
+
+use super::Finding;
+use crate::commands::status::problems::{self, ProblemKind};
+use crate::context::CommandContext;
+
+const CHECK: &str = "cluster";
+
+/// Needs a running agent. Stopped nodes and unhealthy services are notes, because the network works.
+pub(super) async fn findings(context: &CommandContext) -> Vec<Finding> {
+    let fetch = async { problems::fetch(&context.client()?).await };
+    let mut problems = match fetch.await {
+        Ok((_, problems)) => problems,
+        Err(error) => return vec![Finding::from_error(CHECK, &error)],
+    };
+    if problems.is_empty() {
+        let message = "all nodes are reachable, and no service is failing";
+        return vec![Finding::pass(CHECK, message)];
+    }
+    // The check of the membership reports it.
+    problems.retain(|problem| problem.kind != ProblemKind::Removed);
+    let findings = problems.into_iter().map(|problem| match problem.kind {
+        ProblemKind::NodesDown | ProblemKind::NodesDisconnected | ProblemKind::CatalogStale => {
+            Finding::fail(CHECK, problem.message, problem.hint)
+        }
+        _ => Finding::note(CHECK, problem.message, problem.hint),
+    });
+    findings.collect()
+}

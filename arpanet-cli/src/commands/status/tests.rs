@@ -1,0 +1,115 @@
+use arpanet_core::discovery::MemberState;
+use serde_json::{Value, json};
+
+use super::problems::ProblemKind;
+use super::*;
+
+/// The response of an agent of the previous release. Each node has the built-in services and an instance of `web`.
+fn cluster(size: u8) -> StatusDetails {
+    let nodes = (1..=size).map(|n| {
+        json!({ "address": format!("0.{n}"), "name": format!("node{n}"), "role": "server", "state": "alive" })
+    });
+    let service = |name: &str| {
+        let instances = (1..=size).map(|n| {
+            json!({
+                "id": format!("0.{n}:{name}"), "ip": format!("10.255.0.{n}"), "port": 80,
+                "node": format!("0.{n}"), "health": "passing",
+            })
+        });
+        json!({ "name": name, "instances": Value::from_iter(instances) })
+    };
+    let status = json!({
+        "node": { "address": "0.1", "name": "node1", "role": "boot" },
+        "ready": true, "version": "0.1.0", "cluster": "c",
+        "stack": { "overlay": "wireguard", "discovery": "gossip", "runtime": "process" },
+        "nodes": Value::from_iter(nodes),
+        "services": (["web", "arpanet2", "consul", "docker"].map(service)),
+    });
+    serde_json::from_value(status).unwrap()
+}
+
+fn text(details: StatusDetails, all: bool) -> String {
+    let problems = problems::find(&details);
+    render(&Report { details, problems }, all)
+}
+
+fn set_web(details: &mut StatusDetails, index: usize, health: Health, reason: Option<&str>) {
+    let instance = &mut details.status.services[0].instances[index];
+    (instance.health, instance.reason) = (health, reason.map(str::to_owned));
+}
+
+#[test]
+fn twenty_nodes_fit_a_screen_without_the_built_in_services() {
+    let short = text(cluster(20), false);
+    assert_eq!(short.lines().count(), 27, "{short}");
+    assert!(
+        short.contains("node20") && short.ends_with("20 passing"),
+        "{short}"
+    );
+    assert!(
+        !short.contains("docker") && !short.contains("arpanet2"),
+        "{short}"
+    );
+    assert!(text(cluster(20), true).contains("0.20:docker"));
+}
+
+#[test]
+fn a_shortened_list_keeps_the_nodes_with_problems() {
+    let mut details = cluster(50);
+    details.status.nodes[49].state = MemberState::Down;
+    details.status.nodes[48].state = MemberState::Down;
+    details.downtimes_s.insert("0.50".parse().unwrap(), 300);
+    details.uptime_s = Some(7_300);
+    set_web(&mut details, 0, Health::Critical, Some("drained"));
+    let text = text(details, false);
+    let row = |start| text.lines().find(|line| line.starts_with(start)).unwrap();
+    assert!(row("0.50 ").ends_with("  5 min ago"), "{text}");
+    assert!(row("0.49 ").ends_with("  over 2 h ago"), "{text}");
+    assert!(row("web ").ends_with("49 passing, 1 drained"), "{text}");
+    assert!(text.contains("and 30 more"), "{text}");
+}
+
+#[test]
+fn each_documented_condition_degrades_the_cluster() {
+    use ProblemKind::*;
+    type Change = fn(&mut StatusDetails);
+    let cases: [(Change, &[ProblemKind]); 10] = [
+        (|_| {}, &[]),
+        (|one| one.status.nodes[1].state = MemberState::Suspect, &[]),
+        (|one| set_web(one, 0, Health::Starting, None), &[]),
+        (
+            |one| set_web(one, 0, Health::Critical, Some("drained")),
+            &[],
+        ),
+        (
+            |one| one.status.nodes[1].state = MemberState::Down,
+            &[NodesDown],
+        ),
+        (
+            |one| one.stopped_nodes.extend(one.status.nodes.pop()),
+            &[NodesStopped],
+        ),
+        (
+            |one| one.disconnected_nodes.push("0.2".parse().unwrap()),
+            &[NodesDisconnected],
+        ),
+        (|one| one.status.stale = true, &[CatalogStale]),
+        (
+            |one| set_web(one, 0, Health::Critical, None),
+            &[ChecksFailing],
+        ),
+        (
+            |one| (0..2).for_each(|index| set_web(one, index, Health::Critical, Some("drained"))),
+            &[ServicesUnavailable],
+        ),
+    ];
+    for (index, (change, expected)) in cases.into_iter().enumerate() {
+        let mut details = cluster(2);
+        change(&mut details);
+        let kinds: Vec<_> = problems::find(&details)
+            .iter()
+            .map(|one| one.kind)
+            .collect();
+        assert_eq!(kinds, expected, "case {index}");
+    }
+}

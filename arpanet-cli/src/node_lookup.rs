@@ -1,0 +1,36 @@
+//! Finds the node that an argument names.
+
+use arpanet_core::roster::NodeRef;
+use arpanet_core::{NodeAddr, Result};
+use arpanet_node::state_files::NodeState;
+
+use crate::context::{CommandContext, require_root};
+
+/// Returns the address of a node. A name can also be that of a stopped or removed node, and needs no agent.
+pub(crate) async fn resolve(context: &CommandContext, node: &NodeRef) -> Result<NodeAddr> {
+    let name = match node {
+        NodeRef::Address(address) => return Ok(*address),
+        NodeRef::Name(name) => name,
+    };
+    require_root("look up the name of a node").map_err(|error| {
+        error.with_hint("try it with sudo, or use the address of the node, A.B")
+    })?;
+    // The agent knows a new node before it has stored it.
+    let listed = context.client()?.nodes().await;
+    if let Some(listed) = listed.iter().flatten().find(|listed| listed.name == *name) {
+        return Ok(listed.address);
+    }
+    let Some(state) = NodeState::read(&context.paths())? else {
+        return Err(listed.err().unwrap_or_else(|| node.not_found()));
+    };
+    let entry = state.membership.roster.find(node);
+    Ok(entry.ok_or_else(|| node.not_found())?.node)
+}
+
+/// Names a node in a result: by its address, and by its name if the user has typed that.
+pub(crate) fn describe(node: &NodeRef, address: NodeAddr) -> String {
+    match node {
+        NodeRef::Address(_) => address.to_string(),
+        NodeRef::Name(name) => format!("{address} ({name})"),
+    }
+}

@@ -1,0 +1,40 @@
+//! The status of a node, with the outages of other nodes.
+
+use std::collections::BTreeMap;
+
+use arpanet_core::NodeAddr;
+use serde::{Deserialize, Serialize};
+
+use super::{ListedNode, Status};
+
+/// A [`Status`] with the outages of other nodes. The further fields are empty for agents of earlier versions.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StatusDetails {
+    /// The node, the members and the services.
+    #[serde(flatten)]
+    pub status: Status,
+    /// The nodes that have left by `arpanet2 stop`, and keep their address. They are not in [`Status::nodes`].
+    #[serde(default)]
+    pub stopped_nodes: Vec<ListedNode>,
+    /// The members that are alive, but do not reply to pings over the overlay.
+    #[serde(default)]
+    pub disconnected_nodes: Vec<NodeAddr>,
+    /// The time since each node went down or stopped, in seconds. A node is missing if that was before the agent's start.
+    #[serde(default)]
+    pub downtimes_s: BTreeMap<NodeAddr, u64>,
+    /// The time since the agent's start, in seconds.
+    pub uptime_s: Option<u64>,
+}
+
+impl From<Status> for StatusDetails {
+    fn from(status: Status) -> Self {
+        Self {
+            status,
+            stopped_nodes: Vec::new(),
+            disconnected_nodes: Vec::new(),
+            downtimes_s: BTreeMap::new(),
+            uptime_s: None,
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Resolves the name of a receiver as its sender does, and explains the result by the catalog.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::discovery::{Health, Instance};
+use arpanet_core::why::{self, StepOutcome, TraceStage, TraceStep};
+use itertools::Itertools;
+use tokio::time::timeout;
+
+use super::ClusterState;
+use super::sender::Sender;
+use super::stub_resolver::{self, Lookup, QUERY_TIMEOUT};
+use crate::dns::ClusterDns;
+
+/// A name, and what the cluster has under it.
+pub(super) struct TargetName<'a> {
+    state: &'a ClusterState<'a>,
+    text: &'a str,
+    /// The name without tag, network and domain.
+    short: &'a str,
+    /// Instances of any health and network.
+    pub(super) instances: Vec<Instance>,
+    node: Option<NodeAddr>,
+}
+
+impl<'a> TargetName<'a> {
+    pub(super) fn new(state: &'a ClusterState<'a>, text: &'a str) -> Self {
+        let name = text.trim_end_matches('.');
+        let domain = state.cluster.domain().trim_matches('.');
+        let in_zone = |zone: &str| strip_domain(name, &format!("{zone}.{domain}"));
+        let mut instances = state.instances.clone();
+        let mut short = name;
+        if let Some(service) = in_zone("service") {
+            let tag;
+            (tag, short) = service.rsplit_once('.').unwrap_or(("", service));
+            let has_tag = |one: &Instance| {
+                tag.is_empty()
+                    || one
+                        .tags
+                        .iter()
+                        .any(|own| tag.eq_ignore_ascii_case(own.as_str()))
+            };
+            instances.retain(|one| one.is_service() && has_tag(one));
+        } else if !instances.iter().any(|one| one.has_name(name)) {
+            for network in state.cluster.network_list() {
+                if let Some(container) = strip_domain(name, &network.name) {
+                    short = container;
+                    instances.retain(|one| !one.is_service() && one.net == Some(network.net));
+                    break;
+                }
+            }
+        }
+        instances.retain(|one| one.has_name(short));
+        Self {
+            state,
+            text,
+            short,
+            instances,
+            node: state.node_named(in_zone("node").unwrap_or(name)),
+        }
+    }
+
+    /// Returns the steps of the lookup, and the addresses that the sender gets.
+    pub(super) async fn resolve(
+        &self,
+        sender: &Sender,
+        dns: &ClusterDns,
+    ) -> (Vec<TraceStep>, Vec<Ipv4Addr>) {
+        let mut lookup = None;
+        if let (Some(namespace), Some(root)) = (&sender.namespace, &sender.root) {
+            lookup = stub_resolver::look_up(namespace, root, self.text).await;
+        }
+        let lookup = match lookup {
+            Some(lookup) => lookup,
+            None => self.predict(sender, dns).await,
+        };
+        match lookup {
+            Lookup::HostsFile(ips) => {
+                let finding = format!("/etc/hosts of the sender has {}", ips.iter().join(", "));
+                (vec![TraceStep::passes(TraceStage::Name, finding)], ips)
+            }
+            Lookup::Dns(ips) if !ips.is_empty() => {
+                let ips: Vec<_> = ips.into_iter().sorted().dedup().collect();
+                (self.explain_addresses(&ips), ips)
+            }
+            Lookup::Dns(_) => (self.explain_failure(sender, None), Vec::new()),
+            Lookup::Failed(cause) => (self.explain_failure(sender, Some(cause)), Vec::new()),
+        }
+    }
+
+    /// Resolves the name for a host, or for a container whose resolver is out of reach.
+    async fn predict(&self, sender: &Sender, dns: &ClusterDns) -> Lookup {
+        let is_in_network = self.state.network_of(sender).is_some();
+        if is_in_network && !self.instances.is_empty() {
+            return Lookup::Dns(Vec::from_iter(self.trace(sender).1));
+        }
+        let mut ips = dns.resolve(self.text).await.unwrap_or_default();
+        if ips.is_empty() && self.instances.is_empty() {
+            let known = self.node.map(NodeAddr::overlay);
+            ips = match known.or(self.local_container()) {
+                Some(ip) => vec![ip],
+                None => resolve_on_host(self.text).await,
+            };
+        }
+        Lookup::Dns(ips)
+    }
+
+    fn trace(&self, sender: &Sender) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
+        why::trace_name(self.short, self.state.network_of(sender), &self.instances)
+    }
+
+    fn local_container(&self) -> Option<Ipv4Addr> {
+        let mut attached = self.state.snapshot.attached.iter();
+        Some(*attached.find(|(_, name)| name.as_str() == self.text)?.0)
+    }
+
+    fn explain_addresses(&self, ips: &[Ipv4Addr]) -> Vec<TraceStep> {
+        let mut finding = format!("DNS returns {}", ips.iter().join(", "));
+        let instances = self.instances.iter();
+        if !instances.clone().any(|one| ips.contains(&one.ip)) {
+            return vec![TraceStep::passes(TraceStage::Name, finding)];
+        }
+        let excluded = instances
+            .clone()
+            .filter(|one| one.health != Health::Passing && !ips.contains(&one.ip))
+            .map(|one| match self.is_drained(one) {
+                true => format!("{} on node {} is drained", one.ip, one.node),
+                false => format!("{} on node {} is {}", one.ip, one.node, one.health),
+            })
+            .unique()
+            .join(", ");
+        if !excluded.is_empty() {
+            finding = format!("{finding}; excluded: {excluded}");
+        }
+        let registered = instances.map(|one| one.ip).unique().join(", ");
+        vec![
+            TraceStep::passes(
+                TraceStage::Name,
+                format!("{} is registered at {registered}", self.short),
+            ),
+            TraceStep::passes(TraceStage::Health, finding),
+        ]
+    }
+
+    /// Explains a lookup without addresses. `cause` is the failure of the DNS servers, if any.
+    fn explain_failure(&self, sender: &Sender, cause: Option<String>) -> Vec<TraceStep> {
+        let (mut steps, expected) = self.trace(sender);
+        let text = self.text;
+        let missing = cause.clone();
+        let missing = missing.unwrap_or_else(|| format!("DNS has no IPv4 address for {text}"));
+        let stops = |finding, hint: &str| vec![TraceStep::stops(TraceStage::Name, finding, hint)];
+        if expected.is_some() {
+            steps.retain(|step| step.stage == TraceStage::Name);
+            steps.extend(stops(
+                format!("the sender does not get that address: {missing}"),
+                "a container resolves names of the cluster only in an arpanet network, and with labels only without its own --dns; see its /etc/resolv.conf",
+            ));
+        } else if !self.instances.is_empty() {
+            self.explain_drain(&mut steps);
+        } else if let Some(node) = self.node {
+            steps = stops(
+                format!("{missing}, which is node {node}"),
+                "arpanet2 nodes shows whether it is down or stopped",
+            );
+        } else if let Some(ip) = self.local_container() {
+            steps = stops(
+                format!("{missing}: the container with that name has only the address {ip}"),
+                "use the address, or give the container a service name",
+            );
+        } else if self.short.contains('.') {
+            steps = stops(
+                missing,
+                "check the spelling; names outside of the cluster need the DNS servers of the host",
+            );
+        } else if let Some(step) = steps.last_mut() {
+            step.finding = format!("no instance is registered as {text}");
+            step.finding
+                .extend(cause.map(|cause| format!(", and {cause}")));
+        }
+        steps
+    }
+
+    fn is_drained(&self, instance: &Instance) -> bool {
+        instance.health == Health::Critical && self.state.cluster.is_drained(instance.node)
+    }
+
+    /// Corrects the step that takes drained instances for unhealthy ones.
+    fn explain_drain(&self, steps: &mut [TraceStep]) {
+        let drained = self.instances.iter().filter(|one| self.is_drained(one));
+        let Some(step) = steps
+            .last_mut()
+            .filter(|step| step.stage == TraceStage::Health && step.outcome == StepOutcome::Stops)
+        else {
+            return;
+        };
+        for node in drained.map(|one| one.node) {
+            let [critical, drained] =
+                ["critical", "drained"].map(|health| format!("on node {node} is {health}"));
+            step.finding = step.finding.replace(&critical, &drained);
+            step.hint = Some(format!("to end the drain, run: arpanet2 undrain {node}"));
+        }
+    }
+}
+
+/// Removes a domain from the end of a name, regardless of case.
+fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    let (start, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
+    start
+        .strip_suffix('.')
+        .filter(|_| end.eq_ignore_ascii_case(domain))
+}
+
+async fn resolve_on_host(name: &str) -> Vec<Ipv4Addr> {
+    let Ok(Ok(addresses)) = timeout(QUERY_TIMEOUT, tokio::net::lookup_host((name, 0))).await else {
+        return Vec::new();
+    };
+    addresses
+        .filter_map(|address| match address.ip() {
+            IpAddr::V4(ip) => Some(ip),
+            IpAddr::V6(_) => None,
+        })
+        .collect()
+}

@@ -1,0 +1,137 @@
+//! The sender of a connection: a host or a container.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use arpanet_core::overlay::NetNamespace;
+use arpanet_core::runtime::{Container, ContainerState};
+use arpanet_core::{AppAddr, Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_netlink::Namespace;
+
+use super::ClusterState;
+
+pub(super) struct Sender {
+    /// The addresses in the cluster, the preferred one first. Empty for a container in no arpanet network.
+    pub(super) addresses: Vec<Ipv4Addr>,
+    /// `None` if this node cannot send in the sender's name.
+    pub(super) namespace: Option<Namespace>,
+    /// The root directory, if the sender is a container of this host.
+    pub(super) root: Option<PathBuf>,
+}
+
+impl Sender {
+    /// Finds a sender by its address, or by the name of a local container, a node or a service.
+    pub(super) async fn find(state: &ClusterState<'_>, text: &str) -> Result<Self> {
+        let (cluster, local_node) = (state.cluster, state.snapshot.local_node);
+        let literal = parse_address(text);
+        let mut container = None;
+        if let (None, Ok(runtime), Ok(name)) = (literal, cluster.runtime(), text.parse()) {
+            container = runtime.inspect(&name).await.ok();
+        }
+        if let Some(container) = container.as_ref().filter(|one| is_running(one)) {
+            return Self::of_container(state, container, None);
+        }
+        let instance = state
+            .instances
+            .iter()
+            .filter(|instance| instance.has_name(text))
+            .min_by_key(|one| {
+                (
+                    one.spelling_distance(text).unwrap_or(0),
+                    one.node != local_node,
+                )
+            });
+        let ip = literal
+            .or_else(|| state.node_named(text).map(NodeAddr::overlay))
+            .or(instance.map(|instance| instance.ip))
+            .ok_or_else(|| unknown_sender(text, container.is_some()))?;
+        let is_host = ip == local_node.overlay();
+        if !is_host && let Ok(runtime) = cluster.runtime() {
+            let containers = runtime.list().await?;
+            let has_ip = |one: &&Container| is_running(one) && addresses(state, one).contains(&ip);
+            if let Some(container) = containers.iter().find(has_ip) {
+                return Self::of_container(state, container, Some(ip));
+            }
+        }
+        Ok(Self {
+            addresses: vec![ip],
+            namespace: is_host.then(Namespace::current).transpose()?,
+            root: None,
+        })
+    }
+
+    fn of_container(
+        state: &ClusterState<'_>,
+        container: &Container,
+        preferred: Option<Ipv4Addr>,
+    ) -> Result<Self> {
+        let mut addresses = addresses(state, container);
+        addresses.sort_by_key(|ip| Some(*ip) != preferred);
+        let path = match &container.namespace {
+            Some(NetNamespace::Path(path)) => Some(path.as_path()),
+            _ => None,
+        };
+        let namespace = path.map(Namespace::open).transpose()?;
+        if let Some(namespace) = &namespace
+            && namespace.same_as(&Namespace::current()?)
+        {
+            addresses = vec![state.snapshot.local_node.overlay()];
+        }
+        // The runtimes name a namespace as /proc/PID/ns/net.
+        let process = path.and_then(Path::parent).and_then(Path::parent);
+        Ok(Self {
+            addresses,
+            namespace,
+            root: process.map(|process| process.join("root")),
+        })
+    }
+
+    /// Returns the source address that the sender's routes select for a destination. Sends nothing.
+    pub(super) fn source_for(&self, to: Ipv4Addr) -> Option<Ipv4Addr> {
+        let select = || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+            socket.connect((to, 9))?;
+            socket.local_addr()
+        };
+        match self.namespace.as_ref()?.run(select) {
+            Ok(Ok(SocketAddr::V4(source))) => Some(*source.ip()),
+            _ => None,
+        }
+    }
+}
+
+/// Parses an IP address, or the address of a node.
+pub(super) fn parse_address(text: &str) -> Option<Ipv4Addr> {
+    let of_node = || text.parse().ok().map(NodeAddr::overlay);
+    text.parse().ok().or_else(of_node)
+}
+
+fn is_running(container: &Container) -> bool {
+    container.state == ContainerState::Running
+}
+
+/// Returns the addresses that a container has or has requested, except those that other containers hold.
+fn addresses(state: &ClusterState<'_>, container: &Container) -> Vec<Ipv4Addr> {
+    let lost = state.cluster.lost_addresses(container);
+    let application = Cluster::container_addresses(container).into_iter();
+    let plugin = container.spec.plugin;
+    application
+        .map(AppAddr::ip)
+        .filter(|ip| lost.iter().all(|winner| winner.addr.ip() != *ip))
+        .chain(plugin.map(|block| state.snapshot.local_node.plugin(block)))
+        .collect()
+}
+
+fn unknown_sender(text: &str, is_container: bool) -> Error {
+    let (message, hint) = match is_container {
+        true => (
+            format!("the container {text} is not running"),
+            "start it, and try again",
+        ),
+        false => (
+            format!("{text} is not an address, node, service, or container of this host"),
+            "arpanet2 ps, arpanet2 nodes and arpanet2 services list them",
+        ),
+    };
+    Error::new(ErrorKind::NotFound, message).with_hint(hint)
+}

@@ -416,7 +416,10 @@ impl GossipWorld {
 
     /// Returns the password verifier of these nodes, if all that admit others have the same.
     pub fn common_verifier(&self, nodes: &[u16]) -> Option<Option<PasswordVerifier>> {
-        let mut servers = nodes.iter().filter(|at| role(**at).admits());
+        let mut servers = nodes.iter().filter(|at| {
+            let entry = self.engine(**at).roster().entry(addr(**at));
+            entry.is_some_and(|entry| entry.role.admits())
+        });
         let verifier = self.engine(*servers.next()?).keys().password_verifier;
         servers
             .all(|at| self.engine(*at).keys().password_verifier == verifier)

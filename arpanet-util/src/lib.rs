@@ -1,6 +1,7 @@
 //! Functions that several crates of arpanet2 share. This crate is internal: its API can change in every version.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod boot;
 pub mod dual_stack;
 pub mod file;
 #[cfg(feature = "http")]

@@ -7,6 +7,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
+use crate::boot::BootId;
+
 /// The state of a process (proc_pid_stat(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
@@ -59,11 +61,10 @@ impl ProcessIdentity {
     #[must_use]
     pub fn from_pid(pid: i32) -> Option<Self> {
         let stat = ProcessStat::read(pid).ok().filter(|stat| !stat.is_zombie)?;
-        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Some(Self {
             pid,
             start_time: stat.start_time,
-            boot_id: boot_id.trim().to_owned(),
+            boot_id: BootId::current().as_str().to_owned(),
         })
     }
 
@@ -76,7 +77,8 @@ impl ProcessIdentity {
     /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        Self::from_pid(self.pid).as_ref() == Some(self)
+        BootId::current().matches(&self.boot_id)
+            && Self::from_pid(self.pid).is_some_and(|found| found.start_time == self.start_time)
     }
 
     /// Sends a signal if the process is still running.

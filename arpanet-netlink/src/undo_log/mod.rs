@@ -12,13 +12,13 @@ mod log_file;
 #[cfg(test)]
 mod model_tests;
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::boot::BootId;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -27,13 +27,6 @@ use self::change_target::ChangeTarget;
 use self::log_file::{LogFile, UndoRecord, check_format, parse_log};
 use crate::Netlink;
 use crate::error::{backend_error, system_error};
-
-/// Returns the kernel's identifier of the current boot.
-fn read_boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|id| id.trim_end().to_owned())
-        .unwrap_or_default()
-}
 
 /// A position in the undo log that [`UndoLog::roll_back`] can return to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,23 +90,23 @@ impl UndoLog {
     /// [`ErrorKind::Corrupt`] if the file can't be parsed, except for an incomplete last line, which a power loss
     /// can leave; [`ErrorKind::Conflict`] if another process uses the file.
     pub fn open(path: impl AsRef<Path>, netlink: Netlink) -> Result<Self> {
-        Self::with_host(path.as_ref(), Box::new(netlink), read_boot_id())
+        Self::with_host(path.as_ref(), Box::new(netlink), BootId::current())
     }
 
-    fn with_host(path: &Path, host: Box<dyn ChangeTarget>, boot_id: String) -> Result<Self> {
+    fn with_host(path: &Path, host: Box<dyn ChangeTarget>, boot: &BootId) -> Result<Self> {
         let (mut file, mut active) = LogFile::open(path)?;
         let next_number = active
             .iter()
             .map(|record| record.number)
             .max()
             .map_or(1, |last| last + 1);
-        active.retain(|record| record.boot_id == boot_id);
+        active.retain(|record| boot.matches(&record.boot_id));
         if active.is_empty() {
             file.clear()?;
         }
         Ok(Self {
             host,
-            boot_id,
+            boot_id: boot.as_str().to_owned(),
             state: Arc::new(Mutex::new(UndoLogState {
                 file,
                 active,
@@ -142,10 +135,9 @@ impl UndoLog {
             backend_error("read the undo log", ErrorKind::Corrupt, message())
                 .context(format!("line {line}: {error}"))
         })?;
-        let boot_id = read_boot_id();
         Ok(records
             .into_iter()
-            .filter(|record| record.boot_id == boot_id)
+            .filter(|record| BootId::current().matches(&record.boot_id))
             .map(|record| record.change)
             .collect())
     }

@@ -39,7 +39,7 @@ impl ModelHost {
 
     fn open_log(&self, boot: &str) -> UndoLog {
         let path = self.directory.path().join("undo-log");
-        UndoLog::with_host(&path, Box::new(self.clone()), boot.to_owned()).unwrap()
+        UndoLog::with_host(&path, Box::new(self.clone()), &boot.into()).unwrap()
     }
 
     fn rules(&self) -> BTreeSet<u32> {

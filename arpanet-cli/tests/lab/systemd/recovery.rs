@@ -14,6 +14,7 @@ fn the_service_takes_over_from_a_running_agent_and_runs_a_restored_node() {
         return;
     };
     machine.run(INSTALL);
+    let footprint = machine.footprint();
     machine.run("arpanet2 boot 0.1 Apples --no-service; arpanet2 networks create shop; arpanet2 backup /root/node1.tar");
     machine.run("arpanet2 setup");
     machine.run(IS_SERVICE);
@@ -23,6 +24,14 @@ fn the_service_takes_over_from_a_running_agent_and_runs_a_restored_node() {
     machine.run("arpanet2 start");
     machine.run(IS_SERVICE);
 
-    machine.run("arpanet2 reset; arpanet2 restore /root/node1.tar; systemctl is-enabled arpanet2; arpanet2 networks | grep shop");
+    // The commands recognize the changes of a service that has crashed.
+    machine.run("systemctl kill --signal=KILL --kill-whom=main arpanet2; systemctl stop arpanet2");
+    machine.run("arpanet2 reset");
+    assert_eq!(machine.footprint(), footprint);
+    machine.run("arpanet2 restore /root/node1.tar; systemctl is-enabled arpanet2; arpanet2 networks | grep shop");
     machine.run(IS_SERVICE);
+
+    // The node's own removal is no error.
+    machine
+        .run("arpanet2 reset; test -z \"$(journalctl -u arpanet2 -p err | grep 'was removed')\"");
 }

@@ -260,6 +260,12 @@ impl SignedRoster {
             && local.is_some_and(|local| entry.removed || local.public_key != entry.public_key)
     }
 
+    /// Whether a node has signed its own removal.
+    pub(crate) fn has_left(&self, node: NodeAddr) -> bool {
+        let signed = self.signed_entries.get(&node);
+        signed.is_some_and(|signed| signed.entry.removed && signed.signer == node)
+    }
+
     pub(crate) fn signed_entries(&self) -> impl Iterator<Item = &SignedEntry> {
         self.signed_entries.values()
     }

@@ -296,7 +296,6 @@ fn event_handler(
             }
             GossipEvent::Member(_) => writer_signals.state_changed.notify_one(),
             GossipEvent::Evicted(entry) => {
-                tracing::error!(%node, holder = %entry.name, removed = entry.removed, "this node was removed, or its address belongs to another node");
                 view.set_stale(true);
                 state.send_modify(|state| state.evicted_by = Some(entry.clone()));
             }

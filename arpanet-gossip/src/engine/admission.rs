@@ -327,6 +327,9 @@ impl GossipEngine {
             }
         }
         if node == self.local_node && (entry.removed || entry.public_key != self.public_key) {
+            if !self.roster.has_left(node) {
+                tracing::error!(%node, holder = %entry.name, removed = entry.removed, "this node was removed, or its address belongs to another node");
+            }
             self.events.push_back(GossipEvent::Evicted(entry.clone()));
         }
         self.events.push_back(GossipEvent::Roster(entry));

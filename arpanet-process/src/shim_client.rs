@@ -69,7 +69,7 @@ pub(crate) async fn start_shim(
     let result: std::result::Result<(), ShimError> =
         serde_json::from_slice(&output).map_err(|_| {
             let log = state_dir.path().join("shim.log");
-            let log = std::fs::read_to_string(log).unwrap_or_default();
+            let log = arpanet_util::input::read_tail(log, 4096).unwrap_or_default();
             let reason = log.lines().last().unwrap_or("without an error message");
             let message = format!("the shim {} exited: {reason}", shim.path().display());
             backend_error(ErrorKind::Internal, message)

@@ -1,7 +1,7 @@
 //! Reads files up to a limit, and decodes their text. `docs/reference/configuration.md` lists the limits.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -50,6 +50,19 @@ pub fn read_file(file: &File, limit: u64) -> io::Result<Vec<u8>> {
     }
     check_size(metadata.len(), limit)?;
     read_stream(file, limit)
+}
+
+/// Reads the last `limit` bytes of a log as text. Invalid sequences become [`char::REPLACEMENT_CHARACTER`].
+///
+/// # Errors
+/// Those of the system, also for a pipe.
+pub fn read_tail(path: impl AsRef<Path>, limit: u64) -> io::Result<String> {
+    let mut file = open(path.as_ref())?;
+    let start = file.metadata()?.len().saturating_sub(limit);
+    file.seek(SeekFrom::Start(start))?;
+    let mut bytes = Vec::new();
+    file.take(limit).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Reads a file, a terminal or a pipe, such as the shell's `<(COMMAND)`. Waits as long as a program has the pipe open.
@@ -153,6 +166,14 @@ mod tests {
                 assert_eq!(error.to_string(), "it is larger than the limit of 1 KiB");
             }
         }
+    }
+
+    #[test]
+    fn reads_only_the_end_of_a_log() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "first\nlast").unwrap();
+        assert_eq!(read_tail(&file, 4).unwrap(), "last");
+        assert_eq!(read_tail(&file, 99).unwrap(), "first\nlast");
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! `arpanet2 restore`
 
-use std::fs::File;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -93,19 +92,9 @@ fn read_backup(file: &Path) -> Result<Backup> {
         }
         Backup::read(std::io::stdin().lock())
     } else {
-        let file =
-            File::open(file).map_err(|source| usage_error(&failed, hint).with_source(source))?;
-        if file
-            .metadata()
-            .is_ok_and(|file| file.len() > Backup::MAX_BYTES)
-        {
-            let limit = Backup::MAX_BYTES >> 20;
-            return Err(usage_error(
-                format!("{failed}: it is larger than {limit} MiB"),
-                hint,
-            ));
-        }
-        Backup::read(file)
+        let bytes = input::read_file_or_pipe(file, Backup::MAX_BYTES)
+            .map_err(|source| usage_error(&failed, hint).with_source(source))?;
+        Backup::read(bytes.as_slice())
     };
     backup.map_err(|error| error.context(failed))
 }

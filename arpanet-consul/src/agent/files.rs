@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
+use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use serde_json::Value;
 
 use super::config::{ConsulAgentConfig, data_dir, peers_file};
 use crate::error::{consul_error, is_certificate_error};
 
 /// Part of a log that is searched for errors, from its end.
-const MAX_LOG_TAIL_BYTES: usize = 16 * 1024;
+const MAX_LOG_TAIL_BYTES: u64 = 16 * 1024;
 
 fn file_error(path: &Path, action: &str, source: io::Error) -> arpanet_core::Error {
     let message = format!("{} can't be {action}", path.display());
@@ -58,8 +59,9 @@ pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
 pub fn allow_rejoin(directory: &Path) -> io::Result<()> {
     let (data, peers) = (data_dir(directory), peers_file(directory));
     if peers.exists() && data.join("raft").exists() {
+        let servers = input::read(&peers, MAX_SETTINGS_BYTES)?;
         // The data can be on another file system.
-        replace_file_durably(&data.join("raft/peers.json"), &fs::read(&peers)?, 0o600)?;
+        replace_file_durably(&data.join("raft/peers.json"), &servers, 0o600)?;
         remove_file_durably(&peers)?;
     }
     remove_if_exists(&data.join("server_metadata.json"))
@@ -68,7 +70,7 @@ pub fn allow_rejoin(directory: &Path) -> io::Result<()> {
 /// Whether the file contains this configuration.
 pub(super) fn has_content(path: &Path, value: &Value) -> bool {
     let text = value.to_string();
-    fs::read_to_string(path).is_ok_and(|current| current == text)
+    input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|current| current == text)
 }
 
 /// Writes a configuration that only root can read. It survives a power failure, like the markers beside it.
@@ -91,12 +93,9 @@ fn newest_log(directory: &Path) -> Option<PathBuf> {
 
 /// Returns the last error of a Consul process, on one line.
 pub(super) fn last_log_error(config: &ConsulAgentConfig) -> Option<String> {
-    let read = |path: &Path| fs::read(path).ok();
-    let stderr = read(&config.stderr_file()).filter(|output| !output.trim_ascii().is_empty());
-    let output = stderr.or_else(|| read(&newest_log(&config.log_dir())?))?;
-    find_error_line(&String::from_utf8_lossy(
-        &output[output.len().saturating_sub(MAX_LOG_TAIL_BYTES)..],
-    ))
+    let read = |path: &Path| input::read_tail(path, MAX_LOG_TAIL_BYTES).ok();
+    let stderr = read(&config.stderr_file()).filter(|output| !output.trim().is_empty());
+    find_error_line(&stderr.or_else(|| read(&newest_log(&config.log_dir())?))?)
 }
 
 /// Returns the last error, or the last line if there is none. Certificate errors take precedence: they persist, while

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use super::address::address_held_error;
 use crate::addr::OVERLAY;
@@ -241,29 +240,6 @@ impl NodeInner {
     pub(crate) fn save_current_ipam_state(&self) -> Result<()> {
         // During startup, nothing is stored yet. The next reconciliation stores the state.
         self.membership.save_ipam_state(&self.view().ipam).map(drop)
-    }
-
-    /// Stores the networks to which subnets are bound, in the background. Returns whether a container can rely on them.
-    ///
-    /// A container has only its subnet. After a power cut, an unstored binding would put it into another network with that subnet.
-    pub(crate) fn save_bindings(&self) -> bool {
-        let view = self.view();
-        let saved = self.membership.update(
-            |membership| membership.ipam.bound_networks == view.ipam.bound_networks,
-            |membership| membership.ipam = view.ipam.clone(),
-        );
-        // Containers also start while the disk is full, or the node is starting.
-        saved.unwrap_or(true) || self.membership.current().is_none()
-    }
-
-    /// Waits until the subnets of `bindings` keep their networks after a power cut.
-    pub(crate) async fn flush_bindings(&self, bindings: &[Arc<()>]) {
-        if !bindings.is_empty()
-            && !self.save_bindings()
-            && let Err(error) = self.membership.flush().await
-        {
-            tracing::warn!(%error, "could not store the networks of this host's containers");
-        }
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {

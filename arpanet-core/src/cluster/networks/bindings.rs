@@ -196,6 +196,29 @@ impl NodeView {
 }
 
 impl NodeInner {
+    /// Stores the networks to which subnets are bound, in the background. Returns whether a container can rely on them.
+    ///
+    /// A container has only its subnet. After a power cut, an unstored binding would put it into another network with that subnet.
+    fn save_bindings(&self) -> bool {
+        let view = self.view();
+        let saved = self.membership.update(
+            |membership| membership.ipam.bound_networks == view.ipam.bound_networks,
+            |membership| membership.ipam = view.ipam.clone(),
+        );
+        // Containers also start while the disk is full, or the node is starting.
+        saved.unwrap_or(true) || self.membership.current().is_none()
+    }
+
+    /// Waits until the subnets of `bindings` keep their networks after a power cut.
+    pub(crate) async fn flush_bindings(&self, bindings: &[Arc<()>]) {
+        if !bindings.is_empty()
+            && !self.save_bindings()
+            && let Err(error) = self.membership.flush().await
+        {
+            tracing::warn!(%error, "could not store the networks of this host's containers");
+        }
+    }
+
     /// Updates the subnets that these nodes use for another network than this host.
     pub(crate) fn update_foreign_subnets(&self, nodes: &BTreeSet<NodeAddr>) {
         let view = self.view();

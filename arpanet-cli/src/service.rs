@@ -5,6 +5,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
@@ -18,6 +19,9 @@ use crate::context::CommandContext;
 
 pub(crate) const UNIT_NAME: &str = "arpanet2.service";
 pub(crate) const JOURNAL_HINT: &str = "journalctl -u arpanet2 shows the log of the agent";
+
+/// Time in which systemd must move the processes that outlive the agent.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The first line of generated files. Files without it are never changed.
 const HEADER: &str =
@@ -231,12 +235,14 @@ pub(crate) fn detach_helpers() -> Result<()> {
         .lines()
         .find_map(|line| line.strip_prefix("0::"))
         .filter(|cgroup| cgroup.ends_with(UNIT_NAME));
-    let read = |root| fs::read_to_string(format!("{root}{}/cgroup.procs", cgroup?)).ok();
-    let processes = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
-        .into_iter()
-        .find_map(read)
-        .unwrap_or_default();
-    let helpers: Vec<&str> = processes.lines().filter(|id| *id != own_id).collect();
+    let list_helpers = || -> Vec<String> {
+        let read = |root| fs::read_to_string(format!("{root}{}/cgroup.procs", cgroup?)).ok();
+        let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+        let processes = roots.into_iter().find_map(read).unwrap_or_default();
+        let others = processes.lines().filter(|id| *id != own_id);
+        others.map(str::to_owned).collect()
+    };
+    let helpers = list_helpers();
     let is_shutdown = || {
         systemctl(&["show", "--value", "--property", "SystemState"])
             .is_ok_and(|state| state == "stopping")
@@ -251,7 +257,13 @@ pub(crate) fn detach_helpers() -> Result<()> {
         helpers.len(),
         helpers.join(" ")
     );
-    run_program("busctl", &call.split(' ').collect::<Vec<_>>()).map(drop)
+    run_program("busctl", &call.split(' ').collect::<Vec<_>>())?;
+    // The call only queues a job. systemd would report the processes as left over if the service ended first.
+    let deadline = Instant::now() + DETACH_TIMEOUT;
+    while list_helpers().iter().any(|id| helpers.contains(id)) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 /// Quotes a word of a command line (see systemd.service(5)).

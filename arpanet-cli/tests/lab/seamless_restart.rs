@@ -184,8 +184,9 @@ fn packets_wait_for_the_next_agent() {
             .for_each(|host| drop(lab.arpanet2(host, "start")));
         for socket in &sockets {
             let mut received = vec![0; numbers.len()];
-            for number in received.chunks_mut(1) {
-                socket.recv(number).expect("no packet is lost");
+            for (count, number) in received.chunks_mut(1).enumerate() {
+                let result = socket.recv(number);
+                assert!(result.is_ok(), "{hosts:?}: {socket:?} has {count} packets");
             }
             received.sort_unstable();
             assert_eq!(received, numbers, "{hosts:?}");

@@ -237,17 +237,17 @@ impl TunnelEngine {
         now: BootInstant,
     ) {
         let mut state = peer.lock();
+        // The session may have been established since the caller checked.
+        if peer.send_path().usable_keypair(now).is_some() {
+            self.send_staged_packets(peer, &mut state, now);
+            return packets.for_each(|packet| self.send_packet(peer, packet, now));
+        }
         for packet in packets {
             if !state.stage_packet(packet) {
                 increment(&self.counters.no_session);
             }
         }
-        // The session may have been established since the caller checked.
-        if peer.send_path().usable_keypair(now).is_some() {
-            self.send_staged_packets(peer, &mut state, now);
-        } else {
-            self.ensure_handshake(peer, &mut state, now);
-        }
+        self.ensure_handshake(peer, &mut state, now);
     }
 
     /// Starts a handshake if the session has to be renewed after packets were sent.

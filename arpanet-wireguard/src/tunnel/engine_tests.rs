@@ -65,6 +65,18 @@ fn connect() -> (LoopbackTunnel, LoopbackTunnel, Arc<TunnelPeer>) {
 }
 
 #[test]
+fn sends_a_whole_batch_whose_session_has_just_been_established() {
+    let (a, b, peer) = connect();
+    let now = BootInstant::now();
+    let packets = [[0x45; 20].as_slice(); 100];
+    a.engine.stage_packets(&peer, packets.into_iter(), now);
+    // The first one is the keepalive of the handshake.
+    for _ in 0..=packets.len() {
+        b.receive(MessageType::Data, now);
+    }
+}
+
+#[test]
 fn restarts_sessions_when_the_kernel_logs_a_clone() {
     let (a, b, peer) = connect();
     b.receive(MessageType::Data, BootInstant::now());

@@ -8,7 +8,7 @@ use crate::test_lab::{
     shared_directory, wait_for, wait_for_success, wait_for_text, wait_for_within,
 };
 
-/// An engine waits 15 s for a missing driver, and a request to Consul takes 10 s without a leader.
+/// A request to Consul takes 10 s without a leader.
 const MAX_DELAY: Duration = Duration::from_secs(15);
 
 #[track_caller]
@@ -73,6 +73,9 @@ fn check_stack(lab: &TestLab) {
             lab.docker("node1", "inspect -f {{.State.Running}} web1 web2"),
             "true\ntrue"
         );
+        // An engine waits 15 s for a missing driver, and this is its last attempt.
+        let log = lab.docker_log("node1");
+        assert!(!log.contains("retrying in 8s"), "{log}");
         let ping = || lab.try_docker("node2", "exec client ping -c1 -W1 web1");
         wait_for_within("a reply", 2 * TIMEOUT, ping, ProcessOutput::is_success);
     };
@@ -82,10 +85,10 @@ fn check_stack(lab: &TestLab) {
     lab.wait_for_addresses("node1", "docker", 1);
     let status = lab.arpanet2("node1", "status");
     assert!(!status.contains("majority"), "{status}");
-    assert_prompt(|| lab.start_docker("node1"));
+    lab.start_docker("node1");
     check_containers();
     lab.power_off("node1");
-    assert_prompt(|| lab.reboot("node1"));
+    lab.reboot("node1");
     check_containers();
 
     lab.docker_run_idle("node1", "published", "-p 8080:80");

@@ -1,7 +1,7 @@
 //! Measures how long TCP streams stall during an operation.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,32 +19,38 @@ const MAX_STALL: Duration = Duration::from_secs(6);
 
 /// A connection to an echo server in another network namespace.
 #[derive(Debug)]
-pub(crate) struct EchoStream(TcpStream);
+pub(crate) struct EchoStream {
+    stream: TcpStream,
+    accepted: TcpStream,
+}
+
+impl Drop for EchoStream {
+    /// Ends the server's thread, also if the network is gone.
+    fn drop(&mut self) {
+        let _ = self.accepted.shutdown(Shutdown::Both);
+    }
+}
 
 impl EchoStream {
     /// Connects to an address in the namespace `server`.
     pub(crate) fn connect(client: &Namespace, server: &Namespace, ip: Ipv4Addr) -> Self {
         let addr = SocketAddr::from((ip, PORT));
         let listener = server.run(|| TcpListener::bind(addr)).unwrap().unwrap();
-        thread::spawn(move || {
-            let (stream, _) = listener.accept().unwrap();
-            // Ends the thread if the end of the stream is lost.
-            stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
-            // Ends when the client closes the connection.
-            let _ = std::io::copy(&mut &stream, &mut &stream);
-        });
         let stream = client.run(|| TcpStream::connect(addr)).unwrap().unwrap();
+        let (accepted, _) = listener.accept().unwrap();
+        let echo = accepted.try_clone().unwrap();
+        thread::spawn(move || std::io::copy(&mut &echo, &mut &echo));
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
-        let mut connected = Self(stream);
+        let mut connected = Self { stream, accepted };
         connected.exchange_byte();
         connected
     }
 
     fn exchange_byte(&mut self) -> Duration {
         let started = Instant::now();
-        self.0.write_all(b"?").unwrap();
-        self.0.read_exact(&mut [0]).expect("the stream broke");
+        self.stream.write_all(b"?").unwrap();
+        self.stream.read_exact(&mut [0]).expect("the stream broke");
         started.elapsed()
     }
 

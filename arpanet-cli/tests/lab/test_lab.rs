@@ -550,6 +550,12 @@ impl TestLab {
         block_on(|| self.hosts.start_docker(host)).unwrap();
     }
 
+    /// Returns the output of a host's Docker engine.
+    pub(crate) fn docker_log(&self, host: &str) -> String {
+        let directory = self.directory.path().join("lab").join(host);
+        std::fs::read_to_string(directory.join("docker.log")).unwrap()
+    }
+
     /// Configures Docker to keep containers running while the engine is stopped.
     pub(crate) fn enable_live_restore(&self, host: &str) {
         self.configure_docker(host, &serde_json::json!({"live-restore": true}));

@@ -59,7 +59,7 @@ fn measure(
 fn measured(report: &serde_json::Value) -> Vec<String> {
     let results = report["results"].as_array().unwrap().iter();
     let name = |result: &serde_json::Value| {
-        assert!(result["median"].as_f64().unwrap() > 0.0, "{result}");
+        assert!(result["median"].as_f64() > Some(0.0), "{result}");
         let text = |field: &str| result[field].as_str().unwrap().to_owned();
         format!("{} {}", text("metric"), text("system"))
     };

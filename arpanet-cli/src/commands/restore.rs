@@ -1,6 +1,8 @@
 //! `arpanet2 restore`
 
+use std::fs::File;
 use std::io::IsTerminal;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -91,10 +93,24 @@ fn read_backup(file: &Path) -> Result<Backup> {
             return Err(usage_error("standard input is a terminal", hint));
         }
         Backup::read(std::io::stdin().lock())
-    } else {
+    } else if file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
         let bytes = input::read_file_or_pipe(file, Backup::MAX_BYTES)
             .map_err(|source| usage_error(&failed, hint).with_source(source))?;
         Backup::read(bytes.as_slice())
+    } else {
+        let file =
+            File::open(file).map_err(|source| usage_error(&failed, hint).with_source(source))?;
+        if file
+            .metadata()
+            .is_ok_and(|file| file.len() > Backup::MAX_BYTES)
+        {
+            let limit = Backup::MAX_BYTES >> 20;
+            return Err(usage_error(
+                format!("{failed}: it is larger than {limit} MiB"),
+                hint,
+            ));
+        }
+        Backup::read(file)
     };
     backup.map_err(|error| error.context(failed))
 }

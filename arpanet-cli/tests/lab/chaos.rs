@@ -32,7 +32,7 @@ use self::plan::{Action, ChaosPlan, HOSTS, NODES, Round, SMALL_DISK_HOST};
 use self::secrets::{contains_secret, secrets_in};
 use crate::footprint::HostFootprint;
 use crate::observation::{catalog, in_parallel, query_dns, query_status, router_links};
-use crate::test_lab::{BINARY, SEED, TestLab};
+use crate::test_lab::{BINARY, SEED, TestLab, pause_polling};
 
 const STATE: &str = "/var/lib/arpanet2";
 const PASSWORD: &str = "Apples-and-nothing-else";
@@ -407,6 +407,7 @@ impl LabChaosRun {
                 }
                 panic!("the nodes differ after {timeout:?}:\n{}", lines.join("\n"));
             }
+            pause_polling(queried - since);
         }
     }
 

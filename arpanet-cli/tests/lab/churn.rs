@@ -23,7 +23,7 @@ use crate::observation::{
     ContainerAddress, catalog, in_parallel, query_dns, query_json, query_status, query_text,
     router_links,
 };
-use crate::test_lab::{DOCKER, ProcessOutput, TestLab};
+use crate::test_lab::{DOCKER, ProcessOutput, TestLab, pause_polling};
 
 /// The Docker network of the containers that use the network driver.
 const NETWORK: &str = "shop";
@@ -269,6 +269,7 @@ fn wait_for_agreement(
             }
             panic!("the views differ after {timeout:?}:\n{}", lines.join("\n"));
         }
+        pause_polling(started.elapsed());
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::consul_container::{IMAGE, import_image};
 use crate::test_lab::{
-    BINARY, ProcessOutput, SEED, TIMEOUT, TestLab, assert_contains, consul_program,
+    BINARY, ProcessOutput, SEED, TIMEOUT, TestLab, assert_contains, check_for, consul_program,
     shared_directory, wait_for, wait_for_success, wait_for_text, wait_for_within,
 };
 
@@ -135,10 +135,9 @@ fn a_dead_engine_leaves_dns_but_its_containers_stay(lab: TestLab) {
     // Discovery removes instances that a new agent does not register within seconds.
     lab.restart_agent("node2");
     lab.wait_for_addresses("node1", "web", 1);
-    let restarted = Instant::now();
-    while restarted.elapsed() < Duration::from_secs(4) {
+    check_for(Duration::from_secs(4), || {
         assert_eq!(lab.resolve("node1", "web").len(), 1, "{}", lab.log("node2"));
-    }
+    });
     lab.start_docker("node2");
     lab.wait_for_addresses("node1", "docker", 2);
 }
@@ -175,10 +174,7 @@ fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
     assert_eq!(lab.resolve("node2", "late").len(), 1);
     assert!(lab.resolve("node2", "early").is_empty());
     let first = tokens()[0];
-    let later_tokens = || {
-        std::thread::park_timeout(Duration::from_millis(100));
-        tokens().into_iter().filter(|token| *token > first).count()
-    };
+    let later_tokens = || tokens().into_iter().filter(|token| *token > first).count();
     wait_for_within("the second holder", 3 * TIMEOUT, later_tokens, |count| {
         *count > 10
     });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
-use crate::test_lab::{BINARY, SEED, TestLab, wait_for, wait_for_eq, wait_for_within};
+use crate::test_lab::{BINARY, SEED, TestLab, check_for, wait_for, wait_for_eq, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -175,10 +175,9 @@ fn names_do_not_flap_while_a_host_cannot_send() {
     wait_for_eq([3, 3, 3], counts);
     lab.run("node3", "iptables -A OUTPUT -o eth0 -j DROP");
     wait_for_eq([2, 2, 1], counts);
-    let started = std::time::Instant::now();
-    while started.elapsed().as_secs() < 15 {
-        assert_eq!(counts(), [2, 2, 1], "after {:?}", started.elapsed());
-    }
+    check_for(Duration::from_secs(15), || {
+        assert_eq!(counts(), [2, 2, 1]);
+    });
     lab.run("node3", "iptables -F OUTPUT");
     wait_for_eq([3, 3, 3], counts);
 }

@@ -1,10 +1,12 @@
 //! Containers keep their network while their engine or the agent is restarted or replaced.
 
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_success};
+use crate::test_lab::{
+    BINARY, TestLab, assert_contains, check_for, wait_for, wait_for_eq, wait_for_success,
+};
 
 const PLACES: [(&str, &str); 2] = [
     ("labels", "--label arpanet.net=10.1.0.0/16"),
@@ -55,8 +57,7 @@ fn containers_with_live_restore_keep_their_connections() {
             // Without the engine, the new agent cannot list the containers.
             lab.restart_agent("node2");
             // Longer than other nodes keep records that are not repeated.
-            let restarted = Instant::now();
-            while restarted.elapsed() < Duration::from_secs(5) {
+            check_for(Duration::from_secs(5), || {
                 for (service, _) in PLACES {
                     assert_eq!(
                         lab.resolve("node1", service).len(),
@@ -65,7 +66,7 @@ fn containers_with_live_restore_keep_their_connections() {
                         lab.log("node2")
                     );
                 }
-            }
+            });
             let log = lab.log("node2");
             assert_contains(&log, &["the container engine is not available"]);
             lab.start_docker("node2");

@@ -24,6 +24,7 @@ pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_arpanet2");
 pub(crate) const SEED: &str = "192.168.8.120";
 /// The default time limit of [`wait_for`], for machines that run several tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Where Debian installs the Docker client.
 pub(crate) const DOCKER: &str = "/usr/bin/docker";
 /// A user without privileges.
@@ -678,5 +679,20 @@ pub(crate) fn wait_for_within<T: Debug>(
             elapsed < timeout,
             "{description}: {result:?} after {timeout:?}"
         );
+        pause_polling(elapsed);
     }
+}
+
+/// Repeats a check for this time.
+pub(crate) fn check_for(duration: Duration, mut check: impl FnMut()) {
+    let started = Instant::now();
+    while started.elapsed() < duration {
+        check();
+        pause_polling(started.elapsed());
+    }
+}
+
+/// Sleeps between two queries of a wait that has taken this long. Their processes would otherwise slow down the awaited work.
+pub(crate) fn pause_polling(elapsed: Duration) {
+    thread::sleep((elapsed / 4).min(MAX_POLL_INTERVAL));
 }

@@ -1,9 +1,9 @@
 //! HAProxy and Prometheus follow the instances of a service by DNS.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{PROGRAMS, fetch, has_clients, run_program, shop_cluster};
-use crate::test_lab::{BINARY, TIMEOUT, TestLab, wait_for_eq, wait_for_within};
+use crate::test_lab::{BINARY, TIMEOUT, TestLab, check_for, wait_for_eq, wait_for_within};
 
 /// Runs `arpanet2` for each number `$i` in a range.
 fn for_instances(lab: &TestLab, (first, last): (u16, u16), command: &str) {
@@ -39,10 +39,9 @@ fn haproxy_follows_a_service_from_10_to_300_instances_and_back() {
     for_instances(&lab, (11, 300), REGISTER);
     wait_for_servers("300");
     // Longer than `hold obsolete`.
-    let end = Instant::now() + Duration::from_secs(35);
-    while Instant::now() < end {
+    check_for(Duration::from_secs(35), || {
         assert_eq!(servers(), "300 300 300 300");
-    }
+    });
     for_instances(&lab, (11, 300), "deregister web$i");
     wait_for_servers("10");
 }

@@ -249,10 +249,7 @@ impl Machine {
     pub(super) fn reboot(&mut self) {
         self.try_run("systemctl reboot");
         let nspawn = self.nspawn.as_mut().unwrap();
-        let exit_status = || {
-            std::thread::park_timeout(TIMEOUT / 300);
-            nspawn.try_wait().unwrap()
-        };
+        let exit_status = || nspawn.try_wait().unwrap();
         wait_for_within("the shutdown", 2 * TIMEOUT, exit_status, Option::is_some);
         self.cut_power();
         self.power_on();
@@ -291,10 +288,7 @@ impl Machine {
     /// Repeats a script until it succeeds.
     #[track_caller]
     pub(super) fn wait_until(&self, script: &str) {
-        let attempt = || {
-            std::thread::park_timeout(TIMEOUT / 300);
-            self.try_run(script)
-        };
+        let attempt = || self.try_run(script);
         wait_for_within(script, 3 * TIMEOUT, attempt, ProcessOutput::is_success);
     }
 

@@ -13,7 +13,10 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks up the name of this node like any other program. Returns `None` without a running agent, or if `host_dns` is disabled.
 pub(super) async fn check_lookup(context: &CommandContext) -> Option<Finding> {
-    let node = context.client().ok()?.status().await.ok()?.node;
+    let status = context.client().ok()?.status().await.ok()?;
+    // A node that was removed has no name.
+    let mut nodes = status.nodes.into_iter();
+    let node = nodes.find(|node| node.address == status.node.address)?;
     let (cause, advice) = explain_host_dns_failure(&context.config, node.address)?;
     let domain = context.config.domain.as_deref().unwrap_or("consul");
     let name = format!("{}.node.{}.", node.name, domain.trim_matches('.'));

@@ -186,12 +186,14 @@ impl Cluster {
         }
         let entry = holder.with_next_role(role);
         node.discovery.admit(entry.clone()).await?;
-        let verifier = match role.admits() && node.discovery.capabilities().key_rotation {
+        let has_rotation = node.discovery.capabilities().key_rotation;
+        let verifier = match role.admits() && has_rotation {
             true => node.admission.password_verifier()?,
             false => None,
         };
         let with_password = verifier.is_some();
-        if with_password {
+        // Discovery would otherwise rotate the key after this call has returned.
+        if has_rotation && address != node.addr {
             self.rotate_key(verifier).await?;
         }
         self.store_roster_and_keys().await?;

@@ -27,8 +27,8 @@ use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
 use crate::service::AgentService;
 
-/// Time in which a node reaches the others, also if it needs a newer cluster key.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time in which a node reaches the others, also if it needs a newer cluster key or replaces it.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which the only server of Consul starts without data, and elects itself.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -182,6 +182,12 @@ async fn warn_about_unreachable_nodes(context: &CommandContext) -> Result<()> {
                 "warning: these nodes are not reachable: {missing}\n\
                 hint: arpanet2 start --peer IP finds nodes that have moved, and arpanet2 forget NODE removes lost ones"
             ));
+            if is_only_server(&membership) {
+                print_message(
+                    "hint: if nodes were removed or got other roles after the backup, run arpanet2 reset --yes here, \
+                    and on each remaining node: arpanet2 promote NODE --recover",
+                );
+            }
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;

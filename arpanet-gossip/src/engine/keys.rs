@@ -21,6 +21,7 @@ use rand::RngExt;
 
 use super::broadcast::BroadcastPayload;
 use super::inbound::{REMOVAL_NOTICE_INTERVAL, check_rate_limit};
+use super::lost_key::LostKey;
 use super::traffic::TrafficKind;
 use super::validation::is_valid_entry;
 use super::{GossipEngine, GossipEvent, OperationId, Transmit};
@@ -48,7 +49,8 @@ pub(super) struct Keyring {
     /// The verifier of the current password, and the id of the key that introduced it.
     password_verifier: Option<(u32, PasswordVerifier)>,
     /// The highest key id so far.
-    highest_id: u32,
+    pub(super) highest_id: u32,
+    pub(super) lost: LostKey,
     stale_since: Option<Duration>,
     remaining_key_messages: u32,
     request_limits: BTreeMap<SocketAddr, Duration>,
@@ -63,6 +65,7 @@ impl Keyring {
             password_verifier: password_verifier
                 .map(|password_verifier| (key.password_key_id, password_verifier)),
             current: key,
+            lost: LostKey::default(),
             stale_since: None,
             remaining_key_messages: MAX_KEY_MESSAGES_PER_TICK,
             request_limits: BTreeMap::new(),
@@ -230,7 +233,7 @@ impl GossipEngine {
     }
 
     /// Whether this node may send its key to others: it has to know all removals that the key covers.
-    fn can_grant_key(&self) -> bool {
+    pub(super) fn can_grant_key(&self) -> bool {
         self.can_admit()
             && !self.config.has_fixed_key
             && self.roster.removal_count() >= self.keyring.current.removal_count
@@ -372,6 +375,7 @@ impl GossipEngine {
             }
             return false;
         }
+        self.report_key(node, request.precedence, now);
         let own_precedence = self.keyring.current.precedence();
         if request.precedence < own_precedence {
             self.grant_key_at(node, from, now);

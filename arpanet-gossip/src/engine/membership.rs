@@ -351,6 +351,7 @@ impl GossipEngine {
         self.finish_endpoint_changes(now);
         self.finish_unconfirmed_updates(now);
         self.rotate_stale_key(now);
+        self.replace_lost_key(now);
     }
 
     fn update_suspicions(&mut self, now: Duration) {

@@ -30,6 +30,7 @@ mod keys;
 #[cfg(test)]
 mod keys_tests;
 mod links;
+mod lost_key;
 mod membership;
 mod records;
 mod recovery;

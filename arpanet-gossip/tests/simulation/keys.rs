@@ -110,6 +110,32 @@ fn a_member_returns_after_any_number_of_rotations() {
 }
 
 #[test]
+fn the_only_server_replaces_a_key_that_it_has_lost() {
+    // With one later rotation, the server uses the id of the lost key again.
+    for (lost_rotations, later_rotations) in [(1, 0), (3, 0), (1, 1)] {
+        let mut world = connected_cluster(29, 2);
+        let stored = world.engine(1).keys();
+        for _ in 0..lost_rotations {
+            world.rotate_key_and_wait(1, None);
+        }
+        world.run(secs(6));
+        world.kill(1);
+        world.hosts.get_mut(&1).unwrap().keys = Some(stored);
+        world.isolate(&[1]);
+        world.restart(1);
+        world.wait_until_down(secs(10), &[2], 1);
+        for _ in 0..later_rotations {
+            world.rotate_key_and_wait(1, None);
+        }
+        world.heal();
+        world.run_until(secs(20), "a common key", |world| {
+            world.have_same_keys(&[1, 2]) && world.see_each_other(&[1, 2])
+        });
+        assert_eq!(key_id(&world, 2) >> 16, lost_rotations + 1);
+    }
+}
+
+#[test]
 fn a_member_without_known_servers_must_join_again() {
     let mut world = connected_cluster(30, 4);
     world.kill(4);

@@ -1,7 +1,11 @@
 //! Snapshots of all data in Consul, in the format of `consul snapshot`.
 
+use std::collections::BTreeMap;
+
 use arpanet_core::Result;
 use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::client::ConsulClient;
 use crate::config::ConsulConfig;
@@ -27,5 +31,42 @@ pub async fn save_snapshot(config: &ConsulConfig) -> Result<Bytes> {
 /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) without a leader. The data is unchanged if Consul rejects the snapshot.
 pub async fn restore_snapshot(config: &ConsulConfig, snapshot: Bytes) -> Result<()> {
     let client = ConsulClient::new(config)?;
-    client.http.put("/v1/snapshot").body(snapshot).send().await
+    client
+        .http
+        .put("/v1/snapshot")
+        .body(snapshot)
+        .send()
+        .await?;
+    remove_replaced_nodes(&client).await
+}
+
+/// An agent in `/v1/agent/members` or in `/v1/catalog/nodes`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NamedAgent {
+    #[serde(alias = "Node")]
+    name: String,
+    /// Only in the catalog.
+    #[serde(default, rename = "ID")]
+    id: String,
+    /// Only in Serf.
+    #[serde(default)]
+    tags: BTreeMap<String, String>,
+}
+
+/// Removes the nodes from the catalog whose name now belongs to an agent with another id.
+///
+/// Such a node is healthy in the snapshot. Consul would reserve its name forever, and reject all registrations of the new agent.
+async fn remove_replaced_nodes(client: &ConsulClient) -> Result<()> {
+    let list = |path| client.http.get(path).retry().fetch::<Vec<NamedAgent>>();
+    let members = list("/v1/agent/members").await?.value;
+    for node in list("/v1/catalog/nodes").await?.value {
+        let member = members.iter().find(|member| member.name == node.name);
+        let current_id = member.and_then(|member| member.tags.get("id"));
+        if current_id.is_some_and(|id| *id != node.id) {
+            let request = client.http.put("/v1/catalog/deregister").retry();
+            request.json(json!({ "Node": node.name })).send().await?;
+        }
+    }
+    Ok(())
 }

@@ -100,6 +100,15 @@ impl Operator {
         }
     }
 
+    /// Checks that a service that is registered now reaches the other hosts.
+    #[track_caller]
+    fn expect_registration(&self, host: &str, service: &str) {
+        let register = format!("register {service} --port 80");
+        self.wait_for_command(|| self.lab.try_arpanet2(host, &register), "");
+        let resolve = format!("resolve {service}");
+        self.wait_for_command(|| self.lab.try_arpanet2("node3", &resolve), "10.255.0.");
+    }
+
     /// Checks that the containers, which have no restart policy, still reach each other.
     #[track_caller]
     fn expect_connection(&self, client_host: &str) {
@@ -120,6 +129,7 @@ fn survives_the_loss_of_the_only_server(lab: TestLab) {
     operator.wait_for_state("node2", "node1", "alive");
     wait_for_text("later", || operator.lab.arpanet2("node1", "networks"));
     operator.expect_value("node3", "one");
+    operator.expect_registration("node1", "restored");
     // The engine has kept its networks, and the restored node must take them over.
     operator
         .lab
@@ -135,6 +145,7 @@ fn survives_the_loss_of_the_only_server(lab: TestLab) {
     operator.expect_connection("node3");
     if operator.has_consul {
         operator.follow("restore-consul");
+        operator.expect_registration("node1", "replaced");
         operator.expect_value("node3", "one");
     }
 }

@@ -148,6 +148,9 @@ fn survives_the_loss_of_the_only_server(lab: TestLab) {
         operator.expect_registration("node1", "replaced");
         operator.expect_value("node3", "one");
     }
+    // These networks are older than the state of the node.
+    operator.lab.arpanet2("node1", "reset");
+    assert_eq!(operator.lab.docker_networks("node1"), "");
 }
 
 fn survives_the_loss_of_hosts_password_and_quorum(lab: TestLab) {

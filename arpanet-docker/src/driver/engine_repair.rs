@@ -1,6 +1,7 @@
 //! Repairs the effects of a start of the engine.
 //!
 //! - An engine that is killed before it has stored a new endpoint never requests its removal.
+//! - An engine does not repeat the creation of its networks for a driver that has lost its state.
 //! - An engine tries only once to start the containers with a restart policy. That fails while no agent is running.
 //! - An engine creates its [gateway bridge](super::gateway_bridge) without its default options.
 
@@ -57,6 +58,7 @@ async fn repair(
     if let Err(error) = gateway_bridge::create_with_default_options(socket).await {
         tracing::debug!(%error, "cannot create the gateway bridge");
     }
+    driver.adopt_networks(engine.list().await?).await?;
     // Before the restarts, because a lost endpoint can have the address of a container.
     collect_orphans(driver, engine).await?;
     engine.start_failed_containers().await?;

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use serde_json::{Value, json};
 
+use super::engine_networks::ExistingNetwork;
 use super::ipam::parse_net;
 use super::protocol::{ADDRESS_SPACE, CreateNetworkRequest, NetworkRef};
 use super::state::NetworkConfig;
@@ -39,6 +40,21 @@ impl NetworkDriver {
         // Releases the addresses that were reserved for the network; the engine releases all others.
         self.release_unused_addresses().await;
         Ok(json!({}))
+    }
+
+    /// Stores the networks of the engine that the driver does not know, because the host has lost or restored its state.
+    pub(super) async fn adopt_networks(&self, existing: Vec<ExistingNetwork>) -> Result<()> {
+        let known = self.state.get();
+        for ExistingNetwork { id, net, spec } in existing {
+            if !known.networks.contains_key(&id) {
+                let reserved = spec.settings.aux_addresses.into_values().collect();
+                let network = NetworkConfig { net, reserved };
+                self.state
+                    .change(|state| state.networks.insert(id, network))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Rejects a network that overlaps another network of this engine.

@@ -296,7 +296,9 @@ async fn open_runtime(
             // A member resumes also without the engine.
             if is_new {
                 let version = runtime.version().await.map_err(|error| {
-                    error.with_hint("start the engine, or use --runtime process")
+                    error.with_hint(
+                        "start the engine or wait until it has started, or use --runtime process",
+                    )
                 })?;
                 tracing::info!(%version, "found the Docker engine");
             }

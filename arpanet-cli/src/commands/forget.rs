@@ -23,5 +23,7 @@ fn render(node: &str, report: &RemovalReport) -> String {
         (_, true) => "the cluster key has not changed yet: arpanet2 status shows when it does",
         _ => "the cluster key did not change, and the removed node has it: see rekey --help",
     };
-    format!("{node} was removed, and {key}; with the password it can join again: see passwd --help")
+    format!(
+        "{node} was removed, and {key}; it can join again with the password, unless you run arpanet2 passwd"
+    )
 }

@@ -234,7 +234,7 @@ async fn restore_lost_consul_data(context: &CommandContext, backup: &Backup) -> 
     }
     drop(spinner);
     print_message(format!(
-        "note: the data of Consul stays as its servers have it; {CONSUL_HINT}"
+        "note: the data of Consul was not restored, because the cluster can have newer data; {CONSUL_HINT}"
     ));
     Ok(())
 }

@@ -184,7 +184,7 @@ impl NodeInner {
                 let message =
                     format!("this node's {layer} is {local}, and the cluster's is {remote}");
                 return Err(Error::new(ErrorKind::Incompatible, message)
-                    .with_hint(format!("join with {layer} {remote}")));
+                    .with_hint(format!("join with --{layer} {remote}")));
             }
         }
         Ok(true)

@@ -4,13 +4,23 @@ use std::sync::Arc;
 
 use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder, Response};
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
-/// Starts a TLS configuration that uses ring, independently of the process's default provider.
+/// Returns the cryptography of all TLS connections, independently of the process's default provider.
+///
+/// rustls deprecates ring because it has no post-quantum key exchange. Between hosts, TLS runs inside WireGuard, which has none either.
+/// The alternative, AWS-LC, would add a second cryptographic library in C to every build.
+#[must_use]
+#[allow(deprecated, reason = "only some versions of rustls 0.23 deprecate it")]
+pub fn tls_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Starts the TLS configuration of a client.
 #[must_use]
 pub fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ClientConfig::builder_with_provider(tls_provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions of TLS")
 }

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_util::http::tls_provider;
 use rcgen::{Certificate, ExtendedKeyUsagePurpose, KeyPair, PKCS_ECDSA_P256_SHA256};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
@@ -101,7 +101,7 @@ impl ApiCertificates {
         let key = new_key()?;
         let chain = self.chain(ExtendedKeyUsagePurpose::ServerAuth, &key, expires)?;
         let chain: Vec<CertificateDer<'static>> = chain.into_iter().map(Into::into).collect();
-        let provider = Arc::new(default_provider());
+        let provider = tls_provider();
         let mut roots = RootCertStore::empty();
         for authority in self.accepted_authorities() {
             roots

@@ -8,13 +8,13 @@ use arpanet_core::roster::ClusterId;
 use arpanet_docker::{
     ApiCertificates, ClientCertificate, DockerApi, DockerApiConfig, DockerConfig, ServerTls,
 };
+use arpanet_util::http::tls_provider;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -112,7 +112,7 @@ fn client_with_files(files: &ClientCertificate, key: Option<&str>) -> Arc<Client
     for authority in CertificateDer::pem_slice_iter(files.authorities.as_bytes()) {
         roots.add(authority.unwrap()).unwrap();
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let builder = ClientConfig::builder_with_provider(tls_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);

@@ -36,7 +36,6 @@ mod overlay;
 pub mod paths;
 mod peer_search;
 mod port_forward;
-mod program_pages;
 mod published_ports;
 mod record_files;
 mod resolv_conf;

@@ -27,8 +27,6 @@ use crate::{
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a join waits for free subnets. They also arrive later.
 const SUBNETS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which the background work of a start has usually ended.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// Connections for DNS, joins and watches of Consul together can exceed the usual limit of 1,024 file descriptors.
 const MIN_DESCRIPTORS: u64 = 8_192;
 
@@ -249,12 +247,6 @@ async fn serve_until_shutdown(
     tracing::info!(node = %cluster.local_node(), "ready");
     systemd::notify_ready();
     on_event(StartupEvent::Ready);
-    tokio::spawn(async {
-        tokio::time::sleep(SETTLING_TIME).await;
-        if let Err(error) = crate::program_pages::release() {
-            tracing::debug!(%error, "could not release unused pages of the program");
-        }
-    });
     let shutdown = wait_for_shutdown(&mut receiver).await?;
     systemd::notify(NotifyState::Stopping);
     tracing::info!(?shutdown, "shutting down");

@@ -292,7 +292,7 @@ mod tests {
         assert!(!is_exiting(&pid));
         child.kill().unwrap();
         // The signal is pending, then the process exits, and then it waits for its parent.
-        assert!(is_exiting(&pid) || is_exiting(&pid));
+        assert!(is_exiting(&pid));
         child.wait().unwrap();
         assert!(is_exiting(&pid));
         assert!(!is_exiting(""));

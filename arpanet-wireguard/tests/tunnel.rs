@@ -109,6 +109,9 @@ async fn multi_queue_device_has_one_owner_and_survives_restarts() {
 
 #[tokio::test]
 async fn single_queue_device_keeps_one_thread() {
+    if !is_alone("single_queue_device_keeps_one_thread") {
+        return;
+    }
     let Some((mut a, b)) = tunnel_pair().await else {
         return;
     };
@@ -118,6 +121,7 @@ async fn single_queue_device_keeps_one_thread() {
     a.start(PORT);
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     transfer_both_ways(connection);
+    assert_eq!(count_sending_threads(), 2, "one for each host");
 }
 
 #[tokio::test]
@@ -445,17 +449,32 @@ fn count_entries(path: &str) -> usize {
     fs::read_dir(path).unwrap().count()
 }
 
-/// Runs in a process of its own, because other tests create threads and descriptors too.
+/// Whether this process runs only this test. If not, runs it in such a process, because other tests create threads and descriptors too.
+fn is_alone(test: &str) -> bool {
+    const ALONE: &str = "ARPANET_TEST_ALONE";
+    if std::env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let status = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", test, "--nocapture"])
+        .env(ALONE, "1")
+        .status();
+    assert!(status.unwrap().success());
+    false
+}
+
+/// Counts the threads that read from a TUN device.
+fn count_sending_threads() -> usize {
+    let threads = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = threads.flat_map(|thread| fs::read_to_string(thread.path().join("comm")));
+    names
+        .filter(|name| name.starts_with("arpanet-out-"))
+        .count()
+}
+
 #[test]
 fn leaks_no_threads_or_descriptors() {
-    const ALONE: &str = "ARPANET_TEST_ALONE";
-    if std::env::var_os(ALONE).is_none() {
-        let status = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "leaks_no_threads_or_descriptors", "--nocapture"])
-            .env(ALONE, "1")
-            .status()
-            .unwrap();
-        assert!(status.success());
+    if !is_alone("leaks_no_threads_or_descriptors") {
         return;
     }
     let Some(namespace) = new_namespace() else {

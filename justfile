@@ -55,10 +55,10 @@ docker-py:
 # Compares arpanet2 with other products, and updates docs/performance.md and the chart. Needs root and an otherwise idle machine.
 bench *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
-    ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
+    ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
         target/release/arpanet-bench {{ARGS}}
 
-# Measures start times, memory and the cost of events. ARGS can name other builds to compare with. Needs root.
+# Measures idle costs and the cost of events. ARGS can name other builds to compare with, or `--page docs/performance.md`. Needs root and Docker.
 bench-costs *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-costs
     target/release/arpanet-costs {{ARGS}} target/release/arpanet2
@@ -68,7 +68,7 @@ bench-tunnels *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-tunnels
     target/release/arpanet-tunnels {{ARGS}} target/release/arpanet2
 
-# Counts failed lookups and measures TCP pauses while an agent restarts. ARGS can name other builds. Needs root and Docker.
+# Counts failed lookups and measures TCP pauses while an agent restarts. ARGS are those of bench-costs. Needs root and Docker.
 bench-restarts *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-restarts
     target/release/arpanet-restarts {{ARGS}} target/release/arpanet2

@@ -157,7 +157,7 @@ impl System for Arpanet2 {
             .path_between_containers(namespace(1)?, namespace(2)?, net)
     }
 
-    fn agent_memory(&self) -> Outcome<f64> {
+    fn agent_memory(&self) -> Outcome<[f64; 2]> {
         let processes = ["arpanet2 agent", "arpanet2 plugin-proxy", "weaver "];
         self.hosts.memory(&processes)
     }

@@ -24,7 +24,7 @@ const STEPS: &[&[Metric]] = &[
         Metric::RunningToDns,
     ],
     &[Metric::HostFailure, Metric::HostRecovery],
-    &[Metric::Memory],
+    &[Metric::Memory, Metric::PrivateMemory],
     &[Metric::DnsThroughput],
     &[Metric::TcpThroughput, Metric::CpuTime],
     &[Metric::ParallelTcpThroughput],
@@ -80,12 +80,14 @@ impl Benchmark {
     }
 
     /// Creates the clusters in each round, and keeps the last ones. Returns the systems that are ready for measurements.
+    ///
+    /// The first round is not recorded, so that all samples are from hosts that have had a cluster.
     fn start_systems(&self, results: &mut Results) -> Vec<&dyn System> {
         let metrics = [Metric::ClusterCreation, Metric::ServerJoin, Metric::Join];
         let is_measured = metrics.iter().any(|metric| self.metrics.contains(metric));
-        let rounds = if is_measured { self.rounds } else { 1 };
+        let rounds = if is_measured { self.rounds } else { 0 };
         let mut systems: Vec<_> = self.systems.iter().map(Box::as_ref).collect();
-        for round in 0..rounds {
+        for round in 0..=rounds {
             let middle = systems.len().min(1);
             systems.rotate_left(middle);
             systems.retain(|system| {
@@ -93,6 +95,7 @@ impl Benchmark {
                 match create_cluster(*system, round > 0) {
                     Err(Failure::Unsupported) => true,
                     Err(error) => self.record(&self.metrics, *system, Err(error), results),
+                    Ok(_) if round == 0 => true,
                     times => self.record(&metrics, *system, times, results),
                 }
             });
@@ -174,7 +177,7 @@ impl Benchmark {
                 return measure_container(system, &format!("container{round}"));
             }
             Metric::Attach => system.measure_attach()?,
-            Metric::Memory => system.agent_memory()?,
+            Metric::Memory => return system.agent_memory().map(Vec::from),
             Metric::DnsThroughput => {
                 let service = "queried";
                 let query = publish(system, 2, 1, service)?;

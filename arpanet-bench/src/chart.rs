@@ -31,7 +31,7 @@ const TITLE_HEIGHT: usize = 30;
 const BAR_HEIGHT: usize = 22;
 const GROUP_GAP: usize = 18;
 const NOTES: [&str; 2] = [
-    "Three hosts on one machine, medians. Docker Swarm does not encrypt; arpanet2, wireguard-go and Weave do.",
+    "Three hosts on one machine, medians. Docker Swarm does not encrypt; arpanet2 and wireguard-go do.",
     "arpanet2 tunnel and wireguard-go carry traffic between hosts, the others between containers.",
 ];
 /// The same colors as in `overview.svg`.

@@ -96,7 +96,7 @@ impl System for Consul {
         })
     }
 
-    fn agent_memory(&self) -> Outcome<f64> {
+    fn agent_memory(&self) -> Outcome<[f64; 2]> {
         self.hosts.memory(&["consul agent"])
     }
 }

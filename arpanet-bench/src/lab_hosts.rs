@@ -136,22 +136,23 @@ impl LabHosts {
         Ok(processes)
     }
 
-    /// Returns the resident memory of processes on the first host, in MiB. See [`processes`](Self::processes).
-    pub(crate) fn memory(&self, commands: &[&str]) -> Outcome<f64> {
-        let mut kib = 0.0;
-        for process in self.processes(1, commands)? {
+    /// Returns the resident and the private memory of processes on the first host, in MiB. See [`processes`](Self::processes).
+    pub(crate) fn memory(&self, commands: &[&str]) -> Outcome<[f64; 2]> {
+        let processes = self.processes(1, commands)?;
+        if processes.is_empty() {
+            let names = commands.join(", ");
+            return Err(Failure::new(format!("{names} is not running")));
+        }
+        let mut totals = [0.0; 2];
+        for process in processes {
             let status = fs::read_to_string(process.join("status"))?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-            let value = line.unwrap_or_default().trim().trim_end_matches(" kB");
-            kib += value.parse::<f64>()?;
+            for (total, field) in totals.iter_mut().zip(["VmRSS:", "RssAnon:"]) {
+                let line = status.lines().find_map(|line| line.strip_prefix(field));
+                let kib = line.unwrap_or_default().trim().trim_end_matches(" kB");
+                *total += kib.parse::<f64>()? / 1024.0;
+            }
         }
-        match kib {
-            0.0 => Err(Failure::new(format!(
-                "{} is not running",
-                commands.join(", ")
-            ))),
-            kib => Ok(kib / 1024.0),
-        }
+        Ok(totals)
     }
 
     /// Disconnects the last host from all others.

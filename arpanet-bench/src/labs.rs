@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arpanet_cli::output::print_message;
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig};
+use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig};
 use arpanet_node::host::{current_program, find_in_path};
 use tokio::runtime::Handle;
 
@@ -124,7 +124,8 @@ impl Labs {
             directory,
             HostSupervisorCommand::new(&arpanet2, ["host-supervisor"]),
         );
-        let config = config.docker(has_docker);
+        let variant = DockerVariant::new(std::env::var_os("ARPANET_DOCKER").map(PathBuf::from));
+        let config = config.docker(has_docker).docker_variant(variant);
         // `remove` must also find a lab that is started only in part.
         self.configs.push(config.clone());
         let hosts = Arc::new(LabHosts {

@@ -16,6 +16,7 @@ mod kernel_links;
 mod lab_hosts;
 mod labs;
 mod metric;
+mod page;
 mod report;
 mod swarm;
 mod system;
@@ -46,7 +47,7 @@ use self::system::SystemKind;
 /// Writes benchmark.json, and from it the table in performance.md and the chart images/benchmark.svg.
 ///
 /// Systems whose program is missing are skipped. ARPANET_CONSUL, ARPANET_WIREGUARD_GO and ARPANET_WEAVER can name programs outside
-/// of PATH.
+/// of PATH. ARPANET_DOCKER can name the directory that .ci/docker prints.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
@@ -124,7 +125,7 @@ async fn measure(args: &Args) -> Result<BenchmarkReport> {
 async fn measure_in(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
     let machine = Machine::detect();
     let progress = spinner("starting hosts");
-    let metrics = selected_or_up_to(&args.metrics, Metric::Memory);
+    let metrics = selected_or_up_to(&args.metrics, Metric::PrivateMemory);
     let systems = selected_or_up_to(&args.systems, SystemKind::Veth);
     let systems = labs.start(&systems, &metrics).await?;
     let benchmark = Benchmark {

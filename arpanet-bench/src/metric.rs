@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A value that is measured for each system. `docs/performance.md` describes those up to `Memory`; the others are measured only on
+/// A value that is measured for each system. `docs/performance.md` describes those up to `PrivateMemory`; the others are measured only on
 /// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -22,7 +22,9 @@ pub(crate) enum Metric {
     RoundTrip,
     PacketRate,
     CpuTime,
+    /// Resident memory, which includes the pages of the program.
     Memory,
+    PrivateMemory,
     ServerJoin,
     DockerRun,
     RunningToDns,
@@ -33,7 +35,7 @@ impl Metric {
     /// Returns the title in the table and the chart.
     pub(crate) const fn title(self) -> &'static str {
         match self {
-            Self::ClusterCreation => "Cluster creation",
+            Self::ClusterCreation => "Cluster creation on a used host",
             Self::Join => "Join of another host",
             Self::Registration => "Service registration to DNS",
             Self::ContainerStart => "Container start to DNS",
@@ -46,7 +48,8 @@ impl Metric {
             Self::RoundTrip => "Round-trip time",
             Self::PacketRate => "64-byte datagrams",
             Self::CpuTime => "CPU time for TCP",
-            Self::Memory => "Memory of the agent",
+            Self::Memory => "Resident memory",
+            Self::PrivateMemory => "Private memory",
             Self::ServerJoin => "Join of the second host",
             Self::DockerRun => "docker run",
             Self::RunningToDns => "Running container to DNS",
@@ -63,7 +66,7 @@ impl Metric {
             Self::RoundTrip => "µs",
             Self::PacketRate => "packets/s",
             Self::CpuTime => "s/Gbit",
-            Self::Memory => "MiB",
+            Self::Memory | Self::PrivateMemory => "MiB",
             _ => "ms",
         }
     }

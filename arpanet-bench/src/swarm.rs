@@ -99,7 +99,7 @@ impl System for Swarm {
         self.hosts.path_between_containers(client, server, net)
     }
 
-    fn agent_memory(&self) -> Outcome<f64> {
+    fn agent_memory(&self) -> Outcome<[f64; 2]> {
         self.hosts.memory(&["dockerd "])
     }
 }

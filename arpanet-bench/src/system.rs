@@ -19,9 +19,10 @@ pub(crate) enum SystemKind {
     Swarm,
     Consul,
     WireguardGo,
-    Weave,
     Vxlan,
     Veth,
+    /// arpanet2 with Weave as its overlay.
+    Weave,
     /// arpanet2 with containers in a network of its Docker driver.
     Driver,
     /// arpanet2 with Consul for service discovery.
@@ -38,7 +39,7 @@ impl fmt::Display for SystemKind {
             Self::Swarm => "Docker Swarm",
             Self::Consul => "Consul",
             Self::WireguardGo => "wireguard-go",
-            Self::Weave => "Weave",
+            Self::Weave => "arpanet2 with Weave",
             Self::Vxlan => "VXLAN",
             Self::Veth => "veth",
             Self::Driver => "arpanet2 network driver",
@@ -114,8 +115,8 @@ pub(crate) trait System: Send + Sync {
         Err(Failure::Unsupported)
     }
 
-    /// Returns the resident memory of the agent on the first host, in MiB.
-    fn agent_memory(&self) -> Outcome<f64> {
+    /// Returns the resident and the private memory of the agent on the first host, in MiB.
+    fn agent_memory(&self) -> Outcome<[f64; 2]> {
         Err(Failure::Unsupported)
     }
 }

@@ -2,33 +2,18 @@
 
 use std::path::Path;
 
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::Result;
 use clap::ValueEnum;
 use itertools::Itertools;
 
 use crate::metric::Metric;
-use crate::report::{BenchmarkReport, format_value, read, write};
+use crate::page::replace_section;
+use crate::report::{BenchmarkReport, format_value};
 use crate::system::SystemKind;
 
-const START: &str = "<!-- benchmark -->\n";
-const END: &str = "<!-- /benchmark -->";
-
-/// Replaces the text between the markers.
+/// Replaces the table of the page.
 pub(crate) fn update(path: &Path, report: &BenchmarkReport) -> Result<()> {
-    let page = read(path)?;
-    let parts = page.split_once(START).and_then(|(before, rest)| {
-        let (_, after) = rest.split_once(END)?;
-        Some((before, after))
-    });
-    let Some((before, after)) = parts else {
-        let message = format!("{} has no section for the table", path.display());
-        let hint = format!("add the lines {} and {END}", START.trim_end());
-        return Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint));
-    };
-    write(
-        path,
-        &format!("{before}{START}\n{}\n{END}{after}", format_table(report)),
-    )
+    replace_section(path, "benchmark", &format_table(report))
 }
 
 /// Formats a table with a row for each metric and a column for each system, followed by errors, machine and versions.
@@ -83,7 +68,11 @@ pub(crate) fn format_table(report: &BenchmarkReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::read;
     use crate::report::tests::report;
+
+    const START: &str = "<!-- benchmark -->\n";
+    const END: &str = "<!-- /benchmark -->";
 
     #[test]
     fn replaces_only_the_text_between_the_markers() {
@@ -103,7 +92,7 @@ mod tests {
         let table = "\n| | arpanet2 | Consul |\n\
                      | --- | ---: | ---: |\n\
                      | Join of another host, ms | 5.00 ±20% | failed |\n\
-                     | Memory of the agent, MiB | – | 50.0 |\n\n\
+                     | Resident memory, MiB | – | 50.0 |\n\n\
                      Errors:\n\n- Consul, Join of another host: no leader\n\n";
         assert!(
             page.starts_with(&format!("# Title\n{START}{table}")),

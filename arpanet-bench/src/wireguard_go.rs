@@ -88,7 +88,7 @@ impl System for WireguardGo {
         self.hosts.path_between_hosts(inner_ip(2))
     }
 
-    fn agent_memory(&self) -> Outcome<f64> {
+    fn agent_memory(&self) -> Outcome<[f64; 2]> {
         self.hosts.memory(&["wireguard-go "])
     }
 }

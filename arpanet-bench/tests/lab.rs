@@ -71,8 +71,7 @@ fn measures_installed_systems_and_skips_others() {
     if !is_root() {
         return;
     }
-    let metrics =
-        "registration,tcp-throughput,no-offload-tcp-throughput,packet-rate,cpu-time,memory";
+    let metrics = "registration,tcp-throughput,no-offload-tcp-throughput,packet-rate,cpu-time,memory,private-memory";
     let systems = "arpanet2,consul,weave,veth";
     let missing = Path::new("/nonexistent");
     let (output, report) = measure(metrics, systems, missing, missing);
@@ -87,10 +86,11 @@ fn measures_installed_systems_and_skips_others() {
         "cpu-time arpanet2",
         "cpu-time veth",
         "memory arpanet2",
+        "private-memory arpanet2",
     ];
     assert_eq!(measured(&report), expected, "{report}");
     let messages = String::from_utf8_lossy(&output.stderr);
-    for system in ["Consul", "Weave"] {
+    for system in ["Consul", "arpanet2 with Weave"] {
         assert!(
             messages.contains(&format!("skipping {system}: ")),
             "{messages}"
@@ -151,8 +151,8 @@ fn measures_weave_on_separate_hosts() {
     let expected = [
         "cluster-creation weave",
         "cluster-creation weave-router",
-        "round-trip weave",
         "round-trip veth",
+        "round-trip weave",
     ];
     assert_eq!(measured(&report), expected, "{report}");
     // The simulated router logs the requests of arpanet2.

@@ -1,8 +1,11 @@
-//! Compares builds of arpanet2 on three simulated hosts: start times, idle costs, and the processor time of single events.
+//! Compares builds of arpanet2 on three simulated hosts: idle costs, the memory of a large cluster, and the processor time of single events.
 //!
 //! `arpanet-costs PROGRAM...` needs root and Docker, and prints a table with one column per program.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
+
+#[path = "../page.rs"]
+mod page;
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,7 +21,6 @@ use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
-const START_ROUNDS: usize = 5;
 const EVENTS: usize = 20;
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Time for all nodes to finish one event.
@@ -37,6 +39,9 @@ struct CostArgs {
     /// Measure only the changes of Docker networks
     #[arg(long)]
     only_docker: bool,
+    /// Also write the table into this page
+    #[arg(long, value_name = "FILE")]
+    page: Option<PathBuf>,
     /// Builds of arpanet2
     #[arg(required = true)]
     programs: Vec<PathBuf>,
@@ -61,12 +66,7 @@ struct MeasuredCluster {
 }
 
 impl MeasuredCluster {
-    /// Returns the cluster, and the milliseconds of its boot and its first join.
-    fn start(program: PathBuf) -> (Self, [f64; 2]) {
-        Self::start_on(program, false)
-    }
-
-    fn start_on(program: PathBuf, has_docker: bool) -> (Self, [f64; 2]) {
+    fn start(program: PathBuf, has_docker: bool) -> Self {
         let directory = std::env::temp_dir().join(format!("arpanet-costs-{}", std::process::id()));
         let supervisor = HostSupervisorCommand::new(program.clone(), ["host-supervisor"]);
         let config = LabConfig::new(directory, supervisor).docker(has_docker);
@@ -77,12 +77,11 @@ impl MeasuredCluster {
             agents: [0; 3],
             counts: [0; 3],
         };
-        // Real hosts are older than a second.
-        sleep(Duration::from_millis(1100));
-        let times = [cluster.run("node1", "boot 0.1 Apples"), cluster.join(2)];
+        cluster.run("node1", "boot 0.1 Apples");
+        cluster.join(2);
         cluster.join(3);
         cluster.agents = HOSTS.map(|host| cluster.find_agent(host));
-        (cluster, times)
+        cluster
     }
 
     /// Runs a command, and returns its milliseconds.
@@ -195,8 +194,9 @@ impl MeasuredCluster {
             .unwrap()
     }
 
-    fn resident_megabytes(&self) -> f64 {
-        self.mean(|pid| read_field(format!("/proc/{pid}/smaps_rollup").into(), "Rss:") / 1024.0)
+    /// Returns a field of `/proc/PID/status` in MiB.
+    fn memory(&self, field: &str) -> f64 {
+        self.mean(|pid| read_field(format!("/proc/{pid}/status").into(), field) / 1024.0)
     }
 
     fn processor_milliseconds(&self) -> f64 {
@@ -256,7 +256,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 fn measure_docker(program: PathBuf, sizes: &[usize]) -> Measurements {
-    let (cluster, _) = MeasuredCluster::start_on(program, true);
+    let cluster = MeasuredCluster::start(program, true);
     sleep(2 * IDLE_TIME);
     let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
     let mut costs = Vec::new();
@@ -286,13 +286,7 @@ fn measure_docker(program: PathBuf, sizes: &[usize]) -> Measurements {
 fn measure(program: PathBuf, sizes: &[usize]) -> Measurements {
     let mut rows = Measurements::new();
     let mut add = |name: &str, value| rows.push((name.to_owned(), value));
-    let starts = (0..START_ROUNDS)
-        .map(|_| MeasuredCluster::start(program.clone()).1)
-        .collect_vec();
-    add("boot, ms", median(starts.iter().map(|times| times[0])));
-    add("join, ms", median(starts.iter().map(|times| times[1])));
-
-    let (mut cluster, _) = MeasuredCluster::start(program.clone());
+    let mut cluster = MeasuredCluster::start(program.clone(), false);
     // Tokio ends its idle threads after 10 s, and their counters disappear.
     sleep(Duration::from_secs(13));
     add(
@@ -301,18 +295,17 @@ fn measure(program: PathBuf, sizes: &[usize]) -> Measurements {
     );
     let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
     add("idle CPU, ms per second", idle_rate);
-    add("idle memory, MiB", cluster.resident_megabytes());
     cluster.fill(ObjectKind::Network, 300);
     cluster.fill(ObjectKind::Service, 600);
     sleep(IDLE_TIME);
-    add(
-        "memory with 300 networks and 600 services, MiB",
-        cluster.resident_megabytes(),
-    );
+    for (kind, field) in [("resident", "VmRSS:"), ("private", "RssAnon:")] {
+        let name = format!("{kind} memory with 300 networks and 600 services, MiB");
+        add(&name, cluster.memory(field));
+    }
     add("join of that cluster, ms", cluster.join(4));
     drop(cluster);
 
-    let (mut cluster, _) = MeasuredCluster::start(program);
+    let mut cluster = MeasuredCluster::start(program, false);
     let kinds = [
         ObjectKind::Network,
         ObjectKind::Service,
@@ -351,18 +344,15 @@ fn main() {
             rows
         })
         .collect_vec();
-    println!(
-        "| | {} |",
-        args.programs
-            .iter()
-            .map(|program| program.display())
-            .join(" | ")
-    );
-    println!("| --- |{}", " ---: |".repeat(columns.len()));
+    let programs = args.programs.iter().map(|program| program.display());
+    let mut table = format!("| | {} |\n", programs.format(" | "));
+    table += &format!("| --- |{}\n", " ---: |".repeat(columns.len()));
     for (row, (name, _)) in columns[0].iter().enumerate() {
-        println!(
-            "| {name} | {:.2} |",
-            columns.iter().map(|column| column[row].1).format(" | ")
-        );
+        let values = columns.iter().map(|column| column[row].1);
+        table += &format!("| {name} | {:.2} |\n", values.format(" | "));
+    }
+    print!("{table}");
+    if let Some(path) = args.page {
+        page::replace_section(&path, "costs", &table).unwrap();
     }
 }

@@ -4,6 +4,9 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
+#[path = "../page.rs"]
+mod page;
+
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -39,6 +42,9 @@ struct RestartArgs {
     /// The WireGuard implementation
     #[arg(long, default_value = "user")]
     tunnel: String,
+    /// Also write the table into this page
+    #[arg(long, value_name = "FILE")]
+    page: Option<PathBuf>,
     /// Builds of arpanet2
     #[arg(required = true)]
     programs: Vec<PathBuf>,
@@ -215,7 +221,10 @@ fn measure_restart(
     })
 }
 
-fn measure(program: &Path, args: &RestartArgs) {
+/// Returns the rows of the table.
+fn measure(program: &Path, args: &RestartArgs) -> String {
+    let name = program.display();
+    let program = &program.canonicalize().unwrap();
     let hosts = HostPair::start(program, &args.tunnel);
     let upstream = hosts.0.namespace("node2").unwrap();
     let upstream = upstream
@@ -242,6 +251,7 @@ fn measure(program: &Path, args: &RestartArgs) {
             format!("SIGNAL=KILL; {END_AGENT}; {PROGRAM} start"),
         ),
     ];
+    let mut rows = String::new();
     for (kind, script) in restarts {
         let rounds = (0..args.rounds).map(|_| measure_restart(&hosts, &script, &near, &streams));
         let (lookups, mut pauses): (Vec<_>, Vec<_>) = rounds.unzip();
@@ -249,24 +259,25 @@ fn measure(program: &Path, args: &RestartArgs) {
         let failed = lookups.iter().filter(|lookup| lookup.is_none()).count();
         let slowest = lookups.iter().flatten().max().copied().unwrap_or_default();
         pauses.sort();
-        println!(
-            "| {} | {kind} | {failed} of {} | {} | {} | {} |",
-            program.display(),
+        rows += &format!(
+            "| {name} | {kind} | {failed} of {} | {} | {} | {} |\n",
             lookups.len(),
             slowest.as_millis(),
             pauses[pauses.len() / 2].as_millis(),
             pauses[pauses.len() - 1].as_millis(),
         );
     }
+    rows
 }
 
 fn main() {
     let args = RestartArgs::parse();
-    println!(
-        "| program | event | failed lookups | slowest lookup, ms | median TCP pause, ms | longest TCP pause, ms |"
-    );
-    println!("| --- | --- | ---: | ---: | ---: | ---: |");
-    for program in &args.programs {
-        measure(&program.canonicalize().unwrap(), &args);
+    let mut table = "| program | event | failed lookups | slowest lookup, ms | median TCP pause, ms | longest TCP pause, ms |\n\
+                     | --- | --- | ---: | ---: | ---: | ---: |\n"
+        .to_owned();
+    table.extend(args.programs.iter().map(|program| measure(program, &args)));
+    print!("{table}");
+    if let Some(path) = args.page {
+        page::replace_section(&path, "restarts", &table).unwrap();
     }
 }

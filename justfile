@@ -12,14 +12,18 @@ doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --all-features --locked
 
 test:
-    cargo test --workspace
+    .ci/tests
 
 # Runs all tests. Those that need root fail instead of being skipped. Needs root.
 test-live:
-    ARPANET_LIVE=root cargo test --workspace
+    ARPANET_LIVE=root .ci/tests
 
 deny:
     cargo deny check
+
+# Packages all crates, and builds each package on its own, as publishing does.
+package:
+    cargo package --workspace --locked
 
 demo:
     cargo run -p arpanet-cli -- demo

@@ -141,7 +141,7 @@ impl AgentService {
             let text = format!("{HEADER}{text}");
             if input::read_to_string(path, MAX_SETTINGS_BYTES)
                 .ok()
-                .is_none_or(|old| old.starts_with(HEADER) && old != text)
+                .is_none_or(|old| is_generated_text(&old) && old != text)
             {
                 write_public(Path::new(path), &text)?;
                 has_changed = true;
@@ -202,7 +202,14 @@ fn unit_property(name: &str) -> Result<String> {
 }
 
 fn is_generated(path: &str) -> bool {
-    input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|text| text.starts_with(HEADER))
+    input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|text| is_generated_text(&text))
+}
+
+/// The unit of the release 0975601 has no header. With other options than these, it counts as the operator's unit.
+fn is_generated_text(text: &str) -> bool {
+    text.starts_with(HEADER)
+        || (text.starts_with("[Unit]\nDescription=arpanet2: this host's node of its cluster\n")
+            && text.contains(" agent --state-dir /var/lib/arpanet2 --run-dir /run/arpanet2\n"))
 }
 
 /// Rejects a program that another user could replace, or that is in a temporary directory.

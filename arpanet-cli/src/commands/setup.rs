@@ -60,6 +60,8 @@ pub(crate) enum DockerApiMode {
 struct FileChange {
     path: PathBuf,
     description: &'static str,
+    /// The name of `description` in the release 0975601.
+    what: &'static str,
     text: String,
 }
 
@@ -75,6 +77,8 @@ struct SetupReport {
     docker: Option<DaemonChange>,
     contexts: Vec<DockerContext>,
     missing_images: Vec<String>,
+    /// The name of `missing_images` in the release 0975601.
+    downloads: Vec<String>,
     /// Whether the changes are applied.
     done: bool,
     /// Whether the user has to restart Docker, because systemd does not manage it.
@@ -95,6 +99,7 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     } else {
         report.checks = doctor::findings(context).await?;
         report.missing_images = missing_images(context).await;
+        report.downloads.clone_from(&report.missing_images);
         report.changes = plan_files(context, root)?;
         report.service = AgentService::find(context).is_ok_and(|service| !service.is_enabled());
         if let Ok(service) = AgentService::find(context) {
@@ -222,6 +227,7 @@ fn plan_files(context: &CommandContext, root: &Path) -> Result<Vec<FileChange>> 
         changes.push(FileChange {
             path: config,
             description,
+            what: description,
             text,
         });
     }
@@ -241,7 +247,11 @@ pub(crate) fn remove_config(context: &CommandContext) -> Result<()> {
     let mut settings = text
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let is_from_setup = text.lines().next() == CONFIG_TEMPLATE.lines().next()
+    let first_lines = [
+        CONFIG_TEMPLATE.lines().next(),
+        Some("# arpanet2: settings of this host."),
+    ];
+    let is_from_setup = first_lines.contains(&text.lines().next())
         && settings.all(|line| line.starts_with("stack = "));
     if !is_from_setup {
         print_message(format!(

@@ -3,12 +3,13 @@
 use std::io::IsTerminal;
 
 use arpanet_client::Shutdown;
-use arpanet_core::Result;
 use arpanet_core::runtime::ContainerState;
+use arpanet_core::{ErrorKind, Result};
 use arpanet_docker::driver::stored_sandboxes;
 use arpanet_node::files::remove_dir;
 use arpanet_node::state_files::NodeState;
 use arpanet_node::{agent_lock, consul_container};
+use arpanet_util::http::client_builder;
 use console::Term;
 
 use super::setup;
@@ -116,6 +117,24 @@ fn confirm_disconnection(count: usize) -> Result<()> {
 /// Ends the agent, and returns when its process has ended.
 pub(super) async fn shut_down(context: &CommandContext, shutdown: Shutdown) -> Result<()> {
     let _spinner = spinner("stopping the agent");
-    context.client()?.shut_down(shutdown).await?;
+    match context.client()?.shut_down(shutdown).await {
+        Err(error)
+            if error.kind() == ErrorKind::NotFound
+                && end_first_release(context, shutdown).await.is_some() => {}
+        result => result?,
+    }
     agent_lock::wait_until_free(&context.paths()).await
+}
+
+/// Ends an agent of the release 0975601, which has another route for that. Returns `None` if it fails.
+async fn end_first_release(context: &CommandContext, shutdown: Shutdown) -> Option<()> {
+    let ending = match shutdown {
+        Shutdown::Detach => "silent",
+        Shutdown::Leave => "leave",
+        Shutdown::Reset => "reset",
+    };
+    let client = client_builder().unix_socket(context.paths().socket());
+    let request = client.build().ok()?.post("http://agent/v1/end");
+    let response = request.json(ending).send().await.ok()?;
+    response.status().is_success().then_some(())
 }

@@ -109,5 +109,6 @@ mod test_lab;
 mod thirty_hosts;
 mod upgrade;
 mod upgrade_alone;
+mod upgrade_first_release;
 mod weave;
 mod why;

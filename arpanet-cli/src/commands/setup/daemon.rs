@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use similar::TextDiff;
 
 const DNS: &str = "dns";
+const DNS_SEARCH: &str = "dns-search";
 const LIVE_RESTORE: &str = "live-restore";
 const KEYS: [&str; 2] = [DNS, LIVE_RESTORE];
 
@@ -60,6 +61,19 @@ pub(super) fn restore(path: &Path, text: &str, backup: Option<&str>) -> Result<O
         match before.get(key) {
             Some(value) => drop(now.insert(key.to_owned(), value.clone())),
             None => drop(now.shift_remove(key)),
+        }
+    }
+    // The release 0975601 has also added a search domain.
+    if let Some(Value::Array(domains)) = now.get_mut(DNS_SEARCH) {
+        let original = before.get(DNS_SEARCH).and_then(Value::as_array);
+        domains.retain(|domain| {
+            original.is_some_and(|original| original.contains(domain))
+                || !domain
+                    .as_str()
+                    .is_some_and(|name| name.starts_with("service."))
+        });
+        if domains.is_empty() && original.is_none() {
+            now.shift_remove(DNS_SEARCH);
         }
     }
     if now == before {
@@ -197,6 +211,16 @@ pub(super) mod tests {
         assert_eq!(merge(path(), Some(&after), &settings()).unwrap(), None);
         assert_eq!(restore(path(), &after, None).unwrap(), None);
         assert!(merge(path(), Some(" \n"), &settings()).unwrap().is_some());
+    }
+
+    #[test]
+    fn removes_the_search_domain_of_the_first_release() {
+        let after = r#"{"dns":["172.17.0.1"],"dns-search":["service.consul"],"live-restore":true}"#;
+        assert_eq!(restore(path(), after, None).unwrap(), None);
+        let original = r#"{"dns-search":["service.lan"]}"#;
+        let after = after.replace("\"service.", "\"service.lan\",\"service.");
+        let restored = restore(path(), &after, Some(original)).unwrap();
+        assert_eq!(restored.as_deref(), Some(original));
     }
 
     #[test]

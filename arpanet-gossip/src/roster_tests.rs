@@ -113,3 +113,24 @@ fn only_members_that_admit_others_sign_trusted_entries() {
     let client = roster_of(3, &entries);
     assert!(client.signed_entry(node_addr(1), &signing_key(3)).is_none());
 }
+
+#[test]
+fn state_formats_keep_valid_signatures() {
+    for format in [0, 1] {
+        let crate_dir = env!("CARGO_MANIFEST_DIR");
+        let path = format!("{crate_dir}/../fixtures/state/format-{format}/docker/gossip.json");
+        // The names that the migration of `arpanet-node` replaces.
+        let text = (std::fs::read_to_string(path).unwrap())
+            .replace("\"identity\"", "\"public_key\"")
+            .replace("\"epoch\"", "\"logical_time\"")
+            .replace("\"forgotten\"", "\"removed\"")
+            .replace("\"by\"", "\"signer\"");
+        let mut file: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let cluster: ClusterId = serde_json::from_value(file["cluster"].take()).unwrap();
+        let boot_key: NodePublicKey = serde_json::from_value(file["public_key"].take()).unwrap();
+        let server: SignedEntry =
+            serde_json::from_value(file["state"]["roster"][0].take()).unwrap();
+        let message = entry_signed_bytes(&cluster, &server.entry, server.signer);
+        assert!(server.signature.is_valid(&boot_key, &message), "{format}");
+    }
+}

@@ -19,7 +19,7 @@ use crate::consul::snapshot;
 use crate::files::{create_dir, file_error, if_exists, remove_dir, remove_file};
 use crate::settings::DiscoveryKind;
 use crate::state_files::NodeState;
-use crate::{HostConfig, Paths};
+use crate::{HostConfig, Paths, migration};
 
 const NODE: &str = "state/node.json";
 const RECORDS: &str = "state/records/";
@@ -78,6 +78,11 @@ fn read_state(paths: &Paths) -> Result<Files> {
             && let Some(content) =
                 if_exists(input::read(&path, MAX_STATE_BYTES)).map_err(file_error("read", &path))?
         {
+            files.insert(archive_name(paths, &path), content);
+        }
+    }
+    for (path, content) in migration::preview(paths) {
+        if state_files(paths).contains(&path) {
             files.insert(archive_name(paths, &path), content);
         }
     }

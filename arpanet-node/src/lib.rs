@@ -28,6 +28,7 @@ pub mod host;
 mod host_dns;
 mod host_network;
 mod metrics;
+pub mod migration;
 mod network_config;
 mod network_driver;
 mod node_builder;

@@ -59,7 +59,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The places where a member has been.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct PeerHistory {
+pub(crate) struct PeerHistory {
     /// Verified addresses. The latest one is first.
     addresses: Vec<SocketAddr>,
     host_name: Option<String>,

@@ -20,7 +20,8 @@ use crate::node_builder::NodeParts;
 use crate::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
 use crate::state_files::NodeState;
 use crate::{
-    HostConfig, NetworkConfig, Paths, agent_lock, api, config_edits, host, metrics, systemd,
+    HostConfig, NetworkConfig, Paths, agent_lock, api, config_edits, host, metrics, migration,
+    systemd,
 };
 
 /// Limit for blocking tasks when the agent ends.
@@ -34,7 +35,7 @@ const MIN_DESCRIPTORS: u64 = 8_192;
 ///
 /// Must run outside of an async runtime, because it creates its own. Reports the result of the start by
 /// [`StartupEvent::Ready`] or [`StartupEvent::Failed`]. After a failed first start, no files remain.
-/// A member first applies [edits of its configuration](crate::config_edits), and reports them as warnings.
+/// A member first [migrates](migration) the state of an earlier release. It then applies [edits of its configuration](crate::config_edits), and reports them as warnings.
 /// Raises the process's limit of file descriptors to 8,192 if it is lower.
 ///
 /// # Errors
@@ -131,6 +132,7 @@ async fn run_node(
     on_event: &impl Fn(StartupEvent),
 ) -> Result<()> {
     let paths = config.paths();
+    migration::migrate(&paths).await?;
     let mut state = NodeState::read_with_records(&paths)?;
     let node = node_spec(config, &request.task, state.as_mut(), on_event).await?;
     create_dir(paths.state_dir(), 0o700)?;
@@ -172,6 +174,9 @@ async fn start_node(
         tracing::error!(%error, "could not restore all registrations and hidden addresses");
     }
     parts.dns.set_node_ready();
+    if let Err(error) = migration::remove_originals(&config.paths()) {
+        tracing::warn!(%error, "could not remove the state files of an earlier release");
+    }
     Ok((parts, listener))
 }
 

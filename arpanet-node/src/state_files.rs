@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{create_dir, file_error, if_exists, remove_file};
+use crate::migration;
 use crate::paths::Paths;
 use crate::peer_search;
 use crate::record_files::{self, RecordFiles};
@@ -133,7 +134,11 @@ fn read_with_unknown_fields<T: DeserializeOwned + Serialize>(
         )
         .with_hint(NEWER_FORMAT_HINT)
     })?;
-    state_format::decode(&bytes).map(Some).map_err(|source| {
+    let decoded = state_format::decode(&bytes).or_else(|error| {
+        // Only the agent and `reset` migrate the file itself.
+        state_format::decode(&migration::convert(path, &bytes).ok_or(error)?)
+    });
+    decoded.map(Some).map_err(|source| {
         let message = format!("the state file {} is damaged", path.display());
         Error::new(ErrorKind::Corrupt, message)
             .with_hint(

@@ -200,4 +200,15 @@ mod tests {
         fs::write(&file, serde_json::to_vec(&other).unwrap()).unwrap();
         assert!(ConsulProcess::find_recorded(&file).is_none());
     }
+
+    #[test]
+    fn state_format_1_opens_whole() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../fixtures/state/format-1/classic/consul/process.json"
+        );
+        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        let decoded: ProcessRecord = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::json!(decoded), stored);
+    }
 }

@@ -203,3 +203,11 @@ fn reference_matches_the_template() {
         ),
     }
 }
+
+#[test]
+fn accepts_the_former_name_of_a_setting() {
+    let current = load("unprivileged_api_access = true").unwrap();
+    assert_eq!(load("open_docker_plane = true").unwrap(), current);
+    let both = "unprivileged_api_access = true\nopen_docker_plane = false";
+    assert_eq!(load(both).unwrap(), current);
+}

@@ -24,14 +24,15 @@ impl LabelStore {
     /// Reads the stored changes. Without a path, changes are lost when the process ends.
     pub(crate) fn open(path: Option<PathBuf>) -> Result<Self> {
         let changes = path.as_deref().map(Self::read).transpose()?;
+        let mut changes = changes.unwrap_or_default();
+        changes
+            .values_mut()
+            .for_each(crate::first_release::rename_labels);
         let store = move |changes: &_| match &path {
             Some(path) => write(path, changes).map_err(|error| file_error(path, "written", error)),
             None => Ok(()),
         };
-        Ok(Self(PersistedValue::new(
-            changes.unwrap_or_default(),
-            store,
-        )))
+        Ok(Self(PersistedValue::new(changes, store)))
     }
 
     fn read(path: &Path) -> Result<ChangesByContainer> {

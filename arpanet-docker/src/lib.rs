@@ -14,6 +14,7 @@ mod engine_settings;
 mod error;
 mod event_watcher;
 mod exec;
+mod first_release;
 mod fixed_addresses;
 mod image;
 mod inventory;

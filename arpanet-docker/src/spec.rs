@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::creator_settings::{self, CreatorSettings, env_value};
 use crate::error::backend_error;
+use crate::first_release;
 use crate::image::ImageDefaults;
 use crate::label_store::LabelChanges;
 use crate::timestamp;
@@ -201,6 +202,8 @@ pub(crate) fn from_inspection(
         weave_cidr,
         mut problems,
     } = creator_settings::from_container(inspected, image);
+    first_release::rename_labels(&mut labels);
+    labels.remove(first_release::PART_LABEL);
     let env = config.env.unwrap_or_default();
     let original_name = changes.get(ORIGINAL_NAME_LABEL).and_then(Option::as_deref);
     let known_names = [
@@ -291,7 +294,10 @@ fn has_own_namespace(network_mode: &str) -> bool {
 
 /// Parses the label with the original spec. Returns `None` if it is from an incompatible version.
 fn parse_spec_label(text: &str, env: &[String]) -> Option<ContainerSpec> {
-    let SpecLabel { mut spec, .. } = serde_json::from_str(text).ok()?;
+    let mut spec = match serde_json::from_str(text) {
+        Ok(SpecLabel { spec, .. }) => spec,
+        Err(_) => first_release::parse_spec_label(text)?,
+    };
     for (name, value) in &mut spec.env.0 {
         *value = env_value(env, name)?.to_owned();
     }

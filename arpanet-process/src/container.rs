@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::first_release;
 use crate::state_dir::{SpecFile, StateDir};
 use crate::status::ContainerStatus;
 
@@ -34,12 +35,16 @@ impl ManagedContainer {
     /// Loads a container from its state directory. It does not publish the container to watches.
     pub(crate) fn load(
         name: ContainerName,
-        state_dir: StateDir,
+        mut state_dir: StateDir,
         hub: ContainerHub,
     ) -> Result<Arc<Self>> {
-        let spec_file = state_dir.read_spec_file()?;
+        let spec_file = state_dir.read_spec_file().or_else(|error| {
+            state_dir.is_from_first_release = true;
+            first_release::read_spec_file(&state_dir).ok_or(error)
+        })?;
         let status = state_dir.read_status()?;
-        let labels = state_dir.read_labels()?;
+        let mut labels = state_dir.read_labels()?;
+        labels.iter_mut().for_each(first_release::rename_labels);
         Ok(Arc::new(Self {
             name,
             state_dir,

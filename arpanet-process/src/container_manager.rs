@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::config::ProcessConfig;
 use crate::container::{ContainerHub, ManagedContainer};
 use crate::error::{backend_error, file_error, ignore_missing, io_error};
+use crate::first_release;
 use crate::id_map;
 use crate::shim_client;
 use crate::state_dir::{FORMAT_VERSION, SpecFile, StateDir, private_file};
@@ -161,14 +162,13 @@ impl ContainerManager {
             .into_iter()
             .map(|container| container.spec_file.first_host_id);
         let first_host_id = id_map::choose_range(random_bits(&id), &used_ranges.collect());
-        let state_dir = self.config.state_dir.clone();
         let spec_file = SpecFile {
             version: FORMAT_VERSION,
             id,
             created: SystemTime::now(),
             spec,
             first_host_id,
-            hidden_dirs: [&[state_dir], &self.config.hidden[..]].concat(),
+            hidden_dirs: self.hidden_dirs(),
         };
         let hub = self.hub.clone();
         run_blocking(move || {
@@ -191,6 +191,23 @@ impl ContainerManager {
         .await
     }
 
+    /// Returns the directories that are empty in containers.
+    fn hidden_dirs(&self) -> Vec<PathBuf> {
+        let state_dir = std::slice::from_ref(&self.config.state_dir);
+        [state_dir, &self.config.hidden].concat()
+    }
+
+    /// See [`shim_client::start_shim`].
+    async fn start_shim(&self, state_dir: &StateDir, id: &str) -> Result<bool> {
+        if state_dir.is_from_first_release {
+            let hidden_dirs = self.hidden_dirs();
+            state_dir
+                .run_blocking(|state_dir| first_release::convert_spec_file(state_dir, hidden_dirs))
+                .await?;
+        }
+        shim_client::start_shim(&self.config, state_dir, id).await
+    }
+
     /// Starts a shim, which creates the namespaces, if the container has none.
     async fn ensure_shim(self: &Arc<Self>, container: &Arc<ManagedContainer>) -> Result<()> {
         let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
@@ -199,7 +216,7 @@ impl ContainerManager {
             let request = ShimRequest::WatchStatus;
             match shim_client::request(state_dir, &request, RESPONSE_TIMEOUT).await? {
                 Some(status) => break status,
-                None if shim_client::start_shim(&self.config, state_dir, id).await? => {
+                None if self.start_shim(state_dir, id).await? => {
                     break state_dir.run_blocking(StateDir::read_status).await?;
                 }
                 None if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
@@ -413,7 +430,7 @@ fn random_id() -> Result<String> {
 }
 
 /// The first 32 bits of an id.
-fn random_bits(id: &str) -> u32 {
+pub(crate) fn random_bits(id: &str) -> u32 {
     let digits = id.get(..8).unwrap_or_default();
     u32::from_str_radix(digits, 16).unwrap_or_default()
 }

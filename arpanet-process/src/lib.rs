@@ -8,6 +8,7 @@ mod container_manager;
 mod error;
 mod etc_files;
 mod exec;
+mod first_release;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod id_map;

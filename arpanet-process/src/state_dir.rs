@@ -23,6 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::error::{backend_error, file_error, ignore_missing, io_error};
 use crate::etc_files;
+use crate::first_release::AnyIdentity;
 use crate::id_map::IdMap;
 use crate::status::ContainerStatus;
 
@@ -54,15 +55,22 @@ impl SpecFile {
 
 /// The state directory of one container, a subdirectory of [`ProcessConfig::state_dir`](crate::ProcessConfig::state_dir).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StateDir(PathBuf);
+pub(crate) struct StateDir {
+    path: PathBuf,
+    /// Whether the container can have a shim of the [first release](crate::first_release).
+    pub(crate) is_from_first_release: bool,
+}
 
 impl StateDir {
     pub(crate) const fn new(path: PathBuf) -> Self {
-        Self(path)
+        Self {
+            path,
+            is_from_first_release: false,
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// Creates a directory that only its owner can access, unless it exists.
@@ -73,34 +81,38 @@ impl StateDir {
 
     /// Renames the directory. The new name survives a power failure.
     pub(crate) fn rename(&self, target: &Path) -> io::Result<()> {
-        fs::rename(&self.0, target)?;
+        fs::rename(&self.path, target)?;
         sync_parent(target)
     }
 
     /// Opens the directory. The returned path through the descriptor stays valid when something is mounted over the directory.
     pub(crate) fn open_by_descriptor(&self) -> Result<(File, Self)> {
-        let (directory, path) = open_directory(&self.0)
-            .map_err(|error| file_error("cannot be opened", &self.0, error))?;
-        Ok((directory, Self(path)))
+        let (directory, path) = open_directory(&self.path)
+            .map_err(|error| file_error("cannot be opened", &self.path, error))?;
+        Ok((directory, Self::new(path)))
+    }
+
+    pub(crate) fn spec_path(&self) -> PathBuf {
+        self.path.join("spec.json")
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {
-        self.0.join("log")
+        self.path.join("log")
     }
 
     /// File for /etc/resolv.conf. It exists if the spec has DNS servers or search domains.
     pub(crate) fn resolv_conf_path(&self) -> PathBuf {
-        self.0.join("resolv.conf")
+        self.path.join("resolv.conf")
     }
 
     /// File for /etc/hosts.
     pub(crate) fn hosts_path(&self) -> PathBuf {
-        self.0.join("hosts")
+        self.path.join("hosts")
     }
 
     /// File for /etc/hostname.
     pub(crate) fn hostname_path(&self) -> PathBuf {
-        self.0.join("hostname")
+        self.path.join("hostname")
     }
 
     /// Runs an operation on a blocking thread, because all of these methods access the disk.
@@ -120,16 +132,16 @@ impl StateDir {
             (self.hosts_path(), 0o644, etc_files::hosts(spec).into()),
             (self.hostname_path(), 0o644, format!("{name}\n").into()),
             (self.status_path(), 0o600, to_json(&ContainerStatus::new())?),
-            (self.0.join("spec.json"), 0o600, to_json(spec_file)?),
+            (self.spec_path(), 0o600, to_json(spec_file)?),
         ];
         if let Some(text) = etc_files::resolv_conf(spec) {
             files.push((self.resolv_conf_path(), 0o644, text.into()));
         }
-        create_files(&self.0, &files)
+        create_files(&self.path, &files)
     }
 
     pub(crate) fn read_spec_file(&self) -> Result<SpecFile> {
-        let path = self.0.join("spec.json");
+        let path = self.spec_path();
         let spec_file: SpecFile = read_json(&path)?;
         if spec_file.version != FORMAT_VERSION {
             return Err(backend_error(
@@ -146,7 +158,7 @@ impl StateDir {
 
     /// Reads the current labels. Returns `None` if they were never changed after the creation.
     pub(crate) fn read_labels(&self) -> Result<Option<BTreeMap<String, String>>> {
-        let path = self.0.join("labels.json");
+        let path = self.path.join("labels.json");
         match path.exists() {
             true => read_json(&path).map(Some),
             false => Ok(None),
@@ -155,7 +167,7 @@ impl StateDir {
 
     /// Replaces the labels atomically.
     pub(crate) fn write_labels(&self, labels: &BTreeMap<String, String>) -> Result<()> {
-        replace_json(&self.0.join("labels.json"), labels)
+        replace_json(&self.path.join("labels.json"), labels)
     }
 
     pub(crate) fn read_status(&self) -> Result<ContainerStatus> {
@@ -163,7 +175,7 @@ impl StateDir {
     }
 
     fn status_path(&self) -> PathBuf {
-        self.0.join("status.json")
+        self.path.join("status.json")
     }
 
     /// Replaces the status atomically.
@@ -225,14 +237,14 @@ impl StateDir {
             Ok(lock) => Ok(Ok(Some(lock))),
             // A shim that has just started has not written its identity yet.
             Err((_, Errno::EAGAIN)) => read_json(&self.lock_path())
-                .map(Err)
+                .map(|AnyIdentity(shim)| Err(shim))
                 .map_err(|error| backend_error(ErrorKind::Unavailable, error.to_string())),
             Err((_, error)) => Err(file_error("cannot be locked", &self.lock_path(), error)),
         }
     }
 
     fn lock_path(&self) -> PathBuf {
-        self.0.join("shim.lock")
+        self.path.join("shim.lock")
     }
 
     fn lock_file(&self, create: bool) -> Result<File> {
@@ -244,7 +256,7 @@ impl StateDir {
 
     /// Opens the file for errors of the shim.
     pub(crate) fn stderr_log(&self) -> Result<File> {
-        let path = self.0.join("shim.log");
+        let path = self.path.join("shim.log");
         private_file()
             .append(true)
             .open(&path)
@@ -252,7 +264,7 @@ impl StateDir {
     }
 
     pub(crate) fn listen(&self) -> Result<UnixListener> {
-        let failed = |error| file_error("cannot be used", &self.0.join("socket"), error);
+        let failed = |error| file_error("cannot be used", &self.path.join("socket"), error);
         self.with_socket_path(|path| {
             ignore_missing(fs::remove_file(path))?;
             UnixListener::bind(path)
@@ -272,7 +284,7 @@ impl StateDir {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error(
-                format!("cannot connect to the shim at {}", self.0.display()),
+                format!("cannot connect to the shim at {}", self.path.display()),
                 error,
             )),
         }
@@ -280,7 +292,7 @@ impl StateDir {
 
     /// Runs an operation with a short path of the socket, because the kernel limits it to 108 bytes (unix(7)).
     fn with_socket_path<T>(&self, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-        let (_directory, path) = open_directory(&self.0)?;
+        let (_directory, path) = open_directory(&self.path)?;
         operation(&path.join("socket"))
     }
 }
@@ -304,7 +316,7 @@ fn to_json(value: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec_pretty(value).map_err(|error| io_error("cannot serialize a file", error))
 }
 
-fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let bytes = input::read(path, MAX_STATE_BYTES)
         .map_err(|error| file_error("cannot be read", path, error))?;
     serde_json::from_slice(&bytes).map_err(|error| {
@@ -346,7 +358,7 @@ fn create_files(directory: &Path, files: &[(PathBuf, u32, Vec<u8>)]) -> Result<(
 }
 
 /// Replaces a file atomically. The new content survives a power failure.
-fn replace_json(path: &Path, value: &impl Serialize) -> Result<()> {
+pub(crate) fn replace_json(path: &Path, value: &impl Serialize) -> Result<()> {
     replace_file_durably(path, &to_json(value)?, 0o600)
         .map_err(|error| file_error("cannot be written", path, error))
 }

@@ -137,4 +137,17 @@ mod tests {
         drop(first);
         assert_eq!(second.await.unwrap(), [deferred("{}")]);
     }
+
+    #[tokio::test]
+    async fn state_formats_open_whole() {
+        for format in [0, 1] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let fixture = crate::first_release::fixture(format, "docker/driver-journal.jsonl");
+            fs::copy(fixture, &file).unwrap();
+            let journal = RequestJournal::lock(file.path()).await.unwrap();
+            let requests = journal.read().await.unwrap();
+            assert_eq!(requests.len(), 3);
+            assert!(requests[2].body.contains("10.2.0."));
+        }
+    }
 }

@@ -244,4 +244,15 @@ mod tests {
         assert!(changed.is_err());
         assert_eq!(*stored.get(), DriverState::default());
     }
+
+    #[test]
+    fn state_format_1_opens_whole() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../fixtures/state/format-1/docker/driver.json"
+        );
+        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        let decoded: DriverState = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::json!(decoded), stored);
+    }
 }

@@ -298,3 +298,50 @@ fn ignores_build_arguments() {
     assert!(has_no_settings(&inspected.container.spec));
     assert_eq!(inspected.container.problems.len(), 1);
 }
+
+/// Returns a container with the labels in a file of `fixtures/state`.
+fn with_stored_labels(format: u32, file: &str, name: &str) -> ContainerInspectResponse {
+    let labels = std::fs::read(first_release::fixture(format, file)).unwrap();
+    let body = ContainerCreateBody {
+        labels: serde_json::from_slice(&labels).unwrap(),
+        ..ContainerCreateBody::default()
+    };
+    inspected(body, name)
+}
+
+#[test]
+fn state_formats_of_labels_open_whole() {
+    let specs = [0, 1].map(|format| {
+        let file = first_release::fixture(format, "docker/labels.json");
+        let store = crate::label_store::LabelStore::open(Some(file)).unwrap();
+        let mut changes = store.container_ids().into_iter().map(|id| store.get(&id));
+        let is_attached = |it: &LabelChanges| format!("{it:?}").contains("+10.3.0.5/16@");
+        let job = with_stored_labels(format, "job-labels.json", "job");
+        let job = read_with_changes(&job, changes.find(is_attached).unwrap());
+        let mut spec = job.container.spec;
+        let labels = std::mem::take(&mut spec.labels);
+        assert!(
+            labels
+                .keys()
+                .eq(["arpanet.addresses", "arpanet.logical-time"])
+        );
+        assert_eq!(std::mem::take(&mut spec.nets).len(), 1);
+
+        let consul = with_stored_labels(format, "consul-labels.json", "arpanet2-consul");
+        assert!(!read(&consul).is_managed);
+        spec
+    });
+    assert_eq!(specs[0], specs[1]);
+    assert_eq!(specs[0].service.as_ref().unwrap().port, 80);
+}
+
+#[test]
+fn state_formats_of_a_sidecar_open_whole() {
+    let label = |format, label: &str| {
+        let container = with_stored_labels(format, "consul-labels.json", "arpanet2-consul");
+        container.config.unwrap().labels.unwrap()[label].clone()
+    };
+    let current: crate::SidecarConfig = serde_json::from_str(&label(1, "arpanet.sidecar")).unwrap();
+    let old = first_release::parse_part_label(&label(0, first_release::PART_LABEL));
+    assert_eq!(old, Some(current));
+}

@@ -22,6 +22,8 @@ mod node_name;
 pub mod output;
 mod password;
 mod password_argument;
+#[cfg(test)]
+mod released;
 mod service;
 
 use std::process::ExitCode;

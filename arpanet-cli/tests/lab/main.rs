@@ -97,6 +97,7 @@ mod published_ports;
 mod pull;
 #[path = "../../../arpanet-docker/tests/registry/mod.rs"]
 mod registry;
+mod released;
 mod rename;
 mod roles;
 mod runbook;

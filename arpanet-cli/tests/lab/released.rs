@@ -1,0 +1,219 @@
+//! The routes and JSON keys of all releases still exist. Additions pass.
+//!
+//! The lists are in `tests/released`. After a release, add its routes with `tests/released/update`, and its keys with:
+//!
+//! ```sh
+//! ARPANET_RECORD_RELEASE=PROGRAM cargo test -p arpanet-cli --test lab released::json_keys
+//! ```
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, wait_for, wait_for_text};
+
+/// Sends a request to the agent. Prints the first line of the body, or the allowed methods for `OPTIONS`.
+const REQUEST: &str = "
+import http.client, socket, sys
+method, path, *body = sys.argv[1].split(' ', 2)
+connection = http.client.HTTPConnection('agent')
+connection.sock = socket.socket(socket.AF_UNIX)
+connection.sock.settimeout(60)
+connection.sock.connect('/run/arpanet2/agent.sock')
+connection.request(method, path, ''.join(body), {'content-type': 'application/json'})
+response = connection.getresponse()
+print(response.getheader('allow', '') if method == 'OPTIONS' else response.readline().decode())
+";
+
+/// Sends `METHOD PATH BODY` to the agent of `node1`. The body is optional.
+fn request(lab: &TestLab, line: &str) -> String {
+    lab.run_args("node1", &["/usr/bin/python3", "-S", "-c", REQUEST, line])
+}
+
+/// Adds one line for each key in a value, such as `PREFIX.nodes[].name`.
+fn collect_keys(prefix: &str, value: &Value, keys: &mut BTreeSet<String>) {
+    for element in value.as_array().into_iter().flatten() {
+        collect_keys(&format!("{prefix}[]"), element, keys);
+    }
+    for (key, value) in value.as_object().into_iter().flatten() {
+        let path = format!("{prefix}.{key}");
+        // The keys of labels are data.
+        if key != "labels" {
+            collect_keys(&path, value, keys);
+        }
+        keys.insert(path);
+    }
+}
+
+/// A lab, and the keys of the results that it has returned.
+struct KeyRecorder {
+    lab: TestLab,
+    /// The program of a release whose keys are added to the list.
+    release: Option<String>,
+    keys: BTreeSet<String>,
+    transcript: String,
+}
+
+impl KeyRecorder {
+    fn new(lab: TestLab) -> Self {
+        Self {
+            lab,
+            release: std::env::var("ARPANET_RECORD_RELEASE").ok(),
+            keys: BTreeSet::new(),
+            transcript: String::new(),
+        }
+    }
+
+    fn program(&self) -> &str {
+        self.release.as_deref().unwrap_or(BINARY)
+    }
+
+    /// Runs a command that must succeed.
+    fn run(&self, host: &str, line: &str) -> String {
+        self.lab.run(host, &format!("{} {line}", self.program()))
+    }
+
+    /// Records the keys of requests, which start with their method, and of commands. Steps with `missing` record an error.
+    fn record(&mut self, steps: &[&str]) {
+        for step in steps {
+            let (name, text) = if step.starts_with(char::is_uppercase) {
+                let name = step.split([' ', '?']).take(2).collect::<Vec<_>>().join(" ");
+                (name, request(&self.lab, step))
+            } else {
+                let line = format!("{} --json {step}", self.program());
+                let output = self.lab.try_run("node1", &line);
+                let name = step.split(" --").next().unwrap().to_owned();
+                (
+                    name,
+                    if output.out.is_empty() {
+                        output.err
+                    } else {
+                        output.out
+                    },
+                )
+            };
+            // The errors of a release that lacks a feature need not stay.
+            if step.contains("missing") || !text.contains("\"causes\"") {
+                let value = serde_json::from_str(&text).unwrap_or_default();
+                collect_keys(&format!("{name}: "), &value, &mut self.keys);
+            }
+            self.transcript += &format!("{step}: {text}\n");
+        }
+    }
+
+    /// Compares the keys with a list, or adds those of a release to it.
+    fn finish(mut self, file: &str) {
+        let path = format!("{}/tests/released/{file}", env!("CARGO_MANIFEST_DIR"));
+        let list = std::fs::read_to_string(&path).unwrap();
+        if self.release.is_some() {
+            eprintln!("{}", self.transcript);
+            self.keys.extend(list.lines().map(str::to_owned));
+            return std::fs::write(path, Vec::from_iter(self.keys).join("\n") + "\n").unwrap();
+        }
+        assert!(!list.is_empty());
+        let missing: Vec<_> = list
+            .lines()
+            .filter(|key| !self.keys.contains(*key))
+            .collect();
+        let transcript = self.transcript;
+        assert!(
+            missing.is_empty(),
+            "{transcript}\nreleased, but missing: {missing:#?}"
+        );
+    }
+}
+
+#[test]
+fn routes() {
+    let Some(lab) = TestLab::start(1) else {
+        return;
+    };
+    lab.create_cluster();
+    let is_missing = |route: &&str| {
+        let (method, path) = route.split_once(' ').unwrap();
+        let path = path.replace(['{', '}'], "");
+        !request(&lab, &format!("OPTIONS {path}")).contains(method)
+    };
+    assert!(is_missing(&"PUT /v1/ping") && is_missing(&"GET /v1/unknown"));
+    let routes = include_str!("../released/routes.txt").lines();
+    let missing: Vec<_> = routes.filter(is_missing).collect();
+    assert!(missing.is_empty(), "released, but missing: {missing:#?}");
+
+    // The paths and bodies of the first release have their effects.
+    assert_eq!(request(&lab, "DELETE /v1/planes/docker"), "null");
+    assert_eq!(lab.status("node1")["hidden"][0], "docker");
+    assert_eq!(request(&lab, "POST /v1/planes/docker"), "null");
+    assert_eq!(lab.status("node1")["hidden"][0], Value::Null);
+    assert_contains(&request(&lab, "POST /v1/password {}"), &["invalid-input"]);
+    assert_eq!(request(&lab, r#"POST /v1/end "silent""#), "null");
+    let is_running = || lab.try_arpanet2("node1", "nodes").is_success();
+    wait_for("the end of the agent", is_running, |is_running| !is_running);
+}
+
+#[test]
+fn json_keys_of_the_embedded_stack() {
+    let Some(lab) = TestLab::start(2) else {
+        return;
+    };
+    let mut recorder = KeyRecorder::new(lab);
+    recorder.record(&["setup --dry-run"]);
+    recorder.run("node1", "boot 0.1 Apples");
+    recorder.record(&["passwd Plums", r#"POST /v1/password {"password": "Pears"}"#]);
+    // e80c219 is the only release that rejects this request.
+    if recorder.release.is_some() {
+        recorder.run("node1", "passwd Pears");
+    }
+    recorder.run("node2", &format!("client 0.2 Pears 0.1 {SEED}"));
+    recorder.record(&[
+        "networks create shop 10.1.0.0/16",
+        r#"POST /v1/networks {"name": "back", "net": "10.2.0.0/16"}"#,
+        "run --name web --net 10.1.0.5/16 --service web --port 80 --tags a --check tcp --check-interval 1 -- sleep 3600",
+        r#"POST /v1/containers {"name": "db", "command": ["sleep", "3600"], "nets": ["10.2.0.5/16"]}"#,
+    ]);
+    // Only an instance whose check has failed has a reason.
+    wait_for_text("refused", || recorder.run("node1", "--json services"));
+    recorder.record(&[
+        "addr 0.1",
+        "doctor",
+        "networks",
+        "nodes",
+        "ps",
+        "services",
+        "status",
+        "why web db",
+        "logs missing",
+        "drain 0.2",
+        "undrain 0.2",
+        "rekey",
+        "GET /v1/containers",
+        "GET /v1/containers/missing/logs",
+        "GET /v1/networks",
+        "GET /v1/nodes",
+        "GET /v1/services",
+        "GET /v1/status",
+        "GET /v1/summary",
+        "GET /v1/why?from=web&to=db",
+        "POST /v1/key",
+    ]);
+    recorder.run("node2", "stop");
+    recorder.record(&["forget 0.2", "DELETE /v1/nodes/0.2"]);
+    recorder.finish("json-embedded.txt");
+}
+
+#[test]
+fn json_keys_of_docker_and_consul() {
+    let Some(lab) = TestLab::start_with_docker_and_consul(1) else {
+        return;
+    };
+    let mut recorder = KeyRecorder::new(lab);
+    recorder.record(&["setup --dry-run --docker-api daemon"]);
+    recorder.run("node1", "boot 0.1 Apples");
+    recorder.record(&[
+        "kv put key value",
+        "kv get key",
+        "GET /v1/kv/watch",
+        "POST /v1/kv/lock?key=lock",
+        r#"POST /v1/images/pull {"image": "arpanet2-lab"}"#,
+    ]);
+    recorder.finish("json-docker-consul.txt");
+}

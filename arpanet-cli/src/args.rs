@@ -213,6 +213,9 @@ pub(crate) enum Command {
     /// Run the plugin proxy of Docker's network driver
     #[command(hide = true, disable_help_flag = true)]
     PluginProxy(PassThroughArgs),
+    /// Name the program that has replaced this command
+    #[command(hide = true, disable_help_flag = true)]
+    Bench(PassThroughArgs),
 }
 
 impl Command {

@@ -76,6 +76,11 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
                 .map(|()| ExitCode::SUCCESS);
         }
         Command::DetachHelpers => return service::detach_helpers().map(|()| ExitCode::SUCCESS),
+        Command::Bench(_) => {
+            let message = "the benchmark is now the program arpanet-bench";
+            return Err(Error::new(ErrorKind::InvalidInput, message)
+                .with_hint("run `just bench` in a clone of the repository"));
+        }
         Command::Demo => commands::demo::become_root()?,
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! The client: one method for each request of the API.
+//! The client of the API.
 
 use std::fmt;
 use std::io;

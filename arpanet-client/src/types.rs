@@ -1,5 +1,6 @@
 //! Requests and responses of the API, as JSON. Field names are part of the interface.
 
+mod renamed_keys;
 mod status_details;
 
 use std::fmt;
@@ -124,7 +125,7 @@ pub struct ListedService {
 }
 
 /// An instance of a service.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct ListedInstance {
     /// Its id, which is unique in the cluster.
     pub id: InstanceId,
@@ -137,7 +138,6 @@ pub struct ListedInstance {
     /// Whether DNS returns it.
     pub health: Health,
     /// The reason if it is unhealthy. Only its own node knows why a check fails.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
@@ -239,7 +239,7 @@ pub struct NetworkRequest {
 }
 
 /// A container of the node. The values of its environment variables are empty.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct ListedContainer {
     /// The container, with its current addresses.
     #[serde(flatten)]
@@ -285,7 +285,7 @@ pub struct NewPassword {
 }
 
 /// The result of a rotation of the cluster key.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct KeyRotation {
     /// The id of the new key.
     pub key_id: u32,
@@ -312,7 +312,7 @@ pub struct WhyQuery {
 }
 
 /// The path of a packet, step by step.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct Diagnosis {
     /// The sender.
     pub from: Ipv4Addr,
@@ -329,6 +329,7 @@ pub struct Diagnosis {
 #[serde(rename_all = "lowercase")]
 pub enum Shutdown {
     /// Ends only the agent. The node remains a member and resumes with the next agent.
+    #[serde(alias = "silent")]
     Detach,
     /// Leaves the cluster and keeps the address.
     Leave,

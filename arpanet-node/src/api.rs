@@ -71,6 +71,12 @@ pub(crate) fn router(state: NodeParts, shutdown_requests: mpsc::Sender<Shutdown>
             "/v1/containers/{name}/addresses/{ip}",
             delete(addresses::detach),
         )
+        // The paths of the first release.
+        .route("/v1/end", post(cluster::shut_down))
+        .route(
+            "/v1/planes/{subnet}",
+            post(addresses::expose).delete(addresses::hide),
+        )
         .route("/metrics", get(metrics::render))
         .merge(cluster_router(state.cluster.clone()))
         .with_state(state)

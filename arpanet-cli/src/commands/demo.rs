@@ -26,6 +26,8 @@ struct DemoStep {
     step: &'static str,
     ms: f64,
     description: String,
+    /// The name of `description` in the first release.
+    shows: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -179,6 +181,7 @@ impl StepLog {
             step,
             ms,
             description: description.to_owned(),
+            shows: description.to_owned(),
         });
         Ok(value)
     }

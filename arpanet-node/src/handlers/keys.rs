@@ -1,11 +1,13 @@
 //! Rotation of the cluster key, and changes of the password.
 
-use arpanet_client::{KeyRotation, NewPassword};
+use arpanet_client::KeyRotation;
+use arpanet_core::admission::{Admission, Password, PasswordVerifier};
 use arpanet_core::discovery::{MemberState, WriteResult};
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
-use arpanet_join::PasswordHash;
+use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity, PasswordHash};
 use axum::Json;
 use axum::extract::State;
+use serde::Deserialize;
 
 use crate::api_error::ApiResult;
 
@@ -14,17 +16,44 @@ pub(crate) async fn rotate(State(cluster): State<Cluster>) -> ApiResult<KeyRotat
     Ok(Json(key_rotation(&cluster, written).await?))
 }
 
+/// A [`NewPassword`](arpanet_client::NewPassword), or the password itself, which clients of the first release send.
+#[derive(Deserialize)]
+pub(crate) struct PasswordRequest {
+    verifier: Option<PasswordVerifier>,
+    password: Option<String>,
+}
+
+impl PasswordRequest {
+    async fn into_verifier(self) -> Result<PasswordVerifier> {
+        match (self.verifier, self.password) {
+            (Some(verifier), None) => Ok(verifier),
+            (None, Some(password)) => {
+                let password = Password::new(password)?;
+                let admission =
+                    JoinAdmission::new(JoinConfig::default(), NodeIdentity::generate()?);
+                admission.create_password_verifier(&password).await
+            }
+            _ => {
+                let message = "the request needs either the field verifier or the field password";
+                Err(Error::new(ErrorKind::InvalidInput, message)
+                    .with_hint("arpanet2 passwd sends this request"))
+            }
+        }
+    }
+}
+
 pub(crate) async fn change_password(
     State(cluster): State<Cluster>,
-    Json(password): Json<NewPassword>,
+    Json(request): Json<PasswordRequest>,
 ) -> ApiResult<KeyRotation> {
+    let verifier = request.into_verifier().await?;
     // With an invalid verifier, no node could join the cluster any more.
-    PasswordHash::from_verifier(&password.verifier)?;
+    PasswordHash::from_verifier(&verifier)?;
     let written = if cluster.discovery().capabilities().key_rotation {
-        cluster.change_password_verifier(password.verifier).await?
+        cluster.change_password_verifier(verifier).await?
     } else {
         // Verifiers reach other servers only with a new key.
-        cluster.set_local_password(password.verifier).await?;
+        cluster.set_local_password(verifier).await?;
         WriteResult::default()
     };
     Ok(Json(key_rotation(&cluster, written).await?))

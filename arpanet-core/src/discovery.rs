@@ -29,6 +29,9 @@ pub use self::layered::LayeredDiscovery;
 pub use self::name_scope::{NameForm, NameRank, NameScope};
 pub use self::spelling::spelling_distance;
 
+#[doc(hidden)]
+pub use crate::renamed::discovery::*;
+
 /// The optional features of a discovery backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

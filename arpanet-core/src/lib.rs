@@ -19,6 +19,7 @@ pub mod name;
 pub mod network;
 pub mod overlay;
 pub mod random;
+mod renamed;
 pub mod roster;
 pub mod runtime;
 pub mod transport;
@@ -46,6 +47,8 @@ pub use self::name::{
 };
 #[doc(inline)]
 pub use self::overlay::Overlay;
+#[doc(hidden)]
+pub use self::renamed::{addr::Plane, transport::Datagrams};
 #[doc(inline)]
 pub use self::roster::{Roster, RosterEntry};
 #[doc(inline)]

@@ -47,3 +47,6 @@ pub use crate::kv::MockKeyValue;
 pub use crate::overlay::MockOverlay;
 pub use crate::runtime::MockRuntime;
 pub use crate::transport::MockDatagramTransport;
+
+#[doc(hidden)]
+pub use crate::renamed::mock::*;

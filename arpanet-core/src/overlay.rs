@@ -17,6 +17,9 @@ use crate::addr::PluginBlock;
 use crate::admission::Membership;
 use crate::{AppAddr, ContainerName, EndpointId, Error, NodeAddr, Result, SystemSubnet};
 
+#[doc(hidden)]
+pub use crate::renamed::overlay::*;
+
 /// The optional features of an overlay backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

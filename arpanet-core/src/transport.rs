@@ -8,6 +8,9 @@ use bytes::Bytes;
 
 use crate::Result;
 
+#[doc(hidden)]
+pub use crate::renamed::transport::*;
+
 /// Sends and receives unreliable datagrams: a UDP socket, the side channel of a tunnel's port or a simulated network.
 #[cfg_attr(feature = "mock", mockall::automock)]
 #[async_trait]

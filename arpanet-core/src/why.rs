@@ -25,6 +25,9 @@ use crate::discovery::{Health, Instance, MemberState, NameForm, NameScope};
 use crate::overlay::{PeerState, PeerStatus};
 use crate::{AppAddr, AppNet, Claim, ContainerName, NodeAddr, SystemSubnet};
 
+#[doc(hidden)]
+pub use crate::renamed::why::*;
+
 /// The subject of a step, in the order of the steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -77,7 +80,7 @@ pub enum StepOutcome {
 }
 
 /// A step of an explanation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct TraceStep {
     /// The checked subject.
@@ -87,7 +90,6 @@ pub struct TraceStep {
     /// The finding in one sentence.
     pub finding: String,
     /// Suggests a solution if the packet stops here.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 

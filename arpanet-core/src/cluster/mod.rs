@@ -85,6 +85,9 @@ use crate::{
     Runtime,
 };
 
+#[doc(hidden)]
+pub use crate::renamed::cluster::*;
+
 /// A node of a cluster.
 ///
 /// Clones share the same node. When the last clone is dropped, its tasks end without notifying the cluster, as in a crash.

@@ -32,6 +32,9 @@ use crate::overlay::NetNamespace;
 use crate::watch::Watch;
 use crate::{ContainerName, Error, ExactName, HostName, Result};
 
+#[doc(hidden)]
+pub use crate::renamed::runtime::*;
+
 /// The optional features of a runtime backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,14 +232,12 @@ pub struct Output {
 }
 
 /// Selects a part of a container's output.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Setters)]
-#[setters(strip_option)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogOptions {
     /// Returns only this number of lines from the end of the existing output.
     pub tail: Option<usize>,
     /// Waits for new output until the container is removed or the receiver is dropped.
-    #[setters(bool)]
     pub follow: bool,
     /// Returns only output that was written at or after this time.
     pub since: Option<SystemTime>,
@@ -245,8 +246,33 @@ pub struct LogOptions {
 impl LogOptions {
     /// Selects all existing output.
     #[must_use]
-    pub fn all() -> Self {
-        Self::default()
+    pub const fn all() -> Self {
+        Self {
+            tail: None,
+            follow: false,
+            since: None,
+        }
+    }
+
+    /// Returns only this number of lines from the end of the existing output.
+    #[must_use]
+    pub const fn tail(mut self, lines: usize) -> Self {
+        self.tail = Some(lines);
+        self
+    }
+
+    /// Waits for new output until the container is removed or the receiver is dropped.
+    #[must_use]
+    pub const fn follow(mut self) -> Self {
+        self.follow = true;
+        self
+    }
+
+    /// Returns only output that was written at or after this time.
+    #[must_use]
+    pub const fn since(mut self, since: SystemTime) -> Self {
+        self.since = Some(since);
+        self
     }
 }
 

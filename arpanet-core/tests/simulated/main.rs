@@ -21,6 +21,7 @@ mod networks;
 mod partitions;
 mod pull;
 mod registrations;
+mod renamed;
 mod reserve;
 mod resolvers;
 mod restore;

@@ -184,6 +184,13 @@ impl Cluster {
         self.node.view().check_no_overlap(net)
     }
 
+    /// Returns a claim of another node to an address in this network.
+    pub(crate) fn remote_claim_in(&self, net: AppNet) -> Option<Claim> {
+        let view = self.node.view();
+        let mut claims = view.records.claims_in(net.cidr());
+        claims.find(|claim| claim.node != self.node.addr).cloned()
+    }
+
     /// Returns the reserved addresses, including those that a container uses.
     #[must_use]
     pub fn reserved_addresses(&self) -> Vec<AppAddr> {

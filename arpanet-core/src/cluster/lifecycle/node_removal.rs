@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::cluster::Cluster;
 use crate::roster::{NodeRef, RosterEntry};
@@ -12,7 +12,7 @@ use crate::{NodeAddr, Result};
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The effects of [`Cluster::forget`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct RemovalReport {

@@ -18,6 +18,11 @@ test:
 test-live:
     ARPANET_LIVE=root .ci/tests
 
+# Upgrades a cluster of the first release. Needs root and Docker.
+test-first-release:
+    ARPANET_LIVE=root,docker,consul ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_FIRST_RELEASE=$(.ci/previous-release target/first-release 0975601) \
+        cargo test -p arpanet-cli --test lab first_release -- --ignored
+
 deny:
     cargo deny check
 

@@ -18,8 +18,8 @@ const COLUMNS: [&[Metric]; 2] = [
     ],
     &[Metric::TcpThroughput, Metric::RoundTrip],
 ];
-/// These are upper limits, not alternatives to arpanet2.
-const EXCLUDED: [SystemKind; 2] = [SystemKind::Vxlan, SystemKind::Veth];
+/// These are upper limits or variants of arpanet2, not alternatives to it.
+const EXCLUDED: [SystemKind; 3] = [SystemKind::Vxlan, SystemKind::Veth, SystemKind::Weave];
 
 const WIDTH: usize = 820;
 const MARGIN: usize = 20;

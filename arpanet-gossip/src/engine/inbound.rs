@@ -65,7 +65,10 @@ impl GossipEngine {
                 self.rejections.unknown_key += 1;
                 return self.request_key(from, now);
             }
-            Err(OpenError::NotAuthentic) => return self.rejections.not_authentic += 1,
+            Err(OpenError::NotAuthentic) => {
+                self.rejections.not_authentic += 1;
+                return self.request_key_with_same_id(from, now);
+            }
             Err(OpenError::OtherCluster(tag)) => {
                 self.rejections.other_cluster += 1;
                 if check_rate_limit(

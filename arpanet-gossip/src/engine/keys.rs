@@ -365,7 +365,7 @@ impl GossipEngine {
         else {
             return false;
         };
-        let node = requester.node;
+        let (node, is_server) = (requester.node, requester.role.admits());
         if requester.removed {
             let requester = requester.clone();
             let limits = &mut self.keyring.grant_limits;
@@ -377,9 +377,10 @@ impl GossipEngine {
         }
         self.report_key(node, request.precedence, now);
         let own_precedence = self.keyring.current.precedence();
-        if request.precedence < own_precedence {
+        if request.precedence < own_precedence && (self.can_admit() || !is_server) {
             self.grant_key_at(node, from, now);
-        } else if request.precedence > own_precedence {
+        } else if request.precedence != own_precedence {
+            // A client cannot grant its newer key. A server that has lost this key detects that by the request.
             self.request_key(from, now);
         }
         true

@@ -3,12 +3,14 @@
 //! Clients do not grant keys. So without another server, this node could never get the key back. It rotates to a key
 //! with a higher id instead.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 
 use super::GossipEngine;
 use crate::key_messages::KeyPrecedence;
+use crate::wire;
 
 /// Time in which another server can grant the key.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +32,11 @@ pub(super) enum LostKey {
     Replaced,
 }
 
+/// Returns the index of the node that has rotated to this key, or 0 for the first key.
+const fn creator_index(id: u32) -> u16 {
+    if id >> 16 == 0 { 0 } else { id as u16 }
+}
+
 impl GossipEngine {
     /// Whether only a key that this node has lost can explain why a member with this key is down.
     ///
@@ -38,10 +45,17 @@ impl GossipEngine {
         let ((removal_count, id), own) = (precedence, self.keys().key);
         precedence >= own.precedence()
             && removal_count <= self.roster.removal_count()
-            && id > u32::from(u16::MAX)
-            && id & u32::from(u16::MAX) == u32::from(self.local_node.index())
+            && creator_index(id) == self.local_node.index()
             && (id >> 16).saturating_sub(own.id >> 16) <= MAX_LOST_ROTATIONS
             && !self.is_alive(member)
+    }
+
+    /// Answers a datagram that is not authentic while the creator of the key is down. That node may have used the key's id again.
+    pub(super) fn request_key_with_same_id(&mut self, from: SocketAddr, now: Duration) {
+        let creator = wire::node_addr(creator_index(self.keys().key.id));
+        if creator.is_some_and(|creator| creator != self.local_node && !self.is_alive(creator)) {
+            self.request_key(from, now);
+        }
     }
 
     /// Records the key of a member that cannot decrypt the datagrams of this node.

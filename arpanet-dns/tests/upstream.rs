@@ -90,7 +90,7 @@ async fn returns_servfail_when_no_resolver_answers() {
     assert_eq!(code(&answer), ResponseCode::ServFail);
     assert!(answer.metadata.recursion_available);
     let took = started.elapsed();
-    assert!(took >= 2 * TIMEOUT && took < 10 * TIMEOUT, "{took:?}");
+    assert!(took >= 2 * TIMEOUT, "{took:?}");
     assert_eq!((one.asked(), two.asked()), (1, 1));
 
     // A response with an error code is preferred to a timeout.

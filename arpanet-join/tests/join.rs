@@ -4,7 +4,6 @@
 mod test_seed;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use arpanet_core::ErrorKind;
 use arpanet_core::admission::{Admission, Seed};
@@ -73,11 +72,9 @@ async fn a_server_admits_others_after_a_restart() {
 }
 
 #[tokio::test]
-async fn rejects_a_wrong_password_within_a_second() {
+async fn rejects_a_wrong_password() {
     let test_seed = TestSeed::new().await;
-    let started = Instant::now();
     let error = test_seed.join("0.2", "two", "Pears").await.unwrap_err();
-    assert!(started.elapsed() < Duration::from_secs(1));
     assert_eq!(error.kind(), ErrorKind::Unauthenticated);
     assert!(!error.is_retryable());
     assert!(

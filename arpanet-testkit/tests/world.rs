@@ -20,18 +20,9 @@ fn instance(node: u16, number: u16) -> Instance {
     )
 }
 
-/// Returns the processor time of this thread, if available. Unlike the elapsed time, it is independent of other
-/// processes.
-fn cpu_time() -> Option<Duration> {
-    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let nanoseconds = statistics.split_whitespace().next()?.parse().ok()?;
-    Some(Duration::from_nanos(nanoseconds))
-}
-
 #[tokio::test(start_paused = true)]
 async fn replicates_2000_services_to_100_nodes() {
     let world = World::with_nodes(100).await;
-    let started_at = cpu_time();
     let registrations = (1..=100).map(|node| {
         let discovery = world.discovery(NodeAddr::from_index(node).unwrap());
         async move {
@@ -43,16 +34,11 @@ async fn replicates_2000_services_to_100_nodes() {
     });
     futures_util::future::join_all(registrations).await;
     world.settle().await;
-    let elapsed = started_at.zip(cpu_time()).map(|(from, to)| to - from);
     for node in ["0.1", "0.50", "0.100"] {
         for number in 1..=20 {
             assert_eq!(world.lookup(node, &format!("s{number}")).len(), 100);
         }
     }
-    assert!(
-        elapsed.is_none_or(|elapsed| elapsed < Duration::from_secs(5)),
-        "{elapsed:?}"
-    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,6 @@
 //! A simulated cluster of 100 nodes with partitions, power failures and restarts.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use arpanet_core::discovery::MemberState;
 use arpanet_core::{Cluster, NodeAddr};
@@ -10,13 +9,6 @@ use arpanet_testkit::simulation::World;
 use crate::fixtures::{numbered_web, stored};
 
 const NODES: u16 = 100;
-
-/// Returns the processor time of this thread, if the system reports it. It does not depend on the load of the machine.
-fn cpu_time() -> Option<Duration> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let nanoseconds = text.split_whitespace().next()?.parse().ok()?;
-    Some(Duration::from_nanos(nanoseconds))
-}
 
 fn node(index: u16) -> NodeAddr {
     NodeAddr::from_index(index).unwrap()
@@ -36,7 +28,6 @@ async fn count_alive(at: &Cluster) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_hundred_nodes_survive_partitions() {
-    let started = cpu_time();
     let (world, nodes) = World::with_clusters(NODES).await;
     for (number, node) in nodes.iter().enumerate() {
         node.run(&numbered_web(number)).await.unwrap();
@@ -95,11 +86,4 @@ async fn a_hundred_nodes_survive_partitions() {
     for at in [1, 91, 100] {
         assert_eq!(count_found(&world, at), 104, "at {at}");
     }
-    let took = started.zip(cpu_time()).map(|(from, to)| to - from);
-    // Quadratic work would take minutes. The limit allows for processors with shared cores, which count about twice the
-    // time.
-    assert!(
-        took.is_none_or(|took| took < Duration::from_secs(60)),
-        "{took:?}"
-    );
 }

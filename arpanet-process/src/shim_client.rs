@@ -28,6 +28,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for conditions that have no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Size of the end of a shim's log that explains a failed start.
+const LOG_TAIL_BYTES: u64 = 4096;
+
 /// Starts a shim, and waits until it has created the container's namespaces.
 ///
 /// Returns `false` if another shim was faster. An agent that was killed may have started it.
@@ -70,7 +73,7 @@ pub(crate) async fn start_shim(
     let result: std::result::Result<(), ShimError> =
         serde_json::from_slice(&output).map_err(|_| {
             let log = state_dir.path().join("shim.log");
-            let log = arpanet_util::input::read_tail(log, 4096).unwrap_or_default();
+            let log = arpanet_util::input::read_tail(log, LOG_TAIL_BYTES).unwrap_or_default();
             let reason = log.lines().last().unwrap_or("without an error message");
             let message = format!("the shim {} exited: {reason}", shim.path().display());
             backend_error(ErrorKind::Internal, message)

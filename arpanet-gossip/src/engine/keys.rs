@@ -82,7 +82,7 @@ impl Keyring {
 
     /// Returns the id of the next key: a counter in the upper half, and the creator's address, which makes it unique.
     fn next_id(&self, creator: NodeAddr) -> Option<u32> {
-        let rotation = (self.highest_id >> 16) + 1;
+        let rotation = rotation_count(self.highest_id) + 1;
         (rotation <= u32::from(u16::MAX)).then(|| rotation << 16 | u32::from(creator.index()))
     }
 
@@ -92,6 +92,19 @@ impl Keyring {
             self.current.clone(),
             password_verifier.map(|(_, verifier)| verifier),
         )
+    }
+}
+
+/// Returns the number of rotations that have led to the key with this id.
+pub(super) const fn rotation_count(id: u32) -> u32 {
+    id >> 16
+}
+
+/// Returns the index of the node that has rotated to the key with this id, or 0 for the first key.
+pub(super) const fn creator_index(id: u32) -> u16 {
+    match rotation_count(id) {
+        0 => 0,
+        _ => id as u16,
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 
 use super::GossipEngine;
+use super::keys::{creator_index, rotation_count};
 use crate::key_messages::KeyPrecedence;
 use crate::wire;
 
@@ -32,11 +33,6 @@ pub(super) enum LostKey {
     Replaced,
 }
 
-/// Returns the index of the node that has rotated to this key, or 0 for the first key.
-const fn creator_index(id: u32) -> u16 {
-    if id >> 16 == 0 { 0 } else { id as u16 }
-}
-
 impl GossipEngine {
     /// Whether only a key that this node has lost can explain why a member with this key is down.
     ///
@@ -46,7 +42,7 @@ impl GossipEngine {
         precedence >= own.precedence()
             && removal_count <= self.roster.removal_count()
             && creator_index(id) == self.local_node.index()
-            && (id >> 16).saturating_sub(own.id >> 16) <= MAX_LOST_ROTATIONS
+            && rotation_count(id).saturating_sub(rotation_count(own.id)) <= MAX_LOST_ROTATIONS
             && !self.is_alive(member)
     }
 

@@ -3,3 +3,8 @@
 pub mod directory;
 pub mod paas;
 pub mod rolling;
+
+/// Runs the program in the repository's README.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+struct Readme;

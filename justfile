@@ -18,10 +18,15 @@ test:
 test-live:
     ARPANET_LIVE=root .ci/tests
 
-# Upgrades a cluster of the first release. Needs root and Docker.
+# Upgrades clusters of the first release. Needs root, Docker, mmdebstrap and systemd-container.
 test-first-release:
-    ARPANET_LIVE=root,docker,consul ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_FIRST_RELEASE=$(.ci/previous-release target/first-release 0975601) \
+    ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) \
+        ARPANET_FIRST_RELEASE=$(.ci/previous-release target/first-release 0975601) \
         cargo test -p arpanet-cli --test lab first_release -- --ignored
+
+# Compares the public API of all crates with the previous release. Needs cargo-semver-checks and jq.
+semver:
+    .ci/semver
 
 deny:
     cargo deny check
@@ -39,7 +44,7 @@ dist *ARCHITECTURES:
 
 # Runs the tests on machines with systemd. Needs root, mmdebstrap and systemd-container.
 test-systemd:
-    ARPANET_LIVE=root,systemd ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) cargo test -p arpanet-cli --test lab systemd::
+    ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) .ci/tests systemd::
 
 # Updates docs/reference/cli.md from the help texts.
 cli-reference:

@@ -11,17 +11,11 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use arpanet_testkit::prerequisites;
 use tempfile::TempDir;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_arpanet-bench");
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const GENERATED_FILES: [&str; 2] = ["performance.md", "images/benchmark.svg"];
-
-/// Whether the user is root. If not, the caller must skip the test.
-fn is_root() -> bool {
-    prerequisites::is_available("root", nix::unistd::geteuid().is_root(), "root, for a lab")
-}
 
 /// Copies the documentation to a temporary directory.
 fn copy_docs() -> TempDir {
@@ -66,11 +60,9 @@ fn measured(report: &serde_json::Value) -> Vec<String> {
     results.map(name).collect()
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn measures_installed_systems_and_skips_others() {
-    if !is_root() {
-        return;
-    }
     let metrics = "registration,tcp-throughput,no-offload-tcp-throughput,packet-rate,cpu-time,memory,private-memory";
     let systems = "arpanet2,consul,weave,veth";
     let missing = Path::new("/nonexistent");
@@ -98,15 +90,10 @@ fn measures_installed_systems_and_skips_others() {
     }
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn measures_services_of_docker_swarm_and_consul() {
-    let has_docker = Path::new("/usr/sbin/dockerd").exists();
-    let has_docker = prerequisites::is_available("docker", has_docker, "Debian's docker.io");
-    let consul = std::env::var_os("ARPANET_CONSUL").ok_or("ARPANET_CONSUL is not set");
-    let consul = prerequisites::available_or_skip("consul", consul);
-    let (true, true, Some(consul)) = (is_root(), has_docker, consul) else {
-        return;
-    };
+    let consul = std::env::var_os("ARPANET_CONSUL").unwrap_or_else(|| "/usr/bin/consul".into());
     let metrics = "container-start,host-failure,host-recovery,dns-throughput,round-trip,memory";
     let systems = "arpanet2,tunnel,swarm,consul,wireguard-go,vxlan";
     let (_, report) = measure(metrics, systems, Path::new(&consul), Path::new(""));
@@ -131,11 +118,9 @@ fn measures_services_of_docker_swarm_and_consul() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn measures_weave_on_separate_hosts() {
-    if !is_root() {
-        return;
-    }
     let directory = tempfile::tempdir().unwrap();
     let weaver: PathBuf = directory.path().join("weaver");
     let script = Path::new(REPOSITORY).join("arpanet-weave/tests/fake/weaver.sh");
@@ -180,11 +165,9 @@ fn table_and_chart_match_the_stored_results() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn requires_root() {
-    if !is_root() {
-        return;
-    }
     // Other users can execute the copy.
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("arpanet-bench");

@@ -29,7 +29,6 @@ const ROUNDS: usize = 40;
 
 #[tokio::main]
 async fn main() {
-    assert!(consul_cluster::is_available(), "needs root and Consul");
     let started = Instant::now();
     let ports = json!({"dns": 8600, "serf_wan": -1, "grpc": -1});
     let dns = json!({"allow_stale": true, "max_stale": "87600h"});

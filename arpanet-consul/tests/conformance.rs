@@ -104,9 +104,9 @@ impl DiscoveryHarness for ConsulDiscoveryHarness {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn discovery_conforms_to_its_contract() {
-    require_consul!();
     let report = conformance::discovery(ConsulDiscoveryHarness::new).await;
     eprintln!("{report}");
     report.assert_passed();
@@ -143,9 +143,9 @@ impl KeyValueHarness for ConsulKeyValueHarness {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn key_value_conforms_to_its_contract() {
-    require_consul!();
     let report =
         conformance::key_value(async || ConsulKeyValueHarness(ConsulCluster::servers(NODES).await))
             .await;

@@ -148,9 +148,9 @@ fn running_pid(agent: &ConsulAgent) -> Option<i32> {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstraps_once_and_finds_its_process_again() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(1).await;
     let [host] = &hosts[..] else { unreachable!() };
     let membership = &memberships(1)[0];
@@ -195,9 +195,9 @@ async fn bootstraps_once_and_finds_its_process_again() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_a_killed_server_and_rejoins_the_cluster() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(2).await;
     let first = hosts[0].agent();
     first.start(&memberships(1)[0]).await.unwrap();
@@ -218,9 +218,9 @@ async fn restarts_a_killed_server_and_rejoins_the_cluster() {
     assert_eq!(hosts[0].peers(), Some(2));
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_boot_node_without_data_does_not_bootstrap_a_second_cluster() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(2).await;
     let agents = [hosts[0].agent(), hosts[1].agent()];
     agents[0].start(&memberships(1)[0]).await.unwrap();
@@ -260,9 +260,9 @@ async fn kills_a_process_that_cannot_be_recorded() {
     wait_until("the process exited", || !process.exists()).await;
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_program_that_fails_to_start() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(1).await;
     let membership = &memberships(1)[0];
     let missing_program = hosts[0].agent_with_program(Path::new("/nowhere/consul"));
@@ -292,9 +292,9 @@ async fn reports_a_program_that_fails_to_start() {
     agent.stop().await.unwrap();
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rotates_the_gossip_key_with_the_cluster_key() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(4).await;
     let all = memberships(4);
     let rotated = |node: usize| {
@@ -348,9 +348,9 @@ async fn rotates_the_gossip_key_with_the_cluster_key() {
     assert_eq!(hosts[0].agents_per_key(), [4]);
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reconnects_agents_that_missed_a_key_rotation() {
-    require_consul!();
     let (hosts, switch) = ConsulHost::create(3).await;
     let all = memberships_as(&[Role::Boot, Role::Server, Role::Client]);
     let key = ClusterKey::new(2, Secret::from_bytes([7; 32]));
@@ -421,9 +421,9 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_a_process_after_an_interrupted_key_rotation() {
-    require_consul!();
     let (hosts, _switch) = ConsulHost::create(1).await;
     let membership = &memberships(1)[0];
     let mut rotated = membership.clone();
@@ -461,9 +461,9 @@ async fn start(consul: &ManagedConsul, membership: &Membership) {
     consul.start_after_overlay(false).await.unwrap();
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_leave_and_servers_stay_until_they_are_removed() {
-    require_consul!();
     const LEAVE: Duration = Duration::from_secs(5);
     let (hosts, _switch) = ConsulHost::create(3).await;
     let all = memberships_as(&[Role::Boot, Role::Client, Role::Server]);

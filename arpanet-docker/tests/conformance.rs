@@ -85,36 +85,30 @@ async fn run_conformance_suite(fixture: &EngineFixture) {
     assert_eq!(skipped, [""; 0]);
 }
 
+#[arpanet_live::needs(docker, current-docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn current_docker_with_the_containerd_image_store_passes_the_conformance_suite() {
     let variant = DockerVariant::new(current_docker()).with_containerd_image_store();
-    if variant.packages.is_some()
-        && let Some(fixture) = EngineFixture::start_variant(variant).await
-    {
-        run_conformance_suite(&fixture).await;
-    }
+    run_conformance_suite(&EngineFixture::start_variant(variant).await).await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn installed_docker_passes_the_conformance_suite() {
-    if let Some(fixture) = EngineFixture::start_variant(DockerVariant::default()).await {
-        run_conformance_suite(&fixture).await;
-    }
+    run_conformance_suite(&EngineFixture::start_variant(DockerVariant::default()).await).await;
 }
 
+#[arpanet_live::needs(podman)]
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_passes_the_conformance_suite() {
-    if let Some(fixture) = EngineFixture::start_podman().await {
-        run_conformance_suite(&fixture).await;
-    }
+    run_conformance_suite(&EngineFixture::start_podman().await).await;
 }
 
 /// Podman before 5 cannot change the restart policy of an existing container.
+#[arpanet_live::needs(podman)]
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_stops_and_restarts_a_container_with_restart_policy_always() {
-    let Some(fixture) = EngineFixture::start_podman().await else {
-        return;
-    };
+    let fixture = EngineFixture::start_podman().await;
     let runtime = &fixture.runtime;
     let mut spec = shell("always", "exec sleep 600");
     spec.restart = RestartPolicy::Always;

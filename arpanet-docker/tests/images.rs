@@ -13,7 +13,6 @@ use arpanet_core::addr::PluginBlock;
 use arpanet_core::runtime::{Container, Runtime};
 use arpanet_docker::DockerRuntime;
 use arpanet_lab::{IMAGE, StopMode};
-use arpanet_testkit::prerequisites;
 
 use self::engines::{EngineFixture, shell};
 
@@ -71,11 +70,10 @@ async fn check_image_settings_are_ignored(fixture: &EngineFixture) {
     assert_eq!(fixture.runtime.create(&spec).await.unwrap().spec, spec);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn docker_ignores_settings_of_images() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     check_image_settings_are_ignored(&fixture).await;
 
     // If the image is gone, the settings of the creator cannot be distinguished from those of the image.
@@ -93,11 +91,10 @@ async fn docker_ignores_settings_of_images() {
 }
 
 /// Tests multi-platform images, which are Docker's default since version 29.
+#[arpanet_live::needs(docker, current-docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn containerd_store_ignores_settings_of_images() {
-    let Some(mut fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let mut fixture = EngineFixture::start().await;
     fixture.docker("save -o /run/image.tar $IMAGE");
     fixture.engine.stop(StopMode::Graceful).await.unwrap();
     let configure = r#"mount -t tmpfs tmpfs /etc/docker && echo '{"features": {"containerd-snapshotter": true}}' > /etc/docker/daemon.json"#;
@@ -109,27 +106,22 @@ async fn containerd_store_ignores_settings_of_images() {
     assert!(configured.unwrap().success());
     fixture.engine.start_again().await.unwrap();
     let store = fixture.docker("info -f {{.DriverStatus}}");
-    let is_there = store.contains("io.containerd.snapshotter");
-    if !prerequisites::is_available("containerd-store", is_there, "docker 24 or later") {
-        return;
-    }
+    assert!(store.contains("io.containerd.snapshotter"), "{store}");
     fixture.docker("load -i /run/image.tar");
     check_image_settings_are_ignored(&fixture).await;
 }
 
+#[arpanet_live::needs(podman)]
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_ignores_settings_of_images() {
-    if let Some(fixture) = EngineFixture::start_podman().await {
-        check_image_settings_are_ignored(&fixture).await;
-    }
+    check_image_settings_are_ignored(&EngineFixture::start_podman().await).await;
 }
 
 /// Docker's classic builder passes the arguments of a Dockerfile as variables that the image does not have.
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_build_arguments() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let mut build = fixture.engine.command("env");
     build.args(["DOCKER_BUILDKIT=0", "/usr/bin/docker", "build", "-"]);
     let mut build = build.stdin(Stdio::piped()).spawn().unwrap();

@@ -97,11 +97,10 @@ async fn read_all(mut receiver: Receiver<Output>) -> String {
     read_output(&mut receiver, usize::MAX).await
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_containers_of_other_clients_with_their_settings() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let runtime = &fixture.runtime;
     let mut watch = runtime.watch().await.unwrap();
     fixture.run_sleep("plain", "");
@@ -150,11 +149,10 @@ async fn lists_containers_of_other_clients_with_their_settings() {
     assert_eq!(error.kind(), ErrorKind::Conflict);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn does_not_accept_id_prefixes_as_names() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let id = fixture.run_sleep("plain", "");
     for length in [2, 12, 64] {
         let name: ContainerName = id[..length].parse().unwrap();
@@ -170,11 +168,10 @@ async fn does_not_accept_id_prefixes_as_names() {
     assert!(route.contains(&expected), "{expected}");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_continues_after_an_engine_restart() {
-    let Some(mut fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let mut fixture = EngineFixture::start().await;
     let mut always = shell("always", "exec sleep 600");
     always.restart = RestartPolicy::Always;
     let mut watch = fixture.runtime.watch().await.unwrap();
@@ -202,11 +199,10 @@ async fn a_watch_continues_after_an_engine_restart() {
     wait_until_removed(&mut watch, "once").await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_running_but_not_stopped_containers_after_a_crash() {
-    let Some(mut fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let mut fixture = EngineFixture::start().await;
     let mut names = Vec::new();
     for name in ["runs", "stopped", "started"] {
         let mut spec = shell(name, "exec sleep 600");
@@ -233,11 +229,10 @@ async fn restarts_running_but_not_stopped_containers_after_a_crash() {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_converges_to_the_list_after_many_changes() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let watch = fixture.runtime.watch().await.unwrap();
     let script = "for i in $(seq 1 20); do docker run -d --name a$i --label arpanet.net=10.1.0.0/16 IMAGE true; done; \
                   for i in $(seq 1 2 20); do docker rm -f a$i; done; docker run -d --name last --label arpanet.net=10.1.0.0/16 IMAGE sleep 600";
@@ -251,11 +246,10 @@ async fn a_watch_converges_to_the_list_after_many_changes() {
     wait_for_containers(watch, |containers| containers == listed).await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn follows_logs_over_a_restart_without_gaps() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let runtime = &fixture.runtime;
     let script = "i=0; while [ $i -lt 1000 ]; do i=$((i+1)); echo line $i; done";
     let name = fixture.run(&shell("w1", script)).await;
@@ -275,11 +269,10 @@ async fn follows_logs_over_a_restart_without_gaps() {
     assert_eq!(read_all(following).await, "");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_transfers_megabytes_in_both_directions() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let name = fixture.run(&shell("w1", "exec sleep 600")).await;
     let cat = ExecSpec::new(["cat"]);
     let exec = fixture.runtime.exec(&name, &cat).await.unwrap();
@@ -328,11 +321,10 @@ async fn exec_transfers_megabytes_in_both_directions() {
     assert_eq!(output.trim(), "31 97");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_the_health_check_of_the_engine() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let mut watch = fixture.runtime.watch().await.unwrap();
     let check = "--health-cmd 'test -e /tmp/well' --health-interval 200ms --health-retries 1";
     fixture.run_sleep("w1", &format!("{check} --label arpanet.net=10.1.0.0/16"));
@@ -351,11 +343,10 @@ async fn reports_the_health_check_of_the_engine() {
     .await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_an_unavailable_image() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let spec = ContainerSpec::image("nowhere.invalid/web:1").named("w1".parse().unwrap());
     let error = fixture.runtime.create(&spec).await.unwrap_err();
     assert!(

@@ -41,11 +41,10 @@ impl EngineFixture {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_progress_and_runs_the_pulled_image() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let registry = fixture.start_registry().await;
     let request = PullRequest::new(registry.image("team/web:1"));
     registry.set_paused(true);
@@ -77,11 +76,10 @@ async fn reports_progress_and_runs_the_pulled_image() {
     assert_eq!(state, ContainerState::Exited { code: 7 });
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_a_pull_cancels_it_in_the_engine() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let registry = fixture.start_registry().await;
     let request = PullRequest::new(registry.image("team/web:1"));
     registry.set_paused(true);
@@ -104,18 +102,16 @@ async fn dropping_a_pull_cancels_it_in_the_engine() {
     assert!(fixture.pull(&request).await.unwrap().is_new);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn docker_errors_have_a_kind_and_a_hint() {
-    if let Some(fixture) = EngineFixture::start().await {
-        check_pull_errors(&fixture).await;
-    }
+    check_pull_errors(&EngineFixture::start().await).await;
 }
 
+#[arpanet_live::needs(podman)]
 #[tokio::test(flavor = "multi_thread")]
 async fn podman_errors_have_a_kind_and_a_hint() {
-    if let Some(fixture) = EngineFixture::start_podman().await {
-        check_pull_errors(&fixture).await;
-    }
+    check_pull_errors(&EngineFixture::start_podman().await).await;
 }
 
 async fn check_pull_errors(fixture: &EngineFixture) {
@@ -171,11 +167,10 @@ async fn check_pull_errors(fixture: &EngineFixture) {
     assert!(!fixture.pull(&always).await.unwrap().is_new);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_an_engine_that_stops_during_a_pull() {
-    let Some(mut fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let mut fixture = EngineFixture::start().await;
     let registry = fixture.start_registry().await;
     registry.set_paused(true);
     let request = PullRequest::new(registry.image("team/web:1"));

@@ -12,11 +12,10 @@ use arpanet_lab::IMAGE;
 
 use self::engines::EngineFixture;
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_without_a_network_and_keeps_its_volume_until_removal() {
-    let Some(fixture) = EngineFixture::start().await else {
-        return;
-    };
+    let fixture = EngineFixture::start().await;
     let config = &fixture.config;
     let sidecar_config =
         SidecarConfig::new("sidecar".parse().unwrap(), IMAGE).volume("sidecar", "/data");

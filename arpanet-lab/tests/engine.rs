@@ -2,26 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
-use std::path::Path;
 use std::process::Command;
 
 use arpanet_lab::{Engine, IMAGE, StopMode};
-use arpanet_testkit::prerequisites;
-
-/// Skips the test if Docker is not available, or fails if `ARPANET_LIVE` requires it.
-macro_rules! require_docker {
-    () => {
-        let is_installed =
-            nix::unistd::geteuid().is_root() && Path::new("/usr/sbin/dockerd").exists();
-        if !prerequisites::is_available(
-            "docker",
-            is_installed,
-            "root, and Debian's package docker.io",
-        ) {
-            return;
-        }
-    };
-}
 
 fn docker(engine: &Engine, args: &[&str]) -> String {
     let output = Command::new("/usr/bin/docker")
@@ -34,9 +17,9 @@ fn docker(engine: &Engine, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test]
 async fn restarts_after_a_kill_and_leaves_nothing() {
-    require_docker!();
     let mut engine = Engine::start().await.unwrap();
     let uptime = docker(&engine, &["run", "--rm", IMAGE, "cat", "/proc/uptime"]);
     assert!(uptime.contains('.'), "{uptime}");

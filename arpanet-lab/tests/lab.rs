@@ -7,16 +7,6 @@ use std::process::Output;
 
 use arpanet_core::ErrorKind;
 use arpanet_lab::{HostSupervisorCommand, Lab, LabConfig, Protocol, StopMode};
-use arpanet_testkit::prerequisites;
-
-/// Skips the test without root, or fails if `ARPANET_LIVE` requires it.
-macro_rules! require_root {
-    () => {
-        if !prerequisites::is_available("root", nix::unistd::geteuid().is_root(), "root") {
-            return;
-        }
-    };
-}
 
 /// A lab that is removed when the test ends, also if it fails.
 struct TemporaryLab {
@@ -83,9 +73,9 @@ fn mounts() -> String {
     std::fs::read_to_string("/proc/self/mountinfo").unwrap()
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn cuts_and_blocks_traffic_between_hosts() {
-    require_root!();
     let lab = TemporaryLab::up("cut", 3).await;
     assert!(lab.reaches("node1", "192.168.8.121") && lab.reaches("node3", "192.168.8.120"));
 
@@ -110,9 +100,9 @@ async fn cuts_and_blocks_traffic_between_hosts() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn a_killed_host_keeps_its_disk_only() {
-    require_root!();
     let lab = TemporaryLab::up("kill", 2).await;
     lab.run("node2", "mkdir -p /var/lib/arpanet2 && echo kept > /var/lib/arpanet2/disk && echo lost > /run/memory");
     assert_eq!(lab.run("node2", "hostname").stdout, b"node2\n");
@@ -137,9 +127,9 @@ async fn a_killed_host_keeps_its_disk_only() {
     assert!(!lab.succeeds("node2", "test -e /run/memory"));
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn hosts_are_isolated_and_leave_nothing() {
-    require_root!();
     let is_installed = || std::path::Path::new("/etc/arpanet2").exists();
     let before = is_installed();
     let lab = TemporaryLab::up("clean", 1).await;
@@ -163,13 +153,9 @@ async fn hosts_are_isolated_and_leave_nothing() {
     assert!(!mounts.contains(directory.to_str().unwrap()), "{mounts}");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test]
 async fn engines_restart_with_their_hosts() {
-    require_root!();
-    let is_installed = std::path::Path::new("/usr/sbin/dockerd").exists();
-    if !prerequisites::is_available("docker", is_installed, "Debian's package docker.io") {
-        return;
-    }
     let lab = TemporaryLab::with("docker", 2, true).await;
     let docker = |host: &str, args: &str| {
         let output = lab.run(host, &format!("/usr/bin/docker {args}"));

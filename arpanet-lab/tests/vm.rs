@@ -9,14 +9,15 @@ use arpanet_testkit::prerequisites;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A virtual machine with the kernel in `ARPANET_KERNEL`. Without one, the test is skipped, or fails if `ARPANET_LIVE` requires it.
-fn test_vm() -> Option<TestVm> {
-    prerequisites::guest_kernel().map(TestVm::new)
+/// A virtual machine with the kernel in `ARPANET_KERNEL`.
+fn test_vm() -> TestVm {
+    TestVm::new(prerequisites::guest_kernel().unwrap())
 }
 
+#[arpanet_live::needs(qemu)]
 #[tokio::test]
 async fn runs_a_command_with_kernel_modules() {
-    let Some(vm) = test_vm() else { return };
+    let vm = test_vm();
     let vm = vm
         .modules(["wireguard", "dummy"])
         .program("/usr/sbin/ip")
@@ -40,9 +41,10 @@ async fn runs_a_command_with_kernel_modules() {
     assert!(rest.ends_with("unknown\n"), "{result:?}");
 }
 
+#[arpanet_live::needs(qemu)]
 #[tokio::test]
 async fn kills_a_command_at_its_time_limit() {
-    let Some(vm) = test_vm() else { return };
+    let vm = test_vm();
     let time_limit = Duration::from_secs(1);
     let command = ["/bin/busybox", "sh", "-c", "echo started; sleep 600"];
     let result = vm.run(&command, time_limit).await.unwrap();
@@ -50,9 +52,10 @@ async fn kills_a_command_at_its_time_limit() {
     assert_eq!(result.output, "started\n");
 }
 
+#[arpanet_live::needs(qemu)]
 #[tokio::test]
 async fn distinguishes_a_kernel_panic_from_a_failed_command() {
-    let Some(vm) = test_vm() else { return };
+    let vm = test_vm();
     let crash = "echo 1 > /proc/sys/kernel/sysrq; echo c > /proc/sysrq-trigger";
     let result = vm
         .run(&["/bin/busybox", "sh", "-c", crash], TIMEOUT)

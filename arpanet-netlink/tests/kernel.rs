@@ -8,23 +8,17 @@ use std::time::Duration;
 
 use arpanet_core::ErrorKind;
 use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, Rule, RuleAction, TABLE_LOCAL, VethEnd};
-use arpanet_testkit::prerequisites;
 use ipnet::Ipv4Net;
 
 const TTL: &str = "net.ipv4.ip_default_ttl";
-
-/// Creates a namespace. Returns `None` if this process lacks the permission, and the test is skipped.
-fn new_namespace() -> Option<Namespace> {
-    prerequisites::available_or_skip("root", Namespace::create())
-}
 
 fn net(text: &str) -> Ipv4Net {
     text.parse().unwrap()
 }
 
 /// Creates two namespaces with a NOARP veth pair: `a` with 10.7.0.1 and `b` with 10.7.0.2.
-async fn veth_pair() -> Option<(Netlink, Netlink)> {
-    let (left, right) = (new_namespace()?, new_namespace()?);
+async fn veth_pair() -> (Netlink, Netlink) {
+    let (left, right) = (Namespace::create().unwrap(), Namespace::create().unwrap());
     let (left, right) = (left.netlink().unwrap(), right.netlink().unwrap());
     let mac = MacAddr::new([2, 0, 0, 0, 0, 1]);
     let end = |name: &str, at: &Netlink| {
@@ -48,14 +42,13 @@ async fn veth_pair() -> Option<(Netlink, Netlink)> {
         .wait_for_carrier("b", Duration::from_secs(5))
         .await
         .unwrap();
-    Some((left, right))
+    (left, right)
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn carries_packets_over_a_noarp_veth_pair() {
-    let Some((left, right)) = veth_pair().await else {
-        return;
-    };
+    let (left, right) = veth_pair().await;
     let link = left.require_link("a").await.unwrap();
     assert_eq!((link.mtu, link.up, link.arp), (1420, true, false));
     assert_eq!(
@@ -79,11 +72,10 @@ async fn carries_packets_over_a_noarp_veth_pair() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn changes_renames_moves_and_removes_links() {
-    let Some((left, right)) = veth_pair().await else {
-        return;
-    };
+    let (left, right) = veth_pair().await;
     left.set_mtu("a", 1300).await.unwrap();
     left.set_alias("a", "10.7.0.1/24").await.unwrap();
     let link = left.require_link("a").await.unwrap();
@@ -111,11 +103,10 @@ async fn changes_renames_moves_and_removes_links() {
     right.delete_link("c").await.unwrap();
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn adding_and_removing_addresses_is_idempotent() {
-    let Some((left, _right)) = veth_pair().await else {
-        return;
-    };
+    let (left, _right) = veth_pair().await;
     let addresses = async || {
         let all = left.addresses().await.unwrap();
         let on_link = all
@@ -145,11 +136,10 @@ async fn adding_and_removing_addresses_is_idempotent() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn reads_routes_as_they_were_written() {
-    let Some((left, _right)) = veth_pair().await else {
-        return;
-    };
+    let (left, _right) = veth_pair().await;
     let routes = [
         Route::new(net("10.8.0.0/24"))
             .link("a")
@@ -194,11 +184,10 @@ async fn reads_routes_as_they_were_written() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn reads_rules_as_they_were_written() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let netlink = namespace.netlink().unwrap();
     let before = netlink.rules().await.unwrap();
     let rules = [
@@ -250,11 +239,10 @@ async fn reads_rules_as_they_were_written() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn sets_sysctls_of_one_namespace_only() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let before = Namespace::current().unwrap().sysctl(TTL).unwrap();
     namespace.set_sysctl(TTL, "77").unwrap();
     assert_eq!(namespace.sysctl(TTL).unwrap(), "77");
@@ -265,11 +253,10 @@ async fn sets_sysctls_of_one_namespace_only() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn keeps_a_pinned_namespace_until_it_is_unpinned() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("netns/router");
     struct Unpin<'a>(&'a std::path::Path);
@@ -309,22 +296,20 @@ async fn keeps_a_pinned_namespace_until_it_is_unpinned() {
     assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn propagates_a_panic_to_the_caller() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         namespace.run(|| panic!("inside"))
     }));
     assert_eq!(caught.unwrap_err().downcast_ref::<&str>(), Some(&"inside"));
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn lists_links_after_concurrent_and_cancelled_calls() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let net = namespace.netlink().unwrap();
     // More links than the kernel returns in one message.
     for number in 0..100 {
@@ -341,11 +326,10 @@ async fn lists_links_after_concurrent_and_cancelled_calls() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn monitor_reports_changes_and_ignores_reads() {
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = Namespace::create().unwrap();
     let netlink = namespace.netlink().unwrap();
     let mut monitor = namespace.monitor().unwrap();
     let route = Route::prohibit(net("10.0.0.0/8"));

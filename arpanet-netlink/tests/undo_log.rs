@@ -10,7 +10,6 @@ use arpanet_netlink::{
     HostSnapshot, MacAddr, Namespace, Netlink, RecordedChange, Route, Rule, RuleAction, UndoLog,
     VethPair,
 };
-use arpanet_testkit::prerequisites;
 
 struct Fixture {
     directory: tempfile::TempDir,
@@ -18,16 +17,15 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a namespace that represents a host. Returns `None` if this process lacks the permission, and the test is
-    /// skipped.
-    async fn new() -> Option<Self> {
-        let namespace = prerequisites::available_or_skip("root", Namespace::create())?;
+    /// Creates a namespace that represents a host.
+    async fn new() -> Self {
+        let namespace = Namespace::create().unwrap();
         let host = namespace.netlink().unwrap();
         host.set_link_up("lo", true).await.unwrap();
-        Some(Self {
+        Self {
             directory: tempfile::tempdir().unwrap(),
             host,
-        })
+        }
     }
 
     fn open_log(&self) -> UndoLog {
@@ -75,11 +73,10 @@ async fn assert_state(host: &Netlink, expected: &HostSnapshot) {
     assert!(differences.is_empty(), "{differences:?}");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn undo_all_restores_the_host_after_a_restart() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let before = fixture.host.snapshot().await.unwrap();
 
     let log = fixture.open_log();
@@ -107,11 +104,10 @@ async fn undo_all_restores_the_host_after_a_restart() {
 }
 
 /// Simulates a crash after each change. The log always contains at least the changes that were applied.
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn undo_all_restores_the_host_after_a_crash_at_any_point() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let path = fixture.directory.path().join("undo-log");
     let before = fixture.host.snapshot().await.unwrap();
     let log = fixture.open_log();
@@ -144,11 +140,10 @@ async fn undo_all_restores_the_host_after_a_crash_at_any_point() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn repairs_changes_that_others_have_undone() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let log = fixture.open_log();
     log.apply_all(fixture.changes()).await.unwrap();
     let after = fixture.host.snapshot().await.unwrap();
@@ -168,11 +163,10 @@ async fn repairs_changes_that_others_have_undone() {
     log.undo_all().await.unwrap();
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn undoes_earlier_changes_when_one_fails() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let before = fixture.host.snapshot().await.unwrap();
     let log = fixture.open_log();
     let mut changes = fixture.changes();
@@ -187,11 +181,10 @@ async fn undoes_earlier_changes_when_one_fails() {
     assert!(!fixture.pin().exists());
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn leaves_existing_rules_and_links_alone() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let existing_rule = Rule::new(1010, RuleAction::Prohibit).to("10.0.0.0/8".parse().unwrap());
     fixture.host.add_rule(&existing_rule).await.unwrap();
     fixture.host.add_bridge("arpanet0").await.unwrap();
@@ -208,11 +201,10 @@ async fn leaves_existing_rules_and_links_alone() {
     assert_state(&fixture.host, &before).await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn undo_succeeds_in_a_new_namespace() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     fixture
         .open_log()
         .apply_all(fixture.changes())
@@ -227,11 +219,10 @@ async fn undo_succeeds_in_a_new_namespace() {
     assert_state(&fresh, &before).await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn adds_and_removes_declared_rules_without_writing_the_log() {
-    let Some(fixture) = Fixture::new().await else {
-        return;
-    };
+    let fixture = Fixture::new().await;
     let other = prohibit_rule("192.168.0.0/16");
     fixture.host.add_rule(&other).await.unwrap();
     let before = fixture.host.snapshot().await.unwrap();

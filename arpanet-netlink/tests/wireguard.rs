@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
+use std::ffi::OsStr;
 use std::io::Write;
 use std::net::UdpSocket;
 use std::time::{Duration, SystemTime};
@@ -18,39 +19,28 @@ use ipnet::IpNet;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs all other tests of this file in a virtual machine with Debian's kernel.
+#[arpanet_live::needs(qemu)]
 #[tokio::test]
 async fn passes_on_the_kernel_of_debian() {
-    if prerequisites::is_required("wireguard") {
-        return;
-    }
-    let Some(kernel) = prerequisites::guest_kernel() else {
-        return;
-    };
+    let kernel = prerequisites::guest_kernel().unwrap();
     let tests = std::env::current_exe().unwrap();
     let vm = TestVm::new(kernel)
         .modules(["wireguard", "veth"])
-        .program(&tests)
-        .env("ARPANET_LIVE", "root,wireguard");
-    let run = vm
-        .run(&[tests.as_os_str()], Duration::from_secs(120))
-        .await
-        .unwrap();
+        .program(&tests);
+    let mut command = vec![tests.as_os_str()];
+    command.extend(["--include-ignored", "--skip", "of_debian"].map(OsStr::new));
+    let run = vm.run(&command, Duration::from_secs(120)).await.unwrap();
     let summary = run.assert_success();
     // Writes directly, because the test harness hides the output of `eprintln!` in successful tests.
     let _ = writeln!(std::io::stderr(), "{summary}");
 }
 
-/// Creates a host and a namespace with the device `wg0`. Returns `None` if the kernel does not have WireGuard, and the test is
-/// skipped.
-async fn host_with_device() -> Option<(Netlink, Netlink)> {
-    let result = async {
-        let host = Namespace::create()?.netlink()?;
-        host.set_link_up("lo", true).await?;
-        let inside = Namespace::create()?.netlink()?;
-        host.add_wireguard("wg0", inside.namespace()).await?;
-        Ok::<_, arpanet_core::Error>((host, inside))
-    };
-    prerequisites::available_or_skip("wireguard", result.await)
+/// Creates a host and a namespace with the device `wg0`.
+async fn host_with_device() -> (Netlink, Netlink) {
+    let [host, inside] = [(); 2].map(|()| Namespace::create().unwrap().netlink().unwrap());
+    host.set_link_up("lo", true).await.unwrap();
+    host.add_wireguard("wg0", inside.namespace()).await.unwrap();
+    (host, inside)
 }
 
 fn net(text: &str) -> IpNet {
@@ -65,11 +55,10 @@ fn public_key(wireguard: &WireGuard) -> [u8; 32] {
     wireguard.device("wg0").unwrap().public_key.unwrap()
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test]
 async fn reads_the_configuration_that_was_set() {
-    let Some((host, inside)) = host_with_device().await else {
-        return;
-    };
+    let (host, inside) = host_with_device().await;
     let wireguard = inside.namespace().wireguard().unwrap();
     let fresh = wireguard.device("wg0").unwrap();
     assert_eq!((fresh.private_key, fresh.public_key), (None, None));
@@ -139,11 +128,10 @@ async fn reads_the_configuration_that_was_set() {
     drop(host);
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test]
 async fn splits_large_changes_into_several_messages() {
-    let Some((_host, inside)) = host_with_device().await else {
-        return;
-    };
+    let (_host, inside) = host_with_device().await;
     let wireguard = inside.namespace().wireguard().unwrap();
     let peers = |key: u8| {
         let nets = (0..3_000_u32).map(move |number| {
@@ -173,11 +161,10 @@ async fn splits_large_changes_into_several_messages() {
     }
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test]
 async fn keeps_the_udp_socket_in_the_original_namespace() {
-    let Some((host, inside)) = host_with_device().await else {
-        return;
-    };
+    let (host, inside) = host_with_device().await;
     let wireguard = inside.namespace().wireguard().unwrap();
     let port = |port| {
         DeviceChange::new()
@@ -243,11 +230,10 @@ async fn keeps_the_udp_socket_in_the_original_namespace() {
     }
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test]
 async fn reports_missing_and_existing_devices() {
-    let Some((host, inside)) = host_with_device().await else {
-        return;
-    };
+    let (host, inside) = host_with_device().await;
     let wireguard = inside.namespace().wireguard().unwrap();
     let missing = wireguard.device("wg9").unwrap_err();
     assert_eq!(missing.kind(), ErrorKind::NotFound, "{missing}");

@@ -53,7 +53,6 @@ mod tests {
     use std::net::UdpSocket;
 
     use arpanet_netlink::{Namespace, VethEnd};
-    use arpanet_testkit::prerequisites;
 
     use super::*;
 
@@ -72,11 +71,10 @@ mod tests {
         assert_eq!(&received, b"pass");
     }
 
+    #[arpanet_live::needs(root)]
     #[tokio::test]
     async fn treats_a_bridge_as_local_only_if_all_ports_lead_to_containers() {
-        let Some(host) = prerequisites::available_or_skip("root", Namespace::create()) else {
-            return;
-        };
+        let host = Namespace::create().unwrap();
         let container = Namespace::create().unwrap();
         let net = host.netlink().unwrap();
         let local = async || local_links(&net.links().await.unwrap());

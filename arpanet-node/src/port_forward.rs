@@ -131,7 +131,6 @@ async fn forward_connection(mut from: TcpStream, to: SocketAddr) {
 #[cfg(test)]
 mod tests {
     use arpanet_netlink::{Namespace, Route, VethEnd};
-    use arpanet_testkit::prerequisites;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::task::JoinHandle;
 
@@ -178,11 +177,10 @@ mod tests {
             .unwrap();
     }
 
+    #[arpanet_live::needs(root)]
     #[test]
     fn rejects_neighbours_on_a_host_with_route_localnet() {
-        let Some(host) = prerequisites::available_or_skip("root", Namespace::create()) else {
-            return;
-        };
+        let host = Namespace::create().unwrap();
         let neighbour = Namespace::create().unwrap();
         let runtime = || {
             let mut builder = tokio::runtime::Builder::new_current_thread();

@@ -175,7 +175,6 @@ fn removal_commands(rules: &str, bridge: &str) -> Vec<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use arpanet_testkit::prerequisites;
 
     use super::*;
 
@@ -228,11 +227,10 @@ mod tests {
         );
     }
 
+    #[arpanet_live::needs(root)]
     #[test]
     fn uses_the_program_of_the_image() {
-        let Some(host) = prerequisites::available_or_skip("root", Namespace::create()) else {
-            return;
-        };
+        let host = Namespace::create().unwrap();
         // Only the program of this image finds the chain, which it stores in a file.
         let directory = tempfile::tempdir().unwrap();
         let rules = directory.path().join("rules");

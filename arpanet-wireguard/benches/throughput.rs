@@ -37,10 +37,7 @@ fn main() {
         .build()
         .unwrap();
     let start = resident_kib();
-    let Some((a, b)) = runtime.block_on(tunnel_pair_with_threads(threads)) else {
-        println!("throughput: skipped, because network namespaces require root");
-        return;
-    };
+    let (a, b) = runtime.block_on(tunnel_pair_with_threads(threads));
     echo(&a, &b);
     let idle = resident_kib();
     let length = Duration::from_secs(seconds);

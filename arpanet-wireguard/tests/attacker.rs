@@ -137,11 +137,10 @@ fn restart_tunnel(a: &mut TunnelHost, b: &TunnelHost) {
     a.add_peer(b, Some(b.endpoint()), &[b.overlay]);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn rejects_replayed_datagrams() {
-    let Some((mut a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, b) = tunnel_pair().await;
     let capture = PacketCapture::start(&a);
     restart_tunnel(&mut a, &b);
     for _ in 0..3 {
@@ -250,12 +249,11 @@ fn flood_initiations(sources: &[UdpSocket], to: &TunnelHost, ended: &AtomicBool)
     replies
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn peer_with_a_cookie_connects_during_a_flood() {
     const SOURCES: u8 = 50;
-    let Some((mut a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, b) = tunnel_pair().await;
     echo(&a, &b);
     let mut sources = Vec::new();
     for last in 100..100 + SOURCES {

@@ -20,11 +20,10 @@ use tunnel_pair::{
     tunnel_pair_with_threads, wait_until,
 };
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn datagrams_go_both_ways() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     echo(&a, &b);
     echo(&b, &a);
     let status = a.peer_status(&b).unwrap();
@@ -48,19 +47,17 @@ fn transfer_both_ways((mut client, mut server): (TcpStream, TcpStream)) {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn transfers_a_megabyte_both_ways() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     transfer_both_ways(tcp_connection(&a, &b));
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn transfers_over_several_threads() {
-    let Some((a, b)) = tunnel_pair_with_threads(3).await else {
-        return;
-    };
+    let (a, b) = tunnel_pair_with_threads(3).await;
     echo(&a, &b);
     let connections: Vec<_> = (0..12).map(|_| tcp_connection(&a, &b)).collect();
     std::thread::scope(|scope| {
@@ -76,11 +73,10 @@ async fn transfers_over_several_threads() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn multi_queue_device_has_one_owner_and_survives_restarts() {
-    let Some((mut a, mut b)) = tunnel_pair_with_threads(2).await else {
-        return;
-    };
+    let (mut a, mut b) = tunnel_pair_with_threads(2).await;
     let (client, server) = tcp_connection(&a, &b);
     let second = || {
         let socket = a.net.namespace().run(|| UdpSocket::bind("0.0.0.0:0"));
@@ -107,14 +103,13 @@ async fn multi_queue_device_has_one_owner_and_survives_restarts() {
     transfer_both_ways((client, server));
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn single_queue_device_keeps_one_thread() {
     if !is_alone("single_queue_device_keeps_one_thread") {
         return;
     }
-    let Some((mut a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, b) = tunnel_pair().await;
     let connection = tcp_connection(&a, &b);
     a.drop_tunnel();
     a.threads = 4;
@@ -124,11 +119,10 @@ async fn single_queue_device_keeps_one_thread() {
     assert_eq!(count_sending_threads(), 2, "one for each host");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn delivers_a_burst_as_separate_datagrams() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     echo(&a, &b);
     let (client, server) = (a.bind(a.overlay, 0), b.bind(b.overlay, 0));
     client.connect(server.local_addr().unwrap()).unwrap();
@@ -144,11 +138,10 @@ async fn delivers_a_burst_as_separate_datagrams() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn works_when_the_underlay_mtu_is_too_small() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     let (client, server) = tcp_connection(&a, &b);
     for host in [&a, &b] {
         host.net.set_mtu("eth0", 1_300).await.unwrap();
@@ -156,11 +149,10 @@ async fn works_when_the_underlay_mtu_is_too_small() {
     transfer_both_ways((client, server));
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn learns_the_endpoint_from_a_handshake() {
-    let Some((a, mut b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, mut b) = tunnel_pair().await;
     b.drop_tunnel();
     b.start(PORT);
     b.add_peer(&a, None, &[a.overlay]);
@@ -177,11 +169,10 @@ async fn learns_the_endpoint_from_a_handshake() {
     echo(&b, &a);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn follows_a_peer_to_its_new_endpoint() {
-    let Some((mut a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, b) = tunnel_pair().await;
     echo(&a, &b);
     a.drop_tunnel();
     a.start(PORT + 1);
@@ -192,11 +183,10 @@ async fn follows_a_peer_to_its_new_endpoint() {
     echo(&b, &a);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn drops_packets_from_disallowed_sources() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     let other = Ipv4Addr::new(10, 9, 0, 77);
     a.net.add_address("wg0", other.into()).await.unwrap();
     let server = b.bind(b.overlay, 0);
@@ -217,11 +207,10 @@ async fn drops_packets_from_disallowed_sources() {
     assert_eq!(&buffer[..length], b"moved");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn changing_allowed_ips_keeps_the_session() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     echo(&a, &b);
     let before = a.peer_status(&b).unwrap();
     let new_address = Ipv4Addr::new(10, 9, 0, 78);
@@ -316,36 +305,32 @@ fn restart(a: &mut TunnelHost, b: &mut TunnelHost, sender: bool, fresh: bool) {
     assert!(stall < Duration::from_secs(2), "{stall:?}");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn stream_survives_a_receiver_restart_with_the_same_key() {
-    let Some((mut a, mut b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, mut b) = tunnel_pair().await;
     restart(&mut a, &mut b, false, false);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn stream_survives_a_receiver_restart_with_a_new_key() {
-    let Some((mut a, mut b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, mut b) = tunnel_pair().await;
     restart(&mut a, &mut b, false, true);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn stream_survives_a_sender_restart() {
-    let Some((mut a, mut b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, mut b) = tunnel_pair().await;
     restart(&mut a, &mut b, true, false);
     restart(&mut a, &mut b, true, true);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn stages_32_packets_until_the_handshake_completes() {
-    let Some((mut a, mut b)) = tunnel_pair().await else {
-        return;
-    };
+    let (mut a, mut b) = tunnel_pair().await;
     a.drop_tunnel();
     b.drop_tunnel();
     a.start(PORT);
@@ -374,11 +359,10 @@ async fn stages_32_packets_until_the_handshake_completes() {
     assert_eq!(received, staged);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn ignores_random_datagrams() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     echo(&a, &b);
     let socket = a.bind(a.underlay, 0);
     let mut state = 1_u64;
@@ -413,11 +397,10 @@ async fn received(channel: &DemuxChannel) -> Vec<u8> {
     datagram.to_vec()
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn demux_channel_shares_the_port() {
-    let Some((a, b)) = tunnel_pair().await else {
-        return;
-    };
+    let (a, b) = tunnel_pair().await;
     let (sender, receiver) = (a.tunnel().demux_channel(), b.tunnel().demux_channel());
     sender.send(b"\xA2hello", b.endpoint()).await.unwrap();
     let (datagram, from) = timeout(LIMIT, receiver.recv()).await.unwrap().unwrap();
@@ -472,14 +455,13 @@ fn count_sending_threads() -> usize {
         .count()
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn leaks_no_threads_or_descriptors() {
     if !is_alone("leaks_no_threads_or_descriptors") {
         return;
     }
-    let Some(namespace) = new_namespace() else {
-        return;
-    };
+    let namespace = new_namespace().unwrap();
     let cycle = || {
         let socket = namespace.run(|| UdpSocket::bind("0.0.0.0:0"));
         let config = UserspaceTunnelConfig::new(

@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::thread;
 
-use crate::test_lab::{
-    BINARY, SEED, TestLab, shared_directory, wait_for, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{BINARY, SEED, TestLab, shared_directory};
+use crate::waiting::{wait_for, wait_for_success, wait_for_text};
 
 /// Writes the content and source of each datagram on UDP port 9999 to a file.
 const LISTEN: &str = "
@@ -86,11 +85,10 @@ impl<'a> Listener<'a> {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn containers_cannot_forge_addresses() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let directory = shared_directory();
     lab.create_cluster();
     for (name, addr) in [
@@ -171,11 +169,10 @@ fn containers_cannot_forge_addresses() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn containers_cannot_read_the_files_of_the_agent() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.add_settings("node1", "# a secret");
     lab.arpanet2(
@@ -218,11 +215,10 @@ while time.time() < end:
     u.close()
 ";
 
+#[arpanet_live::needs(root)]
 #[test]
 fn a_flood_from_another_host_does_not_prevent_joins() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.arpanet2("node1", "boot 0.1 Apples");
     let guess = format!("client 0.14 Pears 0.1 {SEED}");
     lab.expect_error("node3", &guess, 1, &["password"]);

@@ -2,9 +2,10 @@
 
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, shared_directory};
 
+#[arpanet_live::needs(root)]
 #[test]
 fn moves_a_node_to_another_host_and_refuses_to_lose_data() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     let directory = shared_directory();
     let directory = directory.path().display();
     let file = format!("{directory}/node1.tar");
@@ -71,9 +72,10 @@ fn moves_a_node_to_another_host_and_refuses_to_lose_data() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn a_host_can_boot_right_after_its_reset() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     lab.create_cluster();
     lab.shell(
         "node2",

@@ -10,7 +10,8 @@ use std::os::fd::OwnedFd;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::test_lab::{TestLab, check_error, wait_for};
+use crate::test_lab::{TestLab, check_error};
+use crate::waiting::wait_for;
 
 /// The port of joins and of the tunnel, on all addresses of a host.
 const PORT: SocketAddr =

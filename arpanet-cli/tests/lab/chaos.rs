@@ -32,7 +32,8 @@ use self::plan::{Action, ChaosPlan, HOSTS, NODES, Round, SMALL_DISK_HOST};
 use self::secrets::{contains_secret, secrets_in};
 use crate::footprint::HostFootprint;
 use crate::observation::{catalog, in_parallel, query_dns, query_status, router_links};
-use crate::test_lab::{BINARY, SEED, TestLab, pause_polling};
+use crate::test_lab::{BINARY, SEED, TestLab};
+use crate::waiting::pause_polling;
 
 const STATE: &str = "/var/lib/arpanet2";
 const PASSWORD: &str = "Apples-and-nothing-else";
@@ -50,11 +51,13 @@ const SHORT_RUN: (u64, usize) = (99_510, 18);
 const SHORT_RUN_WITH_DOCKER: (u64, usize) = (44, 12);
 const LONG_RUN: (u64, usize) = (1, 60);
 
+#[arpanet_live::needs(root, faketime)]
 #[test]
 fn hosts_recover_from_random_faults() {
     run_chaos(RuntimeKind::Process, SHORT_RUN, LOAD_FACTOR);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn engines_recover_from_random_faults() {
     run_chaos(RuntimeKind::Docker, SHORT_RUN_WITH_DOCKER, LOAD_FACTOR);
@@ -77,9 +80,11 @@ fn run_chaos(runtime: RuntimeKind, default_run: (u64, usize), load_factor: u32) 
     let has_engines = runtime == RuntimeKind::Docker;
     let (lab, clocks) = match has_engines {
         true => (TestLab::start_with_docker(HOSTS.len() as u8), None),
-        false => (TestLab::start(HOSTS.len() as u8), HostClocks::new(&HOSTS)),
+        false => (
+            TestLab::start(HOSTS.len() as u8),
+            Some(HostClocks::new(&HOSTS)),
+        ),
     };
-    let Some(lab) = lab else { return };
     let (seed, steps) = configured_run().unwrap_or(default_run);
     eprintln!("ARPANET_CHAOS_LAB={seed}:{steps} repeats this run");
     let plan = ChaosPlan::new(seed, steps);

@@ -23,7 +23,8 @@ use crate::observation::{
     ContainerAddress, catalog, in_parallel, query_dns, query_json, query_status, query_text,
     router_links,
 };
-use crate::test_lab::{DOCKER, ProcessOutput, TestLab, pause_polling};
+use crate::test_lab::{DOCKER, ProcessOutput, TestLab};
+use crate::waiting::pause_polling;
 
 /// The Docker network of the containers that use the network driver.
 const NETWORK: &str = "shop";
@@ -36,6 +37,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CLIENTS_PER_ENGINE: usize = 2;
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn all_views_agree_after_random_faults() {
     let size = PlanSize {
@@ -60,9 +62,7 @@ fn all_views_agree_after_five_minutes_with_200_containers() {
 }
 
 fn run_churn(size: PlanSize, timeout: Duration) {
-    let Some(lab) = TestLab::start_with_docker(HOSTS.len() as u8) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(HOSTS.len() as u8);
     let seed = std::env::var("ARPANET_CHURN").ok();
     let seed = seed.map_or(1, |seed| seed.parse().unwrap());
     eprintln!("ARPANET_CHURN={seed} repeats this plan");

@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use crate::consul_container::{IMAGE, import_image};
 use crate::test_lab::{
-    BINARY, ProcessOutput, SEED, TIMEOUT, TestLab, assert_contains, check_for, consul_program,
-    shared_directory, wait_for, wait_for_success, wait_for_text, wait_for_within,
+    BINARY, ProcessOutput, SEED, TestLab, assert_contains, consul_program, shared_directory,
+};
+use crate::waiting::{
+    TIMEOUT, check_for, wait_for, wait_for_success, wait_for_text, wait_for_within,
 };
 
 /// A request to Consul takes 10 s without a leader.
@@ -18,21 +20,17 @@ fn assert_prompt<T>(operation: impl FnOnce() -> T) {
     assert!(started.elapsed() < MAX_DELAY, "{:?}", started.elapsed());
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn works_with_programs() {
-    if let Some(lab) = TestLab::start_with_classic_stack(2) {
-        check_stack(&lab);
-    }
+    check_stack(&TestLab::start_with_classic_stack(2));
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn works_with_images() {
-    let Some(consul) = consul_program() else {
-        return;
-    };
-    let Some(lab) = TestLab::start_with_weave_image(2) else {
-        return;
-    };
+    let consul = consul_program();
+    let lab = TestLab::start_with_weave_image(2);
     for host in ["node1", "node2"] {
         import_image(&lab, host, &consul);
         lab.add_settings(
@@ -142,11 +140,10 @@ fn a_dead_engine_leaves_dns_but_its_containers_stay(lab: TestLab) {
     lab.wait_for_addresses("node1", "docker", 2);
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("client 0.2 Apples 0.1 {SEED}"));
     lab.run_hello("node2", "early", "early");
@@ -184,11 +181,10 @@ fn a_cut_off_node_runs_containers_and_gives_up_its_lock() {
     lab.wait_for_addresses("node1", "early", 0);
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn no_process_outlives_its_lock() {
-    let Some(lab) = TestLab::start_with_consul(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(1);
     lab.arpanet2("node1", "boot 0.1 Apples");
     for ending in [
         "sleep 600 & exit",
@@ -212,11 +208,10 @@ fn no_process_outlives_its_lock() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn a_write_survives_a_change_of_leader() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     lab.arpanet2("node1", "boot 0.1 Apples");
     for number in [2, 3] {
         lab.arpanet2(

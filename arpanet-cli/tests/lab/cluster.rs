@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
-use crate::test_lab::{BINARY, SEED, TestLab, check_for, wait_for, wait_for_eq, wait_for_within};
+use crate::test_lab::{BINARY, SEED, TestLab};
+use crate::waiting::{check_for, wait_for, wait_for_eq, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -163,9 +164,10 @@ fn reset_restores_the_host(lab: TestLab) {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn names_do_not_flap_while_a_host_cannot_send() {
-    let Some(lab) = TestLab::start(3) else { return };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     let hosts = ["node1", "node2", "node3"];
     for host in hosts {
@@ -182,11 +184,10 @@ fn names_do_not_flap_while_a_host_cannot_send() {
     wait_for_eq([3, 3, 3], counts);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn joins_with_another_address_directly_after_a_reset() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     for node in ["0.7", "0.8"] {
         lab.arpanet2("node2", "reset --yes");
@@ -195,11 +196,10 @@ fn joins_with_another_address_directly_after_a_reset() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn boot_detects_the_cluster_of_a_host_that_lost_its_state() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     lab.create_cluster();
     let expect_conflict = || lab.expect_error("node1", "boot 0.1 Apples", 1, &["--replace"]);
     lab.kill_agent("node1");

@@ -4,13 +4,13 @@ use std::process::Command;
 
 use arpanet_client::ErrorReport;
 
-use crate::test_lab::{BINARY, ProcessOutput, TestLab, assert_contains, wait_for, wait_for_eq};
+use crate::test_lab::{BINARY, ProcessOutput, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq};
 
+#[arpanet_live::needs(root)]
 #[test]
 fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     lab.create_cluster();
     lab.arpanet2(
         "node1",
@@ -79,11 +79,10 @@ fn changes_of_a_running_node_survive_a_restart_of_its_agent() {
     lab.arpanet2("node2", "reset --yes");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn setup_lists_its_changes_and_applies_them_once() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     let file = "/etc/arpanet2/config.toml";
     let report = lab.arpanet2("node1", "setup --dry-run");
     assert_contains(&report, &[&format!("would write {file}")]);
@@ -97,11 +96,10 @@ fn setup_lists_its_changes_and_applies_them_once() {
     assert_eq!(lab.run("node1", &format!("cat {file}")), settings);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn shows_the_steps_of_boot_only_in_a_terminal() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     // script(1) provides a terminal.
     let boot = format!("{BINARY} boot 0.1 Apples");
     let shown = lab.try_run_args("node1", &["script", "-qec", &boot, "/dev/null"]);
@@ -118,11 +116,10 @@ fn shows_the_steps_of_boot_only_in_a_terminal() {
     assert_eq!(killed.unwrap().code(), Some(128 + 9));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn exec_has_the_options_and_exit_codes_of_docker() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     for (runtime, image) in [("process", ""), ("docker", "--image arpanet2-lab ")] {
         lab.arpanet2("node1", &format!("boot 0.1 Apples --runtime {runtime}"));
         lab.arpanet2("node1", &format!("run {image}--name web sleep 600"));
@@ -148,11 +145,10 @@ fn exec_has_the_options_and_exit_codes_of_docker() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn prints_errors_as_json() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     for (line, code, kind) in [
         ("status", 1, "unavailable"),
         ("exec web ls", 125, "unavailable"),
@@ -169,11 +165,10 @@ fn prints_errors_as_json() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn a_closed_pipe_is_no_error() {
-    let Some(lab) = TestLab::start_with_consul(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(1);
     lab.create_cluster();
     lab.arpanet2("node1", "kv put a b");
     lab.arpanet2("node1", "run --name web vmstat 1");

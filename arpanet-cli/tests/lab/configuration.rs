@@ -1,8 +1,7 @@
 //! Edits of the configuration, and input as people save it.
 
-use arpanet_testkit::prerequisites;
-
-use crate::test_lab::{SEED, TestLab, assert_contains, wait_for_eq, wait_for_text};
+use crate::test_lab::{SEED, TestLab, assert_contains, previous_release};
+use crate::waiting::{wait_for_eq, wait_for_text};
 
 /// Replaces the configuration of a host, restarts its agent, and returns the messages of `start`.
 #[track_caller]
@@ -20,11 +19,10 @@ fn write_password(lab: &TestLab, host: &str, escaped: &str) -> &'static str {
     "--password-file /run/password"
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn applies_or_reports_edits_and_keeps_flags() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let file = write_password(&lab, "node1", r"\357\273\277Caf\303\251s \r\n");
     let booted = lab.try_arpanet2("node1", &format!("boot 0.1 {file}"));
     assert_contains(&booted.err, &["byte order mark", "is up"]);
@@ -78,11 +76,10 @@ fn applies_or_reports_edits_and_keeps_flags() {
     assert_eq!(lab.status("node2")["node"]["name"], "db");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn moves_to_docker_and_explains_labels() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.arpanet2("node1", "boot 0.1 Apples --runtime process");
     lab.run_hello("node1", "old", "hello");
     let docker = "runtime = \"Docker\"";
@@ -108,11 +105,10 @@ fn moves_to_docker_and_explains_labels() {
     assert_eq!(lab.resolve("node1", "web"), good);
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn changes_the_dns_server_of_a_node_with_consul() {
-    let Some(lab) = TestLab::start_with_consul(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(1);
     lab.create_cluster();
     lab.run_hello("node1", "web1", "web");
     lab.add_settings("node1", "dns = \"consul\"");
@@ -121,16 +117,11 @@ fn changes_the_dns_server_of_a_node_with_consul() {
     lab.wait_for_addresses("node1", "web", 1);
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn keeps_the_password_and_flags_of_the_previous_release() {
-    let previous = std::env::var("ARPANET_PREVIOUS")
-        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
-    let Some(previous) = prerequisites::available_or_skip("previous", previous) else {
-        return;
-    };
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let previous = previous_release();
+    let lab = TestLab::start(2);
     let [file, _] = ["node1", "node2"]
         .map(|host| write_password(&lab, host, r"\357\273\277Cafe\314\201s \r\n"));
     let settings = "tunnel = \"auto\"";

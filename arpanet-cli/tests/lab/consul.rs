@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab, consul_program, wait_for};
+use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab, consul_program};
+use crate::waiting::wait_for;
 
 /// Server RPC, gossip, HTTP and DNS.
 const PORTS: [u16; 4] = [8300, 8301, 8500, 8600];
@@ -49,11 +50,10 @@ pub(crate) fn port_scan(ips: &[&str]) -> String {
     script + "wait"
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn hosts_share_a_key_value_store_and_locks() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     lab.create_cluster();
     lab.arpanet2("node1", "kv put paas/web one");
     assert_eq!(lab.arpanet2("node3", "kv get paas/web"), "one");
@@ -107,11 +107,10 @@ fn occupy_port(lab: &TestLab, port: u16) -> String {
     pid
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn forwards_consul_ports_on_the_loopback_interface() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     let pid = occupy_port(&lab, 8301);
     lab.create_cluster();
     let log = lab.log("node1");
@@ -148,11 +147,10 @@ fn forwards_consul_ports_on_the_loopback_interface() {
     assert_eq!(connect(&lab, "node3", 8301), "refused");
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn containers_cannot_reach_consul() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.create_cluster();
     lab.arpanet2("node1", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     let consul_ips = ["10.253.0.1", "10.253.0.2"];
@@ -165,11 +163,10 @@ fn containers_cannot_reach_consul() {
     assert_eq!(found.lines().count(), 2 * PORTS.len(), "{found}");
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn restarts_consul_and_keeps_it_while_the_agent_restarts() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.create_cluster();
     lab.arpanet2("node2", "register web --port 80");
     let check_service = || assert_eq!(lab.wait_for_addresses("node1", "web", 1), ["10.255.0.2"]);
@@ -186,13 +183,12 @@ fn restarts_consul_and_keeps_it_while_the_agent_restarts() {
     check_service();
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn reports_why_consul_cannot_start() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     // A Consul agent that the host runs already keeps running.
-    let program = consul_program().unwrap();
+    let program = consul_program();
     let program = program.display();
     let start = format!("{program} agent -dev -bind 192.168.8.120 >/dev/null 2>&1 & echo $!");
     let pid = lab.shell("node1", &start);

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::consul::wait_for_write;
-use crate::test_lab::{BINARY, SEED, TestLab, consul_program, wait_for};
+use crate::test_lab::{BINARY, SEED, TestLab, consul_program};
+use crate::waiting::wait_for;
 
 pub(crate) const TOKEN: &str = "8f4b2b5c-6f0e-4a53-9d34-0a3c5c0d9a11";
 const UNKNOWN_TOKEN: &str = "c0ffee00-0000-4000-8000-000000000000";
@@ -24,11 +25,10 @@ fn wait_for_servers(lab: &TestLab, count: usize) {
     });
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn requires_the_acl_token_and_never_reveals_it() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     for host in ["node1", "node2", "node3"] {
         lab.add_settings(host, "consul_token_file = \"/etc/arpanet2/consul.token\"");
         write_token(&lab, host, TOKEN);
@@ -112,7 +112,7 @@ pub(crate) fn create_certificates(directory: &Path) {
         "tls cert create -server",
         "tls cert create -client",
     ] {
-        let output = Command::new(consul_program().unwrap())
+        let output = Command::new(consul_program())
             .args(line.split(' '))
             .current_dir(directory)
             .output()
@@ -135,11 +135,10 @@ pub(crate) fn check_https_port(lab: &TestLab, host: &str) {
     assert!(connected.is_success(), "{connected:?}");
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn rejects_certificates_of_another_authority() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     let directory = tempfile::tempdir().unwrap();
     let [own, other] = ["own", "other"].map(|name| directory.path().join(name));
     create_certificates(&own);
@@ -177,11 +176,10 @@ fn rejects_certificates_of_another_authority() {
     assert_eq!(lab.arpanet2("node3", "kv get paas/web"), "two");
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn requires_the_same_datacenter_on_all_nodes() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.add_settings("node1", "consul_datacenter = \"a b\"");
     let texts = ["\"a b\" can't be a datacenter"];
     lab.expect_error("node1", "boot 0.1 Apples", 2, &texts);
@@ -207,11 +205,10 @@ for _ in range(50):
     s.close()
 ";
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn only_root_reaches_consul_but_all_users_resolve_names() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.create_cluster();
     let version = lab.try_run_as_nobody("node1", &[BINARY, "--version"]);
     assert!(version.is_success(), "{version:?}");

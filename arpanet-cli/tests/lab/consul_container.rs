@@ -8,7 +8,8 @@ use crate::consul_access::{
 };
 use crate::consul_keys::wait_for_members;
 use crate::container_dns::{occupy_bridge_port, wait_for_bridge_warning};
-use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, consul_program, wait_for};
+use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, consul_program};
+use crate::waiting::wait_for;
 
 /// An image with Debian's Consul, the libraries that it needs, and a shell, like Consul's own image.
 pub(crate) const IMAGE: &str = "arpanet2-test-consul";
@@ -48,14 +49,11 @@ fn assert_clean(lab: &TestLab, host: &str) {
     lab.assert_no_state(host);
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn restarts_with_container_engine_and_agent() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
-    let Some(program) = consul_program() else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
+    let program = consul_program();
     for host in ["node1", "node2"] {
         import_image(&lab, host, &program);
         configure_image(&lab, host, IMAGE);
@@ -135,14 +133,11 @@ fn restarts_with_container_engine_and_agent() {
     }
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn uses_tokens_certificates_and_key_rotation() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
-    let Some(program) = consul_program() else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
+    let program = consul_program();
     let directory = tempfile::tempdir().unwrap();
     create_certificates(directory.path());
     for (host, role) in [
@@ -189,11 +184,10 @@ fn uses_tokens_certificates_and_key_rotation() {
     wait_for_value(&lab, "node2", "paas/web", "one");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn reports_a_missing_image() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     configure_image(&lab, "node1", "registry.invalid/consul:1");
     lab.expect_error(
         "node1",

@@ -1,13 +1,13 @@
 //! With `--dns consul`, Consul answers queries for services, on hosts and in containers.
 
 use crate::consul::port_scan;
-use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, wait_for};
+use crate::test_lab::{BINARY, DOCKER, SEED, TestLab};
+use crate::waiting::wait_for;
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn consul_resolves_services_and_its_own_names() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     lab.arpanet2("node1", "boot --dns consul 0.1 Apples");
     lab.arpanet2(
         "node2",
@@ -56,11 +56,10 @@ fn consul_resolves_services_and_its_own_names() {
     assert_eq!(lab.status("node2")["stack"]["dns"], "consul");
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn containers_reach_consul_dns_but_no_port_of_consul() {
-    let Some(lab) = TestLab::start_with_docker_and_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker_and_consul(2);
     lab.arpanet2("node1", "boot --dns consul 0.1 Apples");
     lab.arpanet2(
         "node2",
@@ -107,11 +106,10 @@ fn containers_reach_consul_dns_but_no_port_of_consul() {
 }
 
 /// Consul runs in the router's namespace. docs/guides/consul.md lists the addresses that its own checks can use.
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn checks_of_consul_reach_the_host_and_local_containers() {
-    let Some(lab) = TestLab::start_with_docker_and_consul(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker_and_consul(1);
     lab.create_cluster();
     lab.docker_run_web("node1", "w1", "web");
     lab.docker("node1", "run -d -p 8085:80 arpanet2-lab httpd -f -p 80");

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::consul::{consul_pid, wait_for_value};
-use crate::test_lab::{ProcessOutput, SEED, TestLab, consul_program, wait_for, wait_for_within};
+use crate::test_lab::{ProcessOutput, SEED, TestLab, consul_program};
+use crate::waiting::{wait_for, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 /// Consul has to detect failed nodes, and old keys are removed only after a delay.
@@ -41,11 +42,10 @@ pub(crate) fn wait_for_members(lab: &TestLab, host: &str, count: usize) {
     });
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn rotates_the_gossip_key_with_the_cluster_key() {
-    let Some(lab) = TestLab::start_with_consul(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(3);
     lab.create_cluster();
     let keys = gossip_keys(&lab);
     assert!(
@@ -101,11 +101,10 @@ fn rotates_the_gossip_key_with_the_cluster_key() {
 }
 
 /// A failed join rotates the key a second later, when the next attempt can be running already.
+#[arpanet_live::needs(consul)]
 #[test]
 fn joins_while_the_key_is_rotated() {
-    let Some(lab) = TestLab::start_with_consul(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     let (first, _) = gossip_keys(&lab).remove(0);
     // This wrapper delays Consul after its configuration was written with the first key.
@@ -115,7 +114,7 @@ fn joins_while_the_key_is_rotated() {
             exec {:?} "$@"' > /var/lib/consul
             chmod +x /var/lib/consul
             sed -i 's|^consul = .*|consul = "/var/lib/consul"|' /etc/arpanet2/config.toml"#,
-        consul_program().unwrap()
+        consul_program()
     );
     lab.shell("node2", &install_wrapper);
     std::thread::scope(|scope| {

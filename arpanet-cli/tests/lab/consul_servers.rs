@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use crate::consul::{consul_pid, wait_for_value, wait_for_write};
-use crate::test_lab::{SEED, TestLab, wait_for, wait_for_within};
+use crate::test_lab::{SEED, TestLab};
+use crate::waiting::{wait_for, wait_for_within};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 /// Time limit of elections, and of Consul's decision to give a server its vote.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts three servers with an entry in the key-value store and a service.
-fn start_three_servers() -> Option<TestLab> {
-    let lab = TestLab::start_with_consul(3)?;
+fn start_three_servers() -> TestLab {
+    let lab = TestLab::start_with_consul(3);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED}"));
     lab.arpanet2("node3", &format!("server 0.3 Apples 0.1 {SEED}"));
     lab.arpanet2("node2", "kv put paas/web one");
     lab.arpanet2("node1", "register web --port 80");
-    Some(lab)
+    lab
 }
 
 /// Returns the host of the leader and the number of servers, as the Consul agent of a host reports them.
@@ -55,11 +56,10 @@ fn wait_for_votes(lab: &TestLab) {
     });
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn recovers_from_a_power_failure_in_any_order() {
-    let Some(lab) = start_three_servers() else {
-        return;
-    };
+    let lab = start_three_servers();
     for order in [
         [0, 1, 2],
         [0, 2, 1],
@@ -83,11 +83,10 @@ fn recovers_from_a_power_failure_in_any_order() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn resolves_services_without_a_leader() {
-    let Some(lab) = start_three_servers() else {
-        return;
-    };
+    let lab = start_three_servers();
     let servers = ["node1", "node2"].map(|host| (host, consul_pid(&lab, host)));
     let send_signal = |signal: &str| {
         for (host, pid) in servers {
@@ -109,11 +108,10 @@ fn resolves_services_without_a_leader() {
     assert_eq!(lab.arpanet2("node1", "kv get paas/web"), "two");
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn elects_another_leader() {
-    let Some(lab) = start_three_servers() else {
-        return;
-    };
+    let lab = start_three_servers();
     wait_for_votes(&lab);
     let leader = raft_peers(&lab, "node1").0.unwrap();
     let other = HOSTS.into_iter().find(|host| *host != leader).unwrap();
@@ -125,11 +123,10 @@ fn elects_another_leader() {
     assert_eq!(lab.wait_for_addresses(other, "web", 1), ["10.255.0.1"]);
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn a_boot_node_without_its_state_can_rejoin_and_never_merges_clusters() {
-    let Some(lab) = start_three_servers() else {
-        return;
-    };
+    let lab = start_three_servers();
     wait_for_votes(&lab);
     lab.power_off("node1");
     lab.power_on("node1");
@@ -160,11 +157,10 @@ fn a_boot_node_without_its_state_can_rejoin_and_never_merges_clusters() {
     wait_for_one_leader(&lab);
 }
 
+#[arpanet_live::needs(consul)]
 #[test]
 fn recommends_an_odd_number_of_servers() {
-    let Some(lab) = TestLab::start_with_consul(4) else {
-        return;
-    };
+    let lab = TestLab::start_with_consul(4);
     let wait_for_advice = |expected: Option<&str>| {
         let advice = || lab.status("node1")["advice"].clone();
         wait_for("the advice", advice, |advice| match expected {

@@ -3,7 +3,8 @@
 use std::process::Child;
 use std::time::Duration;
 
-use crate::test_lab::{DOCKER, TestLab, wait_for, wait_for_eq, wait_for_success, wait_for_text};
+use crate::test_lab::{DOCKER, TestLab};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
 /// The DNS server of containers that are attached to the overlay.
 const ROUTER: &str = "169.254.1.1";
@@ -61,11 +62,10 @@ pub(crate) fn wait_for_bridge_warning(lab: &TestLab) {
     wait_for_text(warning, log);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn attached_containers_use_the_router_after_every_start() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     lab.docker_run_web("node3", "w1", "web");
     lab.docker_run_idle("node2", "plain", "");
@@ -141,11 +141,10 @@ fn attached_containers_use_the_router_after_every_start() {
     assert_eq!(resolv_conf(&lab, "node3", "c3"), original);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn other_containers_use_the_bridge() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     let mut other_server = occupy_bridge_port(&lab);
     lab.create_cluster();
     lab.docker_run_web("node3", "w1", "web");
@@ -201,11 +200,10 @@ fn other_containers_use_the_bridge() {
     wait_for_lookup(&lab, "node3", "plain", "web", "10.1.");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_resolve_names_of_their_docker_networks() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
 

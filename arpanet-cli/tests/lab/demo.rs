@@ -3,13 +3,11 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::test_lab::{BINARY, ProcessOutput, assert_contains, is_root};
+use crate::test_lab::{BINARY, ProcessOutput, assert_contains};
 
+#[arpanet_live::needs(root)]
 #[test]
 fn reports_the_time_of_each_step() {
-    if !is_root() {
-        return;
-    }
     let output = Command::new(BINARY).args(["demo", "--json"]).output();
     let output = ProcessOutput::from(output.unwrap());
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -55,25 +53,22 @@ fn run_as_user(tun_mode: &str) -> ProcessOutput {
     output.unwrap().into()
 }
 
+#[arpanet_live::needs(root)]
 #[test]
-fn runs_without_root_if_the_machine_allows_it() {
-    if !is_root() {
-        return;
-    }
+fn runs_without_root_or_explains_that_the_machine_forbids_it() {
     let output = run_as_user("0666");
     if output.err.contains("it may not create a user namespace") {
-        eprintln!("skipped: {}", output.err);
-        return;
+        assert_eq!(output.code, Some(1), "{output:?}");
+        assert_contains(&output.err, &["hint: run it with sudo"]);
+    } else {
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_contains(&output.out, &["everything is removed again"]);
     }
-    assert_eq!(output.code, Some(0), "{output:?}");
-    assert_contains(&output.out, &["everything is removed again"]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn explains_missing_permissions() {
-    if !is_root() {
-        return;
-    }
     let output = run_as_user("0600");
     assert_eq!(output.code, Some(1), "{output:?}");
     assert_eq!(

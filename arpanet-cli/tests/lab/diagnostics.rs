@@ -4,7 +4,8 @@ use std::time::UNIX_EPOCH;
 
 use serde_json::Value;
 
-use crate::test_lab::{TestLab, assert_contains, wait_for, wait_for_success, wait_for_text};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_success, wait_for_text};
 
 /// Returns the line of a table that starts with this cell, with single spaces.
 #[track_caller]
@@ -17,9 +18,10 @@ fn row(table: &str, first: &str) -> String {
         .join(" ")
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn all_reports_follow_a_node_through_drain_stop_and_failure() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     lab.add_settings("node1", "metrics_address = \"127.0.0.1:9520\"");
     lab.create_cluster();
     lab.run_hello("node2", "w1", "web");
@@ -85,12 +87,11 @@ fn all_reports_follow_a_node_through_drain_stop_and_failure() {
     wait_for_success(check);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn doctor_fails_while_containers_cannot_leave_the_host_and_its_hints_work() {
     const HOST: &str = "node1";
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.create_cluster();
     lab.create_docker_network(HOST, "shop", "10.1.0.0/16");
     lab.docker_run_idle(HOST, "test", "--init --restart always --network shop");

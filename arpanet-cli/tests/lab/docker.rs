@@ -8,11 +8,10 @@ use crate::test_lab::TestLab;
 
 const RUN_WEB: &str = "run --image arpanet2-lab --net 10.1.0.0/16 --service web --port 80 --name w1 -- httpd -f -p 80 -h /bin";
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_reach_each_other_after_restarts_of_agent_and_engine() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     assert_eq!(lab.status("node3")["stack"]["runtime"], "docker");
     lab.arpanet2("node3", RUN_WEB);
@@ -41,11 +40,10 @@ fn containers_reach_each_other_after_restarts_of_agent_and_engine() {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn reports_a_stopped_engine_and_works_without_it() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.stop_docker("node1");
     lab.expect_error(
         "node1",
@@ -58,11 +56,10 @@ fn reports_a_stopped_engine_and_works_without_it() {
     assert_eq!(lab.status("node1")["stack"]["runtime"], "process");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn doctor_checks_the_engine() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     let healthy = ["the engine is ", "layers are stored by ", "port 53 is free"];
     lab.expect_findings("node1", 0, &healthy);
     lab.docker("node1", "network create --subnet 10.254.7.0/24 clash");

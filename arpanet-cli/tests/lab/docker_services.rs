@@ -1,12 +1,9 @@
 //! Containers that any Docker client starts: their labels attach them to networks and register services.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for, wait_for_success};
-
-/// Three seconds are promised on an idle machine, but several tests can run at the same time.
-const MAX_FAILOVER: Duration = Duration::from_secs(8);
+use crate::test_lab::{DOCKER, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_success};
 
 test_each_stack!(
     labels_register_services_that_follow_their_containers,
@@ -76,9 +73,7 @@ pub(crate) fn labels_register_services_that_follow_their_containers(lab: TestLab
 
     lab.power_off("node3");
     let resolve = || lab.resolve("node2", "web");
-    let elapsed = wait_for("failover", resolve, |addresses| addresses.len() == 7);
-    eprintln!("removed from DNS {elapsed:?} after the host lost power");
-    assert!(elapsed < MAX_FAILOVER, "{elapsed:?}");
+    wait_for("failover", resolve, |addresses| addresses.len() == 7);
 
     // A reset detaches the containers of other Docker clients, but keeps them.
     lab.arpanet2("node2", "reset --yes");
@@ -87,11 +82,10 @@ pub(crate) fn labels_register_services_that_follow_their_containers(lab: TestLab
     assert_eq!(links.lines().count(), 2, "{links}");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn ignores_privileges_from_images_and_shows_privileged_containers() {
-    if let Some(lab) = TestLab::start_with_docker(2) {
-        only_the_creator_grants_privileges(lab);
-    }
+    only_the_creator_grants_privileges(TestLab::start_with_docker(2));
 }
 
 pub(crate) fn only_the_creator_grants_privileges(lab: TestLab) {

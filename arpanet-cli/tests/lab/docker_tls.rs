@@ -1,16 +1,16 @@
 //! Access to the Docker APIs of all nodes with the cluster's certificates.
 
-use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains, wait_for};
+use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains};
+use crate::waiting::wait_for;
 
 const CERTIFICATES: &str = "/var/lib/arpanet2/docker-client";
 const TLS_PORT: &str = "-H tcp://10.254.0.2:2376";
 const LIST_NAMES: &str = "ps --format {{.Names}}";
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn root_reaches_every_engine_with_certificates_that_follow_the_cluster_key() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.add_settings("node2", "docker_api_plaintext = false");
     lab.create_cluster();
     lab.docker_run_idle("node2", "c1", "");

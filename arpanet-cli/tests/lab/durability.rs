@@ -49,9 +49,10 @@ impl<'a> SyncedDirectories<'a> {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn commands_sync_what_they_create_and_remove() {
-    let Some(lab) = TestLab::start(1) else { return };
+    let lab = TestLab::start(1);
     lab.run(HOST, &format!("install -sD {BINARY} {PROGRAM}"));
     let directories = SyncedDirectories::install(&lab);
     let mut unsynced = Vec::new();

@@ -7,16 +7,16 @@ use std::thread;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::test_lab::{BINARY, TestLab, wait_for_eq};
+use crate::test_lab::{BINARY, TestLab};
+use crate::waiting::wait_for_eq;
 
 /// Part of a request that a container sends over the overlay.
 const SECRET: &str = "A-SECRET-PAGE";
 
+#[arpanet_live::needs(root)]
 #[test]
 fn hides_traffic_passwords_and_state_files() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let switch = lab.hosts.switch_namespace().unwrap();
     let capture = switch.run(|| {
         Command::new("tcpdump")

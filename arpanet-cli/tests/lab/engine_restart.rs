@@ -4,9 +4,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{
-    BINARY, TestLab, assert_contains, check_for, wait_for, wait_for_eq, wait_for_success,
-};
+use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::waiting::{check_for, wait_for, wait_for_eq, wait_for_success};
 
 const PLACES: [(&str, &str); 2] = [
     ("labels", "--label arpanet.net=10.1.0.0/16"),
@@ -29,11 +28,10 @@ fn overlay_address(lab: &TestLab, host: &str, name: &str) -> Ipv4Addr {
     ips.find(|ip| ip.octets()[0] == 10).unwrap()
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_with_live_restore_keep_their_connections() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.enable_live_restore("node2");
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.2.0.0/16");
@@ -121,11 +119,10 @@ fn running_subcommands(lab: &TestLab, program: &str) -> Vec<String> {
     subcommands
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn an_upgrade_replaces_all_processes_and_keeps_connections() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     for (host, name) in [("node1", "c1"), ("node2", "c2")] {

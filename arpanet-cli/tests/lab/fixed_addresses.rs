@@ -1,18 +1,20 @@
 //! Fixed addresses of Docker containers: a running holder keeps its address, and that of a stopped container is not assigned.
 
-use crate::test_lab::{TestLab, assert_contains, wait_for, wait_for_success, wait_for_text};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_success, wait_for_text};
 
-fn start_cluster() -> Option<TestLab> {
-    let lab = TestLab::start_with_docker(2)?;
+fn start_cluster() -> TestLab {
+    let lab = TestLab::start_with_docker(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
-    Some(lab)
+    lab
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn replacements_keep_their_addresses_when_a_host_returns() {
-    let Some(lab) = start_cluster() else { return };
+    let lab = start_cluster();
     let run_containers = |host| {
         lab.docker_run_idle(host, "db", "--restart always --network shop --ip 10.1.0.50");
         lab.docker_run_idle(host, "cache", "--restart always -l arpanet.ip=10.1.0.51/16");
@@ -62,9 +64,10 @@ fn replacements_keep_their_addresses_when_a_host_returns() {
     wait_for_success(|| lab.try_docker("node2", "exec client ping -c1 -W1 10.1.0.50"));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn fixed_addresses_of_stopped_containers_are_not_assigned() {
-    let Some(lab) = start_cluster() else { return };
+    let lab = start_cluster();
     // The founder assigns the lowest addresses.
     for (host, created, stopped) in [("node1", 2, 3), ("node2", 4, 5)] {
         let create = format!(

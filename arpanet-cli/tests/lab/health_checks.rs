@@ -1,11 +1,9 @@
 //! Health checks remove containers from DNS while they fail, with Docker and with plain processes.
 
-use std::path::Path;
-
-use arpanet_testkit::prerequisites;
 use serde_json::Value;
 
-use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains, wait_for_eq};
+use crate::test_lab::{BINARY, DOCKER, TestLab, assert_contains};
+use crate::waiting::wait_for_eq;
 
 /// Starts a web server for the files in the directory `DIR`.
 const WEB_SERVER: &str = "mkdir -p DIR && exec busybox httpd -f -p 80 -h DIR";
@@ -107,25 +105,19 @@ fn test_all_checks(lab: &TestLab, image: &str, directory: &str) {
     assert!(!lab.arpanet2("node1", "ps").contains("http:/health"));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn checks_processes() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
-    let is_installed = Path::new("/bin/busybox").exists();
-    if !prerequisites::is_available("docker", is_installed, "Debian's package busybox-static") {
-        return;
-    }
+    let lab = TestLab::start(2);
     lab.create_cluster();
     // Each container has its own /run.
     test_all_checks(&lab, "", "/run/f");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn checks_docker_containers() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     test_all_checks(&lab, "--image arpanet2-lab ", "/tmp/f");
 
@@ -152,11 +144,10 @@ fn checks_docker_containers() {
     assert_eq!(reason, "the container engine's health check fails");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn checks_containers_in_every_kind_of_network() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     // A network of the driver, a plugin subnet, a flat address, and two networks. The second and third have one address.

@@ -1,30 +1,23 @@
 //! Hosts with IPv6 on the underlay. `kernel_wireguard` repeats some of the tests with the kernel's WireGuard.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
 
 use arpanet_lab::IpFamily::{self, Dual, Ipv4, Ipv6};
 use arpanet_netlink::VethEnd;
-use arpanet_testkit::prerequisites;
 
-use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, block_on, wait_for_eq, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, previous_release};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// The IPv6 address of `node1`.
 const SEED6: &str = "2001:db8:8::120";
 
 /// Starts one host for each family.
-fn start_lab(families: &[IpFamily]) -> Option<TestLab> {
-    let has_ipv6 = Path::new("/proc/sys/net/ipv6").exists();
-    if !prerequisites::is_available("root", has_ipv6, "a kernel with IPv6") {
-        return None;
-    }
-    let lab = TestLab::start(families.len().try_into().unwrap())?;
+fn start_lab(families: &[IpFamily]) -> TestLab {
+    let lab = TestLab::start(families.len().try_into().unwrap());
     for (number, family) in (1..).zip(families) {
         set_family(&lab, &format!("node{number}"), *family);
     }
-    Some(lab)
+    lab
 }
 
 fn set_family(lab: &TestLab, host: &str, family: IpFamily) {
@@ -39,11 +32,10 @@ fn wait_for_peer(lab: &TestLab, host: &str, number: usize, ip: &str) {
     wait_for_success(|| lab.try_run(host, &format!("ping -c1 -W1 -s 4000 10.255.0.{number}")));
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn ipv6_only_hosts_form_a_cluster_and_resume_it() {
-    let Some(lab) = start_lab(&[Ipv6; 3]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv6; 3]);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED6}"));
     lab.shell(
@@ -90,11 +82,10 @@ fn ipv6_only_hosts_form_a_cluster_and_resume_it() {
     wait_for_peer(&lab, "node3", 1, "[2001:db8:8::120]");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn dual_stack_nodes_reach_both_families_and_the_others_explain_why_not() {
-    let Some(lab) = start_lab(&[Dual, Dual, Ipv4, Ipv6]) else {
-        return;
-    };
+    let lab = start_lab(&[Dual, Dual, Ipv4, Ipv6]);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 ::ffff:{SEED}"));
     lab.arpanet2("node3", &format!("client 0.3 Apples 0.1 {SEED}"));
@@ -129,11 +120,10 @@ fn dual_stack_nodes_reach_both_families_and_the_others_explain_why_not() {
     lab.expect_findings("node4", 0, &[]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn dual_stack_nodes_change_to_the_family_that_works() {
-    let Some(lab) = start_lab(&[Dual; 2]) else {
-        return;
-    };
+    let lab = start_lab(&[Dual; 2]);
     lab.create_cluster();
     wait_for_peer(&lab, "node1", 2, "192.168.8.121");
     set_family(&lab, "node2", Ipv6);
@@ -142,11 +132,10 @@ fn dual_stack_nodes_change_to_the_family_that_works() {
     wait_for_peer(&lab, "node2", 1, SEED);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn uses_the_contacted_the_advertised_or_a_stable_source_address() {
-    let Some(lab) = start_lab(&[Ipv6; 3]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv6; 3]);
     let switch = lab.hosts.switch_namespace().unwrap();
     // The kernel never selects a deprecated address by itself.
     for (host, ip) in [("node1", "2001:db8:8::a"), ("node3", "2001:db8:8::c")] {
@@ -184,11 +173,10 @@ fn uses_the_contacted_the_advertised_or_a_stable_source_address() {
     wait_for_peer(&lab, "node2", 3, "[2001:db8:8::c]");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn finds_renumbered_hosts_by_multicast() {
-    let Some(lab) = start_lab(&[Ipv6; 2]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv6; 2]);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED6}"));
     lab.kill_agent("node1");
@@ -208,11 +196,10 @@ fn finds_renumbered_hosts_by_multicast() {
     wait_for_peer(&lab, "node1", 2, "[fd00::2]");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn a_host_without_its_state_detects_its_cluster() {
-    let Some(lab) = start_lab(&[Ipv6; 2]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv6; 2]);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED6}"));
     lab.power_off("node2");
@@ -227,11 +214,10 @@ fn a_host_without_its_state_detects_its_cluster() {
     );
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn takes_the_mtu_from_the_link_of_the_ipv6_default_route() {
-    let Some(lab) = start_lab(&[Ipv6]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv6]);
     lab.shell(
         "node1",
         "ip link set eth0 mtu 1460 && ip link add vpn0 up mtu 1280 type veth",
@@ -240,11 +226,10 @@ fn takes_the_mtu_from_the_link_of_the_ipv6_default_route() {
     assert_contains(&lab.run("node1", "ip link show arpanet0"), &["mtu 1380"]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn rejects_what_cannot_work() {
-    let Some(lab) = start_lab(&[Ipv4, Ipv6, Dual]) else {
-        return;
-    };
+    let lab = start_lab(&[Ipv4, Ipv6, Dual]);
     let weave = "weave does not work over IPv6";
     for (host, line, exit_code, text) in [
         (
@@ -296,16 +281,11 @@ fn rejects_what_cannot_work() {
     assert!(!findings.contains("51820/udp"), "{findings}");
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn works_with_nodes_of_the_previous_release() {
-    let previous = std::env::var("ARPANET_PREVIOUS")
-        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
-    let Some(previous) = prerequisites::available_or_skip("previous", previous) else {
-        return;
-    };
-    let Some(lab) = start_lab(&[Dual, Dual, Ipv4, Ipv6]) else {
-        return;
-    };
+    let previous = previous_release();
+    let lab = start_lab(&[Dual, Dual, Ipv4, Ipv6]);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED6}"));
     lab.run("node3", &format!("{previous} server 0.3 Apples 0.1 {SEED}"));

@@ -1,6 +1,7 @@
 //! Containers of applications reach neither system subnets nor other networks, whatever routes and addresses they set.
 
-use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for, wait_for_success};
+use crate::test_lab::{DOCKER, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_success};
 
 /// Host, node address, and underlay address.
 const NODES: [(&str, &str, &str); 3] = [
@@ -22,11 +23,10 @@ fn reachable(lab: &TestLab, container: &str, urls: &[String], ips: &[&str]) -> S
     lab.run_args("node2", &[DOCKER, "exec", container, "sh", "-c", &script])
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_reach_only_their_own_networks() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     lab.create_docker_network("node2", "shop", "10.3.0.0/16");
     lab.docker_run_web("node1", "remote", "remote");

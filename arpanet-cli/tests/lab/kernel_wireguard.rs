@@ -9,13 +9,15 @@ use arpanet_testkit::prerequisites;
 
 use crate::packet_loss_probe::PacketLossProbe;
 use crate::seamless_restart::end_agent;
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, wait_for_within};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on};
+use crate::waiting::wait_for_within;
 
 /// Time limit of all tests in the virtual machine.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Time limit of one step. Emulated processors are slow.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[arpanet_live::needs(qemu)]
 #[test]
 fn passes_in_a_virtual_machine() {
     run_in_virtual_machine(
@@ -27,6 +29,7 @@ fn passes_in_a_virtual_machine() {
     );
 }
 
+#[arpanet_live::needs(qemu)]
 #[test]
 fn passes_on_a_kernel_without_ipv6() {
     run_in_virtual_machine(
@@ -39,9 +42,7 @@ fn passes_on_a_kernel_without_ipv6() {
 }
 
 fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str]) {
-    let Some(kernel) = prerequisites::guest_kernel() else {
-        return;
-    };
+    let kernel = prerequisites::guest_kernel().unwrap();
     let tests = std::env::current_exe().unwrap();
     let guest = TestVm::new(kernel)
         .kernel_parameter(kernel_parameter)
@@ -54,7 +55,7 @@ fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str]) {
         .env("ARPANET_LIVE", "root,wireguard");
     // One after the other, because each test starts three agents.
     let mut command = vec![tests.as_os_str()];
-    command.extend(["--exact", "--test-threads=1"].map(OsStr::new));
+    command.extend(["--exact", "--include-ignored", "--test-threads=1"].map(OsStr::new));
     command.extend(names.iter().map(OsStr::new));
     let run = block_on(|| guest.run(&command, GUEST_TIMEOUT)).unwrap();
     let summary = run.assert_success();
@@ -64,14 +65,10 @@ fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str]) {
     let _ = writeln!(std::io::stderr(), "{summary}");
 }
 
+#[arpanet_live::needs(wireguard)]
 #[test]
 fn loses_no_packet_while_agents_restart() {
-    let is_guest = prerequisites::is_required("wireguard");
-    let needs = "the kernel's WireGuard, which ARPANET_LIVE must name,";
-    if !prerequisites::is_available("wireguard", is_guest, needs) {
-        return;
-    }
-    let lab = TestLab::start(3).unwrap();
+    let lab = TestLab::start(3);
     let findings = lab.arpanet2("node1", "doctor");
     assert_contains(
         &findings,

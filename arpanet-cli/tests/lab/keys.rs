@@ -8,7 +8,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::test_lab::{SEED, TestLab, assert_contains, wait_for, wait_for_eq};
+use crate::test_lab::{SEED, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq};
 
 const PING_INTERVAL: Duration = Duration::from_millis(20);
 /// The underlay address of `node2`.
@@ -64,11 +65,10 @@ impl Drop for Ping {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn changing_key_and_password_loses_no_packets() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     let all = ["node1", "node2", "node3"];
     assert_eq!(wait_for_common_key(&lab, &all), 1);
@@ -129,11 +129,10 @@ fn changing_key_and_password_loses_no_packets() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     let power_off = |host: &str, index: usize| {
         lab.power_off(host);
@@ -169,11 +168,10 @@ fn returning_members_get_the_new_key_but_removed_nodes_do_not() {
     assert_eq!(lab.status("node1")["nodes"].as_array().unwrap().len(), 2);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn with_weave_only_the_password_of_a_server_changes() {
-    let Some(lab) = TestLab::start_with_weave(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_weave(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     let previous = key_id(&lab, "node1");
     lab.expect_error("node1", "rekey", 1, &["hint: with weave"]);

@@ -1,4 +1,4 @@
-//! End-to-end tests: the program `arpanet2` on several hosts, as an operator runs it. They need root, and are skipped without it.
+//! End-to-end tests: the program `arpanet2` on several hosts, as an operator runs it.
 //!
 //! [`test_lab`] starts the hosts and runs commands on them. `chaos` and `churn` are random tests; all others test one feature.
 
@@ -7,42 +7,29 @@
 /// Runs a test with each service discovery, and over weave. With `docker`, each host has a Docker engine.
 macro_rules! test_each_stack {
     ($test:ident, $hosts:literal) => {
-        test_each_stack!($test, $hosts, start, start_with_consul, start_with_weave);
+        test_each_stack! {
+            $test, $hosts,
+            with_gossip: start needs(root),
+            with_consul: start_with_consul needs(consul),
+            with_weave: start_with_weave needs(root)
+        }
     };
     ($test:ident, $hosts:literal, docker) => {
-        test_each_stack!(
-            $test,
-            $hosts,
-            start_with_docker,
-            start_with_docker_and_consul,
-            start_with_classic_stack
-        );
-    };
-    ($test:ident, $hosts:literal, $gossip:ident, $consul:ident, $weave:ident) => {
-        mod $test {
-            use crate::test_lab::TestLab;
-
-            #[test]
-            fn with_gossip() {
-                if let Some(lab) = TestLab::$gossip($hosts) {
-                    super::$test(lab);
-                }
-            }
-
-            #[test]
-            fn with_consul() {
-                if let Some(lab) = TestLab::$consul($hosts) {
-                    super::$test(lab);
-                }
-            }
-
-            #[test]
-            fn with_weave() {
-                if let Some(lab) = TestLab::$weave($hosts) {
-                    super::$test(lab);
-                }
-            }
+        test_each_stack! {
+            $test, $hosts,
+            with_gossip: start_with_docker needs(docker),
+            with_consul: start_with_docker_and_consul needs(docker, consul),
+            with_weave: start_with_classic_stack needs(docker, consul)
         }
+    };
+    ($test:ident, $hosts:literal, $($name:ident: $start:ident needs($($need:ident),*)),*) => {
+        mod $test {$(
+            #[arpanet_live::needs($($need),*)]
+            #[test]
+            fn $name() {
+                super::$test(crate::test_lab::TestLab::$start($hosts));
+            }
+        )*}
     };
 }
 
@@ -111,5 +98,6 @@ mod thirty_hosts;
 mod upgrade;
 mod upgrade_alone;
 mod upgrade_first_release;
+mod waiting;
 mod weave;
 mod why;

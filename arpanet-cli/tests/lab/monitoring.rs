@@ -2,11 +2,13 @@
 
 use serde_json::Value;
 
-use crate::test_lab::{SEED, TestLab, wait_for_text};
+use crate::test_lab::{SEED, TestLab};
+use crate::waiting::wait_for_text;
 
+#[arpanet_live::needs(root)]
 #[test]
 fn serves_the_metrics_of_the_dashboard_and_logs_json() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     lab.add_settings(
         "node1",
         "metrics_address = \"0.0.0.0:9520\"\nlog_format = \"json\"",

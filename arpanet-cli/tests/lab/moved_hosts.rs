@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use crate::test_lab::{SEED, TIMEOUT, TestLab, wait_for_text, wait_for_within};
+use crate::test_lab::{SEED, TestLab};
+use crate::waiting::{TIMEOUT, wait_for_text, wait_for_within};
 
 const HOSTS: [&str; 2] = ["node1", "node2"];
 
@@ -10,9 +11,10 @@ fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 8, last)
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn follows_a_running_node() {
-    let Some(lab) = TestLab::start(3) else { return };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     for ip in (200..205).map(address) {
         lab.change_address("node2", ip);
@@ -26,9 +28,10 @@ fn follows_a_running_node() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn finds_nodes_after_all_have_moved() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     let set_name = |ip: &str| {
         for host in HOSTS {
             lab.shell(host, &format!("echo '{ip} first.example' > /etc/hosts"));

@@ -3,9 +3,8 @@
 use arpanet_netlink::VethEnd;
 use itertools::Itertools;
 
-use crate::test_lab::{
-    ProcessOutput, SEED, TestLab, assert_contains, block_on, wait_for, wait_for_eq, wait_for_text,
-};
+use crate::test_lab::{ProcessOutput, SEED, TestLab, assert_contains, block_on};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
 
 /// Docker's bridge on each host.
 const BRIDGE: &str = "172.17.0.1";
@@ -30,11 +29,10 @@ fn connect_directly(lab: &TestLab) {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn other_hosts_cannot_route_packets_into_the_overlay() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node1", "register web --port 80");
     let findings = || lab.try_arpanet2("node1", "doctor").out;
@@ -85,11 +83,10 @@ fn other_hosts_cannot_route_packets_into_the_overlay() {
 }
 
 /// Package upgrades and network managers can remove rules and links.
+#[arpanet_live::needs(root)]
 #[test]
 fn restores_removed_rules_and_links() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     lab.create_cluster();
     let rules = || lab.run("node1", "ip rule").lines().sorted().join("\n");
     let complete = rules();

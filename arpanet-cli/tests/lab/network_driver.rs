@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use crate::test_lab::{BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_text};
+use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
 
 const CREATE_NETWORK: &str =
     "network create -d arpanet --ipam-driver arpanet --subnet 10.1.0.0/16 --label a=b shop";
@@ -93,11 +94,10 @@ pub(crate) fn connects_containers_on_all_engines(lab: TestLab) {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn engines_retain_a_removed_network_for_their_containers() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     let wait_for_networks = |expected: [&str; 3]| {
         wait_for_eq(expected, || {
@@ -154,11 +154,10 @@ fn engines_retain_a_removed_network_for_their_containers() {
     wait_for_networks(["shop"; 3]);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_keep_a_fixed_address_across_restarts() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     lab.docker_run_idle("node2", "client", "--network shop");
@@ -183,11 +182,10 @@ fn containers_keep_a_fixed_address_across_restarts() {
     wait_for("restarts", restarts, |count| *count >= 6);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn ps_omits_an_address_that_was_lost_in_a_partition() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     lab.cut("node2");

@@ -8,7 +8,8 @@ use std::process::Stdio;
 use arpanet_netlink::Namespace;
 use itertools::Itertools;
 
-use crate::test_lab::{BINARY, SEED, TestLab, wait_for};
+use crate::test_lab::{BINARY, SEED, TestLab};
+use crate::waiting::wait_for;
 
 /// Passwords that no other data contains, with characters that JSON escapes.
 const FIRST: &str = r#"Quinces"and\Medlars-4711"#;
@@ -96,11 +97,10 @@ fn assert_erased(lab: &TestLab, host: &str, secret: &str, after: &str) {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn agents_erase_passwords_and_inherit_no_variables() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     let run = |host: &str, args: &[&str]| {
         let variable = format!("STARTERS_TOKEN={TOKEN}");
         let command = ["env", "ARPANET2_LOG=debug", &variable, BINARY];
@@ -132,11 +132,10 @@ fn is_listed(text: &str) -> bool {
     })
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn commands_hide_the_password_in_their_arguments() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     // The seed accepts the connection and never responds, so that the command runs for 9 s.
     let seed = lab.namespace("node1");
     let _listener = seed

@@ -1,12 +1,12 @@
 //! The overlay adapts to a path that silently drops large packets.
 
-use crate::test_lab::{TestLab, assert_contains, wait_for_success, wait_for_text};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for_success, wait_for_text};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn adapts_to_a_smaller_path_mtu_without_icmp() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     let hosts = ["node1", "node2"];
     let black_hole = "INPUT -i eth0 -p udp -m length --length 1451:65535 -j DROP";
     for host in hosts {

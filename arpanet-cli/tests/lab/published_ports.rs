@@ -2,13 +2,13 @@
 
 use std::net::UdpSocket;
 
-use crate::test_lab::{TIMEOUT, TestLab, wait_for_success};
+use crate::test_lab::TestLab;
+use crate::waiting::{TIMEOUT, wait_for_success};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn hosts_reach_published_ports_at_the_addresses_of_a_node() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     let server = "arpanet2-lab httpd -f -p 80 -h /bin";
@@ -52,11 +52,10 @@ fn hosts_reach_published_ports_at_the_addresses_of_a_node() {
 }
 
 /// A program that replies, such as docker-proxy, would relay the container's data into the overlay.
+#[arpanet_live::needs(docker)]
 #[test]
 fn the_host_drops_system_addresses_that_a_container_forges() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.create_cluster();
     lab.run("node1", "sysctl -w net.ipv4.conf.all.rp_filter=2");
     lab.docker_run_idle("node1", "evil", "--cap-add NET_ADMIN");

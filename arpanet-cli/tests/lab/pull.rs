@@ -37,11 +37,10 @@ fn check_error(output: &ProcessOutput, message: &str, hint: &str) {
     assert!(find("hint: ").contains(hint), "{output:?}");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn pulls_images_with_progress_and_explains_failures() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.arpanet2(HOST, "boot 0.1 Apples");
     let namespace = lab.namespace(HOST);
     let runtime = Runtime::new().unwrap();
@@ -99,11 +98,10 @@ fn pulls_images_with_progress_and_explains_failures() {
     assert_eq!(try_arpanet2("pull ../web").code, Some(2));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn uses_the_credentials_of_docker_login() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.arpanet2(HOST, "boot 0.1 Apples");
     let runtime = Runtime::new().unwrap();
     let registry = runtime.block_on(TestRegistry::serve(&lab.namespace(HOST)));

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, wait_for, wait_for_text};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_text};
 
 /// Sends a request to the agent. Prints the first line of the body, or the allowed methods for `OPTIONS`.
 const REQUEST: &str = "
@@ -123,11 +124,10 @@ impl KeyRecorder {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn routes() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     lab.create_cluster();
     let is_missing = |route: &&str| {
         let (method, path) = route.split_once(' ').unwrap();
@@ -150,11 +150,10 @@ fn routes() {
     wait_for("the end of the agent", is_running, |is_running| !is_running);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn json_keys_of_the_embedded_stack() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let mut recorder = KeyRecorder::new(lab);
     recorder.record(&["setup --dry-run"]);
     recorder.run("node1", "boot 0.1 Apples");
@@ -200,11 +199,10 @@ fn json_keys_of_the_embedded_stack() {
     recorder.finish("json-embedded.txt");
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn json_keys_of_docker_and_consul() {
-    let Some(lab) = TestLab::start_with_docker_and_consul(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker_and_consul(1);
     let mut recorder = KeyRecorder::new(lab);
     recorder.record(&["setup --dry-run --docker-api daemon"]);
     recorder.run("node1", "boot 0.1 Apples");

@@ -1,12 +1,12 @@
 //! `docker rename` of running containers.
 
-use crate::test_lab::{TestLab, wait_for_success, wait_for_text};
+use crate::test_lab::TestLab;
+use crate::waiting::{wait_for_success, wait_for_text};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn renamed_containers_keep_their_networks() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", "server 0.2 Apples 0.1 192.168.8.120");
     for (network, subnet) in [("front", "10.3.0.0/16"), ("back", "10.4.0.0/16")] {

@@ -1,12 +1,10 @@
 //! Roles of nodes, the loss of all servers, and the return of removed hosts.
 
-use arpanet_testkit::prerequisites;
 use serde_json::Value;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{
-    SEED, TestLab, assert_contains, wait_for_eq, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{SEED, TestLab, assert_contains, previous_release};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// The underlay address of `node2`.
 const NODE2: &str = "192.168.8.121";
@@ -48,11 +46,10 @@ fn write_password(lab: &TestLab, host: &str, password: &str) {
     lab.shell(host, &format!("echo {password} > /var/lib/password"));
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn servers_promote_and_demote_nodes_by_name() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     create_cluster_of_clients(&lab, 2);
     let hint = "add a server by running on node1: arpanet2 promote node2";
     assert_contains(&lab.arpanet2("node2", "status"), &["only server", hint]);
@@ -105,11 +102,10 @@ fn servers_promote_and_demote_nodes_by_name() {
     assert_eq!(lab.status("node2")["key"], key);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn clients_replace_their_lost_server() {
-    let Some(lab) = TestLab::start(4) else {
-        return;
-    };
+    let lab = TestLab::start(4);
     create_cluster_of_clients(&lab, 4);
     lab.run_hello("node3", "web", "web");
     let web = lab.wait_for_addresses("node2", "web", 1);
@@ -169,11 +165,10 @@ fn clients_replace_their_lost_server() {
     lab.wait_for_addresses("node3", "db", 1);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn a_server_that_was_only_cut_off_is_not_taken_over() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     create_cluster_of_clients(&lab, 3);
     lab.run_hello("node1", "web", "web");
     let cut_server = || {
@@ -209,11 +204,10 @@ fn a_server_that_was_only_cut_off_is_not_taken_over() {
     lab.arpanet2("node1", "rekey");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_forgotten_host_reports_its_removal_and_rejoins_with_its_containers() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     create_cluster_of_clients(&lab, 2);
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     for host in ["node1", "node2"] {
@@ -260,11 +254,10 @@ fn a_forgotten_host_reports_its_removal_and_rejoins_with_its_containers() {
     assert_contains(&lab.arpanet2("node1", "docker node2 ps"), &["new"]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn with_weave_each_new_server_gets_its_own_password() {
-    let Some(lab) = TestLab::start_with_weave(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_weave(3);
     create_cluster_of_clients(&lab, 2);
     assert_contains(
         &lab.arpanet2("node1", "promote node2"),
@@ -293,16 +286,11 @@ fn with_weave_each_new_server_gets_its_own_password() {
     lab.wait_for_ping("node2", "10.255.0.1");
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn roles_do_not_change_while_the_previous_release_runs() {
-    let previous = std::env::var("ARPANET_PREVIOUS")
-        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
-    let Some(previous) = prerequisites::available_or_skip("previous", previous) else {
-        return;
-    };
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let previous = previous_release();
+    let lab = TestLab::start(3);
     create_cluster_of_clients(&lab, 2);
     let start_previous = |line: &str| lab.run("node3", &format!("{previous} {line}"));
     start_previous(&format!("client 0.3 Apples 0.1 {SEED}"));

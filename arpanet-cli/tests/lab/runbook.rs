@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::test_lab::{
-    BINARY, ProcessOutput, SEED, TestLab, shared_directory, wait_for, wait_for_text,
-    wait_for_within,
-};
+use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab, shared_directory};
+use crate::waiting::{wait_for, wait_for_text, wait_for_within};
 
 const PAGE: &str = include_str!("../../../docs/recovery.md");
 /// Time limit for Consul to restart, elect a leader, and receive the services of all nodes.
@@ -192,30 +190,26 @@ fn survives_the_loss_of_hosts_password_and_quorum(lab: TestLab) {
     operator.expect_connection("node1");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn embedded_stack_without_its_only_server() {
-    if let Some(lab) = TestLab::start_with_docker(3) {
-        survives_the_loss_of_the_only_server(lab);
-    }
+    survives_the_loss_of_the_only_server(TestLab::start_with_docker(3));
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn classic_stack_without_its_only_server() {
-    if let Some(lab) = TestLab::start_with_classic_stack(3) {
-        survives_the_loss_of_the_only_server(lab);
-    }
+    survives_the_loss_of_the_only_server(TestLab::start_with_classic_stack(3));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn embedded_stack_without_hosts_and_password() {
-    if let Some(lab) = TestLab::start_with_docker(3) {
-        survives_the_loss_of_hosts_password_and_quorum(lab);
-    }
+    survives_the_loss_of_hosts_password_and_quorum(TestLab::start_with_docker(3));
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn classic_stack_without_hosts_password_and_quorum() {
-    if let Some(lab) = TestLab::start_with_classic_stack(3) {
-        survives_the_loss_of_hosts_password_and_quorum(lab);
-    }
+    survives_the_loss_of_hosts_password_and_quorum(TestLab::start_with_classic_stack(3));
 }

@@ -7,8 +7,8 @@ use arpanet_netlink::Namespace;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 
-use crate::test_lab::{BINARY, SEED, TIMEOUT, TestLab, wait_for, wait_for_eq, wait_for_text};
-use crate::upgrade_alone::previous_release;
+use crate::test_lab::{BINARY, SEED, TestLab, previous_release};
+use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_text};
 
 /// Selects the process that holds the sockets of the agent.
 const HOLDER: &str = "'[h]old-descriptors'";
@@ -74,11 +74,10 @@ fn assert_ports_are_free(lab: &TestLab, host: &str) {
     wait_for_eq("", || holder(lab, host));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn the_next_agent_answers_the_queries_of_a_restart() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.shell("node1", "echo nameserver 192.168.8.121 > /etc/resolv.conf");
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.2.0.0/16");
@@ -149,9 +148,10 @@ fn the_next_agent_answers_the_queries_of_a_restart() {
     lab.assert_no_state("node1");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn packets_wait_for_the_next_agent() {
-    let Some(lab) = TestLab::start(2) else { return };
+    let lab = TestLab::start(2);
     lab.arpanet2("node1", "boot 0.1 Apples --tunnel user");
     lab.arpanet2(
         "node2",
@@ -204,9 +204,10 @@ fn packets_wait_for_the_next_agent() {
     lab.wait_for_ping("node1", "10.255.0.2");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn the_sockets_are_closed_if_no_agent_follows() {
-    let Some(lab) = TestLab::start(1) else { return };
+    let lab = TestLab::start(1);
     let original = "nameserver 192.168.8.121";
     let resolv_conf = || lab.run("node1", "cat /etc/resolv.conf");
     lab.shell("node1", &format!("echo {original} > /etc/resolv.conf"));
@@ -218,13 +219,10 @@ fn the_sockets_are_closed_if_no_agent_follows() {
     assert_eq!(resolv_conf(), original);
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn the_previous_release_starts_in_place_of_the_next_agent() {
-    let Some((previous, lab)) =
-        previous_release().and_then(|path| Some((path, TestLab::start(2)?)))
-    else {
-        return;
-    };
+    let (previous, lab) = (previous_release(), TestLab::start(2));
     lab.arpanet2("node1", "boot 0.1 Apples --tunnel user");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED}"));
     for signal in ["TERM", "KILL"] {

@@ -1,16 +1,16 @@
 //! `setup --docker-api daemon` changes Docker's configuration, so that containers on other networks use the cluster's DNS.
 
-use crate::test_lab::{TestLab, assert_contains, wait_for};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::wait_for;
 
 const FILE: &str = "/etc/docker/daemon.json";
 const USER_SETTINGS: &str = "{\n    \"debug\": false\n}";
 const SETUP: &str = "setup --docker-api daemon";
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_on_other_networks_resolve_services_after_setup() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     let read = |host: &str| lab.run(host, &format!("cat {FILE}"));
     let write = |host: &str, text: &str| {
         lab.shell(

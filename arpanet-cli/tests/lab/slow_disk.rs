@@ -5,7 +5,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::test_lab::{TestLab, wait_for_eq};
+use crate::test_lab::TestLab;
+use crate::waiting::wait_for_eq;
 
 /// Delays `fsync(2)` in all programs of a host that start later.
 struct SlowDisk {
@@ -47,22 +48,22 @@ impl SlowDisk {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn stays_alive_and_runs_containers() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let disk = SlowDisk::install(&lab, "node2");
     lab.create_cluster();
     lab.arpanet2("node1", "register db --port 5432");
-    disk.set_delay(Duration::from_secs(3));
+    let delay = Duration::from_secs(3);
+    disk.set_delay(delay);
     thread::scope(|threads| {
         let run = threads.spawn(|| lab.run_hello("node2", "w1", "web"));
         while !run.is_finished() {
             let started = Instant::now();
             assert_eq!(lab.arpanet2("node2", "resolve db"), "10.255.0.1");
             let elapsed = started.elapsed();
-            assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
+            assert!(elapsed < delay, "waited for the disk: {elapsed:?}");
             assert_eq!(lab.status("node1")["nodes"][1]["state"], "alive");
         }
         run.join().unwrap();
@@ -74,12 +75,11 @@ fn stays_alive_and_runs_containers() {
     assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn restarts_without_a_delay_for_each_network() {
     const NETWORKS: usize = 40;
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let disk = SlowDisk::install(&lab, "node2");
     lab.create_cluster();
     let networks: String = (1..=NETWORKS)
@@ -92,11 +92,12 @@ fn restarts_without_a_delay_for_each_network() {
         wait_for_eq(NETWORKS, || routes().matches("/17 ").count());
     };
     wait_for_routes();
-    disk.set_delay(Duration::from_millis(700));
+    let delay = Duration::from_millis(700);
+    disk.set_delay(delay);
     lab.kill_agent("node2");
     let started = Instant::now();
     lab.arpanet2("node2", "start");
     wait_for_routes();
     let elapsed = started.elapsed();
-    assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
+    assert!(elapsed < delay * NETWORKS as u32, "{elapsed:?}");
 }

@@ -3,14 +3,12 @@
 //! [`TestLab`] starts the hosts, if necessary with Docker, Consul or weave. Its methods `run`, `shell`, `docker` and `arpanet2` run
 //! a command that must succeed, and return its output. Those that start with `try_` return the exit code, too.
 
-use std::fmt::Debug;
 use std::fs::Permissions;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use arpanet_consul::agent::find_program;
 use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig, StopMode};
@@ -18,13 +16,12 @@ use arpanet_netlink::Namespace;
 use arpanet_testkit::prerequisites;
 use tempfile::TempDir;
 
+use crate::waiting::{wait_for, wait_for_success, wait_for_text};
+
 /// The program under test.
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_arpanet2");
 /// The underlay address of `node1`, which creates the cluster.
 pub(crate) const SEED: &str = "192.168.8.120";
-/// The default time limit of [`wait_for`], for machines that run several tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Where Debian installs the Docker client.
 pub(crate) const DOCKER: &str = "/usr/bin/docker";
 /// A user without privileges.
@@ -77,23 +74,16 @@ impl From<Output> for ProcessOutput {
     }
 }
 
-/// Whether this user is root. If not, the caller must skip the test.
-pub(crate) fn is_root() -> bool {
-    prerequisites::is_available("root", nix::unistd::geteuid().is_root(), "root, for a lab")
-}
-
-/// Whether a Docker engine is installed. If not, the caller must skip the test.
-fn has_docker() -> bool {
-    let is_installed = Path::new("/usr/sbin/dockerd").exists() && Path::new(DOCKER).exists();
-    prerequisites::is_available("docker", is_installed, "Debian's package docker.io")
-}
-
-/// Returns the Consul program from `ARPANET_CONSUL` or the path. If it is missing, the caller must skip the test.
-pub(crate) fn consul_program() -> Option<PathBuf> {
+/// Returns the Consul program from `ARPANET_CONSUL` or the path.
+pub(crate) fn consul_program() -> PathBuf {
     let configured = std::env::var_os("ARPANET_CONSUL").map(PathBuf::from);
     let program = configured.or_else(|| find_program("consul", &std::env::var_os("PATH")?));
-    let reason = "there is no consul on the path or in ARPANET_CONSUL";
-    prerequisites::available_or_skip("consul", program.ok_or(reason))
+    program.expect("consul on the path or in ARPANET_CONSUL")
+}
+
+/// Returns the program of the previous release.
+pub(crate) fn previous_release() -> String {
+    std::env::var("ARPANET_PREVIOUS").expect("ARPANET_PREVIOUS; see .ci/previous-release")
 }
 
 /// Returns the program of a real weave router, if `ARPANET_WEAVER` is set.
@@ -127,8 +117,6 @@ pub(crate) fn shared_directory() -> TempDir {
 }
 
 /// Hosts with their own network, processes and files. They are removed when this value is dropped.
-///
-/// All functions that start hosts return `None` if a prerequisite is missing. The caller must then skip the test.
 #[derive(Debug)]
 pub(crate) struct TestLab {
     pub(crate) hosts: Lab,
@@ -138,71 +126,68 @@ pub(crate) struct TestLab {
 /// Starting hosts.
 impl TestLab {
     /// Starts hosts without Docker.
-    pub(crate) fn start(hosts: u8) -> Option<Self> {
-        is_root().then(|| Self::create(hosts, None))
+    pub(crate) fn start(hosts: u8) -> Self {
+        Self::create(hosts, None)
     }
 
     /// Starts hosts with a Docker engine each: that of `ARPANET_DOCKER`, or else the installed one.
-    pub(crate) fn start_with_docker(hosts: u8) -> Option<Self> {
-        Self::start_with_engine(hosts, DockerVariant::new(prerequisites::current_docker()))
+    pub(crate) fn start_with_docker(hosts: u8) -> Self {
+        let variant = DockerVariant::new(prerequisites::current_docker());
+        Self::create(hosts, Some(variant))
     }
 
     /// Starts hosts with the installed Docker engine, which is 20.10 on Debian 12.
-    pub(crate) fn start_with_installed_docker(hosts: u8) -> Option<Self> {
-        Self::start_with_engine(hosts, DockerVariant::default())
+    pub(crate) fn start_with_installed_docker(hosts: u8) -> Self {
+        Self::create(hosts, Some(DockerVariant::default()))
     }
 
     /// Starts hosts with the Docker engine of `ARPANET_DOCKER`.
-    pub(crate) fn start_with_current_docker(hosts: u8) -> Option<Self> {
-        let variant = DockerVariant::new(Some(prerequisites::current_docker()?));
-        Self::start_with_engine(hosts, variant)
+    pub(crate) fn start_with_current_docker(hosts: u8) -> Self {
+        let variant = DockerVariant::new(Some(prerequisites::current_docker().unwrap()));
+        Self::create(hosts, Some(variant))
     }
 
     /// Starts hosts with the Docker engine of `ARPANET_DOCKER` and the containerd image store.
-    pub(crate) fn start_with_containerd_image_store(hosts: u8) -> Option<Self> {
-        let variant = DockerVariant::new(Some(prerequisites::current_docker()?));
-        Self::start_with_engine(hosts, variant.with_containerd_image_store())
-    }
-
-    fn start_with_engine(hosts: u8, variant: DockerVariant) -> Option<Self> {
-        (is_root() && has_docker()).then(|| Self::create(hosts, Some(variant)))
+    pub(crate) fn start_with_containerd_image_store(hosts: u8) -> Self {
+        let variant = DockerVariant::new(Some(prerequisites::current_docker().unwrap()));
+        Self::create(hosts, Some(variant.with_containerd_image_store()))
     }
 
     /// Starts hosts that are configured for service discovery by Consul.
-    pub(crate) fn start_with_consul(hosts: u8) -> Option<Self> {
-        let program = consul_program()?;
-        Some(Self::start(hosts)?.configure_consul(hosts, &program))
+    pub(crate) fn start_with_consul(hosts: u8) -> Self {
+        let program = consul_program();
+        Self::start(hosts).configure_consul(hosts, &program)
     }
 
     /// Starts hosts with a Docker engine each that are configured for service discovery by Consul.
-    pub(crate) fn start_with_docker_and_consul(hosts: u8) -> Option<Self> {
-        let program = consul_program()?;
-        Some(Self::start_with_docker(hosts)?.configure_consul(hosts, &program))
+    pub(crate) fn start_with_docker_and_consul(hosts: u8) -> Self {
+        let program = consul_program();
+        Self::start_with_docker(hosts).configure_consul(hosts, &program)
     }
 
     /// Starts hosts that are configured for weave, with the real router if `ARPANET_WEAVER` is set.
-    pub(crate) fn start_with_weave(hosts: u8) -> Option<Self> {
-        let lab = Self::start(hosts)?;
-        Some(lab.configure_weave(hosts, "overlay = \"weave\"", weave_program()))
+    pub(crate) fn start_with_weave(hosts: u8) -> Self {
+        let lab = Self::start(hosts);
+        lab.configure_weave(hosts, "overlay = \"weave\"", weave_program())
     }
 
     /// Starts hosts that are configured for the simulated weave router.
-    pub(crate) fn start_with_simulated_weave(hosts: u8) -> Option<Self> {
-        let lab = Self::start(hosts)?;
-        Some(lab.configure_weave(hosts, "overlay = \"weave\"", None))
+    pub(crate) fn start_with_simulated_weave(hosts: u8) -> Self {
+        let lab = Self::start(hosts);
+        lab.configure_weave(hosts, "overlay = \"weave\"", None)
     }
 
     /// Starts hosts that are configured for the classic stack: weave, Consul and Docker.
-    pub(crate) fn start_with_classic_stack(hosts: u8) -> Option<Self> {
-        let consul = consul_program()?;
+    pub(crate) fn start_with_classic_stack(hosts: u8) -> Self {
+        let consul = consul_program();
         let settings = format!("stack = \"classic\"\nconsul = \"{}\"", consul.display());
-        let lab = Self::start_with_docker(hosts)?;
-        Some(lab.configure_weave(hosts, &settings, weave_program()))
+        let lab = Self::start_with_docker(hosts);
+        lab.configure_weave(hosts, &settings, weave_program())
     }
 
     /// Starts hosts that run the weave router in a container.
-    pub(crate) fn start_with_weave_image(hosts: u8) -> Option<Self> {
-        let lab = Self::start_with_docker(hosts)?;
+    pub(crate) fn start_with_weave_image(hosts: u8) -> Self {
+        let lab = Self::start_with_docker(hosts);
         let lab = lab.configure_weave(hosts, "overlay = \"weave\"", None);
         for number in 1..=hosts {
             let host = format!("node{number}");
@@ -212,7 +197,7 @@ impl TestLab {
             lab.run(&host, "sed -i /weaver/d /etc/arpanet2/config.toml");
             lab.add_settings(&host, "weave_image = \"weaver:test\"");
         }
-        Some(lab)
+        lab
     }
 
     fn create(hosts: u8, docker: Option<DockerVariant>) -> Self {
@@ -625,74 +610,4 @@ pub(crate) fn block_on<F: Future<Output: Send>>(start: impl FnOnce() -> F + Send
         runtime.unwrap().block_on(start())
     };
     thread::scope(|threads| threads.spawn(run).join()).unwrap()
-}
-
-/// Repeats a query until its result is as expected, and returns the elapsed time. Fails after [`TIMEOUT`].
-#[track_caller]
-pub(crate) fn wait_for<T: Debug>(
-    description: &str,
-    query: impl FnMut() -> T,
-    is_expected: impl Fn(&T) -> bool,
-) -> Duration {
-    wait_for_within(description, TIMEOUT, query, is_expected)
-}
-
-/// Repeats a query until it returns this value.
-#[track_caller]
-pub(crate) fn wait_for_eq<T: Debug + PartialEq<E>, E: Debug>(
-    expected: E,
-    query: impl FnMut() -> T,
-) {
-    wait_for(&format!("expected {expected:?}"), query, |now| {
-        *now == expected
-    });
-}
-
-/// Repeats a query until its result contains this text.
-#[track_caller]
-pub(crate) fn wait_for_text(part: &str, query: impl FnMut() -> String) {
-    wait_for(part, query, |text| text.contains(part));
-}
-
-/// Repeats a command until it succeeds.
-#[track_caller]
-pub(crate) fn wait_for_success(command: impl FnMut() -> ProcessOutput) {
-    wait_for("success", command, ProcessOutput::is_success);
-}
-
-/// Like [`wait_for`], with another time limit.
-#[track_caller]
-pub(crate) fn wait_for_within<T: Debug>(
-    description: &str,
-    timeout: Duration,
-    mut query: impl FnMut() -> T,
-    is_expected: impl Fn(&T) -> bool,
-) -> Duration {
-    let started = Instant::now();
-    loop {
-        let result = query();
-        let elapsed = started.elapsed();
-        if is_expected(&result) {
-            return elapsed;
-        }
-        assert!(
-            elapsed < timeout,
-            "{description}: {result:?} after {timeout:?}"
-        );
-        pause_polling(elapsed);
-    }
-}
-
-/// Repeats a check for this time.
-pub(crate) fn check_for(duration: Duration, mut check: impl FnMut()) {
-    let started = Instant::now();
-    while started.elapsed() < duration {
-        check();
-        pause_polling(started.elapsed());
-    }
-}
-
-/// Sleeps between two queries of a wait that has taken this long. Their processes would otherwise slow down the awaited work.
-pub(crate) fn pause_polling(elapsed: Duration) {
-    thread::sleep((elapsed / 4).min(MAX_POLL_INTERVAL));
 }

@@ -4,16 +4,15 @@
 use std::time::Instant;
 
 use crate::observation::query_dns;
-use crate::test_lab::{BINARY, SEED, TestLab, wait_for};
+use crate::test_lab::{BINARY, SEED, TestLab};
+use crate::waiting::wait_for;
 
 const HOSTS: u8 = 30;
 
 #[test]
 #[ignore = "needs an idle machine for a minute: just lab-30"]
 fn all_hosts_resolve_the_services_of_all_hosts() {
-    let Some(lab) = TestLab::start(HOSTS) else {
-        return;
-    };
+    let lab = TestLab::start(HOSTS);
     let started = Instant::now();
     let mut joins = Vec::new();
     for number in 1..=HOSTS {

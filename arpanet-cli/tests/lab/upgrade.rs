@@ -1,28 +1,20 @@
 //! Nodes and state files of different releases.
 
-use arpanet_testkit::prerequisites;
 use itertools::Itertools;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, check_error, wait_for_eq, wait_for_success,
-    wait_for_text,
-};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, check_error, previous_release};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// Each host has its own copy.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
 const STATE: &str = "/var/lib/arpanet2";
 
+#[arpanet_live::needs(docker, previous)]
 #[test]
 fn upgrades_and_downgrades_one_node_after_the_other() {
-    let previous = std::env::var("ARPANET_PREVIOUS")
-        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
-    let Some(previous) = prerequisites::available_or_skip("previous", previous) else {
-        return;
-    };
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let previous = previous_release();
+    let lab = TestLab::start_with_docker(3);
     let hosts = ["node1", "node2", "node3"];
     let joins = [
         "boot 0.1 Apples".to_owned(),
@@ -137,9 +129,10 @@ fn assert_old_routes_are_gone(lab: &TestLab, old_rules: &str) {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn keeps_the_running_version_if_the_new_one_fails() {
-    let Some(lab) = TestLab::start(1) else { return };
+    let lab = TestLab::start(1);
     lab.shell(
         "node1",
         &format!("install -sD {BINARY} {PROGRAM} && {PROGRAM} boot 0.1 Apples"),
@@ -161,18 +154,26 @@ fn keeps_the_running_version_if_the_new_one_fails() {
     lab.run("node1", &format!("{PROGRAM} status"));
     assert_eq!(lab.run("node1", "ls -A /var/lib/bin"), "arpanet2");
 
-    // The way back from a successful upgrade remains.
-    lab.run("node1", &format!("{PROGRAM} upgrade {PROGRAM}"));
+    // The way back from a successful upgrade survives its repetition, and a failed one.
+    lab.shell("node1", &format!("(cat {PROGRAM}; echo) > /var/lib/next"));
+    for has_way_back in [true, false] {
+        let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /var/lib/next"));
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(output.err.contains("to go back"), has_way_back);
+    }
     let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /run/broken"));
     assert_eq!(output.code, Some(1));
     lab.run("node1", &format!("{PROGRAM} upgrade {PROGRAM}.previous"));
+    let comparison = lab.try_run("node1", &format!("cmp {PROGRAM} /var/lib/next"));
+    assert_eq!(comparison.code, Some(1), "{comparison:?}");
     let files = lab.run("node1", "ls -A /var/lib/bin");
     assert_eq!(files, "arpanet2\narpanet2.previous");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn retains_unknown_fields_and_rejects_newer_formats() {
-    let Some(lab) = TestLab::start(1) else { return };
+    let lab = TestLab::start(1);
     let shell = |script: &str| lab.shell("node1", &format!("cd {STATE} && {script}"));
     lab.create_cluster();
     lab.arpanet2("node1", "stop");

@@ -1,24 +1,15 @@
 //! A node without other nodes keeps the networks and drains that the previous release has only in memory.
 
-use arpanet_testkit::prerequisites;
-
-use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::test_lab::{BINARY, TestLab, assert_contains, previous_release};
 
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
 /// The previous release does not pass these options to the new program.
 const DIRECTORIES: &str = "--state-dir /var/lib/other --run-dir /run/other";
 
-/// Returns the program of the previous release. If it returns `None`, the caller must skip the test.
-pub(crate) fn previous_release() -> Option<String> {
-    let previous = std::env::var("ARPANET_PREVIOUS")
-        .map_err(|_| "ARPANET_PREVIOUS is not set; see .ci/previous-release");
-    prerequisites::available_or_skip("previous", previous)
-}
-
 /// Starts a drained node of the previous release with the networks `shop` and `gone`.
-fn start_previous_release(options: &str) -> Option<TestLab> {
-    let previous = previous_release()?;
-    let lab = TestLab::start(1)?;
+fn start_previous_release(options: &str) -> TestLab {
+    let previous = previous_release();
+    let lab = TestLab::start(1);
     lab.run("node1", &format!("install -D {previous} {PROGRAM}"));
     for line in [
         "boot 0.1 Apples",
@@ -28,7 +19,7 @@ fn start_previous_release(options: &str) -> Option<TestLab> {
     ] {
         lab.shell("node1", &format!("{PROGRAM} {options} {line}"));
     }
-    Some(lab)
+    lab
 }
 
 /// Returns the networks, which must be the same after a power cut.
@@ -44,22 +35,20 @@ fn check_records(lab: &TestLab, options: &str) -> String {
     networks
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn with_the_upgrade_command_of_the_previous_release() {
-    let Some(lab) = start_previous_release(DIRECTORIES) else {
-        return;
-    };
+    let lab = start_previous_release(DIRECTORIES);
     lab.run("node1", &format!("install -s {BINARY} /var/lib/new"));
     let upgrade = format!("{PROGRAM} upgrade /var/lib/new {DIRECTORIES}");
     lab.run("node1", &upgrade);
     check_records(&lab, DIRECTORIES);
 }
 
+#[arpanet_live::needs(root, previous)]
 #[test]
 fn after_failed_attempts() {
-    let Some(lab) = start_previous_release("") else {
-        return;
-    };
+    let lab = start_previous_release("");
     // A later attempt replaces the records of the same agent.
     lab.arpanet2("node1", "save-records");
     lab.run("node1", &format!("{PROGRAM} networks rm gone"));

@@ -1,14 +1,12 @@
 //! Nodes of the release 0975601, whose program is in `ARPANET_FIRST_RELEASE`. `just test-first-release` builds it and runs these tests.
 
 use crate::footprint::HostFootprint;
-use crate::test_lab::{
-    BINARY, DOCKER, SEED, TestLab, assert_contains, wait_for_eq, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, assert_contains};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// Each host has its own copy.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
 const HOSTS: [&str; 2] = ["node1", "node2"];
-const ROOT: &str = "the test needs root, Docker and Consul";
 
 /// Runs the program that is installed on a host.
 #[track_caller]
@@ -127,19 +125,19 @@ fn docker_cluster_runs_after_the_upgrade(lab: &TestLab) {
 #[test]
 #[ignore = "needs the program of 0975601, whose build takes too long for CI"]
 fn docker_cluster_with_gossip() {
-    docker_cluster_runs_after_the_upgrade(&TestLab::start_with_docker(2).expect(ROOT));
+    docker_cluster_runs_after_the_upgrade(&TestLab::start_with_docker(2));
 }
 
 #[test]
 #[ignore = "needs the program of 0975601, whose build takes too long for CI"]
 fn docker_cluster_with_weave_and_consul() {
-    docker_cluster_runs_after_the_upgrade(&TestLab::start_with_classic_stack(2).expect(ROOT));
+    docker_cluster_runs_after_the_upgrade(&TestLab::start_with_classic_stack(2));
 }
 
 #[test]
 #[ignore = "needs the program of 0975601, whose build takes too long for CI"]
 fn processes_keep_running_and_return_after_a_power_cut() {
-    let lab = TestLab::start(2).expect(ROOT);
+    let lab = TestLab::start(2);
     create_old_cluster(&lab);
     for (host, name) in [("node1", "one"), ("node2", "two"), ("node2", "three")] {
         let options = "--net 10.1.0.0/16 --service web --port 80 --restart always";
@@ -171,7 +169,7 @@ fn processes_keep_running_and_return_after_a_power_cut() {
 #[test]
 #[ignore = "needs the program of 0975601, whose build takes too long for CI"]
 fn reset_undoes_the_changes_of_running_and_crashed_agents() {
-    let lab = TestLab::start_with_docker_and_consul(2).expect(ROOT);
+    let lab = TestLab::start_with_docker_and_consul(2);
     let footprints = create_old_cluster(&lab);
     lab.create_docker_network("node1", "shop", "10.2.0.0/16");
     lab.kill_agent("node2");

@@ -5,10 +5,8 @@ use std::time::{Duration, Instant};
 use itertools::Itertools;
 use serde_json::Value;
 
-use crate::test_lab::{
-    BINARY, ProcessOutput, SEED, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_within,
-    weave_program,
-};
+use crate::test_lab::{BINARY, ProcessOutput, SEED, TestLab, assert_contains, weave_program};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_within};
 
 /// Time limit of commands while the router fails.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,11 +33,10 @@ fn router_pid(lab: &TestLab, host: &str) -> Option<i64> {
     record["process"]["pid"].as_i64()
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn rejects_a_host_with_another_overlay() {
-    let Some(lab) = TestLab::start_with_weave(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_weave(2);
     for (host_overlay, cluster_overlay) in [("weave", "wireguard"), ("wireguard", "weave")] {
         lab.arpanet2(
             "node1",
@@ -57,11 +54,10 @@ fn rejects_a_host_with_another_overlay() {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn runs_the_router_in_a_container_without_a_local_program() {
-    let Some(lab) = TestLab::start_with_weave_image(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_weave_image(2);
     lab.create_cluster();
     let containers = || {
         let format = "{{.Names}}:{{.Image}}";
@@ -91,11 +87,10 @@ fn runs_the_router_in_a_container_without_a_local_program() {
     assert_eq!(lab.docker("node1", "ps -aq"), "");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn works_on_a_host_with_legacy_iptables() {
-    let Some(lab) = TestLab::start_with_simulated_weave(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_simulated_weave(2);
     // The router uses nftables. Docker sets this policy, and loads br_netfilter.
     lab.run(
         "node1",
@@ -115,11 +110,10 @@ fn works_on_a_host_with_legacy_iptables() {
     assert_eq!(rules(), "");
 }
 
+#[arpanet_live::needs(docker, consul)]
 #[test]
 fn setup_checks_the_classic_stack_and_lists_downloads() {
-    let Some(lab) = TestLab::start_with_classic_stack(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_classic_stack(1);
     let setup = "setup --stack classic --dry-run";
     let report = lab.arpanet2("node1", setup);
     assert_contains(
@@ -141,11 +135,10 @@ fn setup_checks_the_classic_stack_and_lists_downloads() {
     assert_contains(&report.out, &["would download the image hashicorp/consul"]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn recovers_from_every_failure_of_the_router() {
-    let Some(lab) = TestLab::start_with_simulated_weave(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_simulated_weave(3);
     lab.create_cluster();
     lab.arpanet2("node3", "register web --port 80");
     let set_behavior = |host: &str, behavior: &str| {
@@ -191,11 +184,10 @@ fn recovers_from_every_failure_of_the_router() {
     lab.arpanet2("node3", &format!("{join} --replace"));
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn joins_an_existing_router_with_its_password_and_keeps_it() {
-    let Some(lab) = TestLab::start_with_weave(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_weave(2);
     let program = weave_program().unwrap_or_else(|| lab.weave_directory("node1").join("weaver"));
     let launch = format!(
         "mkdir /run/own && cd /run/own && WEAVE_PASSWORD=Pears CHECKPOINT_DISABLE=1 {} --port 6783 --name 0a:00:00:00:00:01 --nickname own --weave-bridge weave --datapath datapath --no-fastdp --docker-api '' --db-prefix /run/own/weave --ipalloc-range '' --no-dns --http-addr 127.0.0.1:6784 --status-addr '' >log 2>&1 & echo $!",

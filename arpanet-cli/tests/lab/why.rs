@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use crate::observation::in_parallel;
-use crate::test_lab::{SEED, TestLab, assert_contains, wait_for, wait_for_success};
+use crate::test_lab::{SEED, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_success};
 
 /// Host, name, and requested address. The last two have a flat address.
 const CONTAINERS: [(&str, &str, &str); 6] = [
@@ -43,11 +44,10 @@ fn check_prediction(lab: &TestLab, host: &str, from: &str, to: &str) -> bool {
     !is_blocked
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn predicts_whether_packets_arrive() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.create_cluster();
     for (host, name, addr) in CONTAINERS {
         let run = format!("run --name {name} --net {addr} --service {name} -- sleep 3600");
@@ -165,11 +165,10 @@ fn compare(lab: &TestLab, from: &str, to: &str, works: bool, text: &str) {
     assert_contains(&(report.out + &report.err), &[text]);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn agrees_with_a_container_for_each_kind_of_target() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     start_servers(&lab);
     let accepted = "TCP port 80 of 10.1.0.5 accepted";
     let cases = [

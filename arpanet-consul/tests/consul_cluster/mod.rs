@@ -17,7 +17,6 @@ use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
 use arpanet_core::discovery::Instance;
 use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
 use arpanet_netlink::{Namespace, VethEnd};
-use arpanet_testkit::prerequisites;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -31,23 +30,6 @@ pub(crate) fn consul_program() -> Option<PathBuf> {
         return Some(program.into());
     }
     find_program("consul", &std::env::var_os("PATH")?)
-}
-
-/// Whether the tests run as root and find Consul.
-pub(crate) fn is_available() -> bool {
-    let is_available = nix::unistd::geteuid().is_root() && consul_program().is_some();
-    let requirements = "root, and consul on the path or in ARPANET_CONSUL";
-    prerequisites::is_available("consul", is_available, requirements)
-}
-
-/// Skips the test without Consul, or fails if the environment promises it.
-#[macro_export]
-macro_rules! require_consul {
-    () => {
-        if !consul_cluster::is_available() {
-            return;
-        }
-    };
 }
 
 /// Waits until `check` returns a value.

@@ -8,14 +8,14 @@ use arpanet_core::kv::KeyValue;
 use arpanet_core::{Discovery, ErrorKind};
 use serde_json::json;
 
+use crate::consul_cluster;
 use crate::consul_cluster::{ConsulCluster, consul_program};
-use crate::{consul_cluster, require_consul};
 
 const MANAGEMENT: &str = "8f4b2b5c-6f0e-4a53-9d34-0a3c5c0d9a11";
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_unknown_and_unauthorized_tokens() {
-    require_consul!();
     let acl = json!({
         "enabled": true,
         "default_policy": "deny",
@@ -74,9 +74,9 @@ fn create_certificates(directory: &Path) {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sides_verify_certificates() {
-    require_consul!();
     let directory = tempfile::tempdir().unwrap();
     let (trusted, untrusted) = (directory.path().join("own"), directory.path().join("other"));
     create_certificates(&trusted);

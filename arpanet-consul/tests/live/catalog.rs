@@ -10,9 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
 
 use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for, wait_until};
-use crate::{
-    consul_cluster, instance, lookup_ids, register_web, require_consul, started, wait_for_ids,
-};
+use crate::{instance, lookup_ids, register_web, started, wait_for_ids};
 
 /// Waits for a change that matches, and skips others.
 async fn wait_for_change(
@@ -40,9 +38,9 @@ async fn wait_for_upsert(watch: &mut Watch<InstanceId, Instance>, expected: &str
     .await;
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_registrations_and_watches_when_the_leader_fails() {
-    require_consul!();
     let cluster = ConsulCluster::with_config(3, 1, json!({})).await;
     let backends = started(&cluster, 4, |_| {}).await;
     // Register through a client, because one of the servers is killed.
@@ -74,9 +72,9 @@ async fn keeps_registrations_and_watches_when_the_leader_fails() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_lookups_work_and_registrations_are_deferred() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |config| config.sync_timeout_ms = 3_000).await;
     let (web, deferred) = (instance(0, "w1", "web"), instance(0, "w2", "web"));
@@ -112,9 +110,9 @@ async fn without_a_quorum_lookups_work_and_registrations_are_deferred() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_the_catalog_when_all_servers_crash() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |_| {}).await;
     for (node, backend) in backends.iter().enumerate() {
@@ -141,9 +139,9 @@ async fn keeps_the_catalog_when_all_servers_crash() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn syncs_changes_of_an_isolated_node_after_the_partition() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |config| config.sync_timeout_ms = 2_000).await;
     for (node, backend) in backends.iter().enumerate() {
@@ -166,9 +164,9 @@ async fn syncs_changes_of_an_isolated_node_after_the_partition() {
     wait_for_change(&mut watch, |change| *change == Change::Fresh).await;
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeats_write_nothing_to_the_raft_log() {
-    require_consul!();
     // Network coordinates would also be written to the log.
     let config = json!({"disable_coordinates": true, "telemetry": {"disable_hostname": true}});
     let cluster = ConsulCluster::with_config(1, 0, config).await;
@@ -196,9 +194,9 @@ async fn heartbeats_write_nothing_to_the_raft_log() {
     assert!(index() > previous);
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn registers_everything_again_at_an_agent_that_lost_its_state() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let backend = &started(&cluster, 1, |config| config.heartbeat_ttl_ms = 1_500).await[0];
     let critical = instance(0, "w2", "web").health(Health::Critical);
@@ -220,9 +218,9 @@ async fn registers_everything_again_at_an_agent_that_lost_its_state() {
     assert_eq!(backend.members().await.unwrap().len(), 1);
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_more_services_than_consul_allows_connections() {
-    require_consul!();
     const SERVICES: usize = 300;
     // Consul's default limit, which counts all connections through a Unix socket as one client.
     let limits = json!({"limits": {"http_max_conns_per_client": 200}});

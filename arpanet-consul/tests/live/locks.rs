@@ -9,15 +9,15 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for};
-use crate::{consul_cluster, require_consul, store};
+use crate::store;
 
 fn key(text: &str) -> Key {
     text.parse().unwrap()
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_concurrent_writers_lose_no_update() {
-    require_consul!();
     const WRITERS: usize = 100;
     let cluster = ConsulCluster::servers(3).await;
     let mut writers = JoinSet::new();
@@ -79,9 +79,9 @@ fn is_temporary(error: &Error) -> bool {
     error.is_retryable() || error.kind() == ErrorKind::NotFound
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_one_lock_holder_when_the_leader_fails() {
-    require_consul!();
     let cluster = ConsulCluster::with_config(3, 2, json!({})).await;
     let (lock, ttl) = (key("scheduler"), Duration::from_secs(8));
     let holder = store(&cluster, 3);
@@ -119,9 +119,9 @@ async fn keeps_one_lock_holder_when_the_leader_fails() {
     );
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_entries_when_all_servers_crash() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let kv = store(&cluster, 0);
     let mut written = Vec::new();
@@ -150,9 +150,9 @@ async fn keeps_entries_when_all_servers_crash() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn revisions_and_fencing_tokens_always_grow() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let kv = store(&cluster, 0);
     // The value exceeds Consul's limit for transactions, and the plain request does not return a revision.

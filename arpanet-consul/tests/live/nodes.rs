@@ -8,14 +8,11 @@ use arpanet_core::watch::Change;
 use arpanet_core::{Discovery, ErrorKind};
 
 use crate::consul_cluster::{ConsulCluster, wait_for};
-use crate::{
-    backend, consul_cluster, instance, lookup_ids, register_web, require_consul, started,
-    wait_for_ids,
-};
+use crate::{backend, consul_cluster, instance, lookup_ids, register_web, started, wait_for_ids};
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn applies_checks_that_consul_runs() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let backend = &started(&cluster, 1, |_| {}).await[0];
     let interval = Duration::from_millis(200);
@@ -69,9 +66,9 @@ async fn applies_checks_that_consul_runs() {
     );
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_services_that_others_registered() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let backend = &started(&cluster, 1, |_| {}).await[0];
     let mut watch = backend.watch(Selector::All).await.unwrap();
@@ -92,9 +89,9 @@ async fn finds_services_that_others_registered() {
     }
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_a_failed_member() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let backends = started(&cluster, 3, |_| {}).await;
     let failed_node = "0.3".parse().unwrap();
@@ -130,9 +127,9 @@ async fn removes_a_failed_member() {
     assert!(services.is_empty(), "{services:?}");
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_when_the_backend_stops() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let backend = &started(&cluster, 1, |_| {}).await[0];
     register_web(backend, 0, "w1").await;
@@ -147,9 +144,9 @@ async fn a_watch_ends_when_the_backend_stops() {
     assert_eq!(watch.next().await, None);
 }
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_wrong_datacenter_and_a_stopped_agent() {
-    require_consul!();
     let cluster = ConsulCluster::servers(1).await;
     let membership = &consul_cluster::memberships(1)[0];
     let other_datacenter = backend(&cluster, 0, |config| {

@@ -5,11 +5,11 @@ use arpanet_core::ErrorKind;
 use arpanet_core::kv::KeyValue;
 
 use crate::consul_cluster::{ConsulCluster, wait_for};
-use crate::{consul_cluster, require_consul, store};
+use crate::store;
 
+#[arpanet_live::needs(consul)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_a_snapshot() {
-    require_consul!();
     let cluster = ConsulCluster::servers(3).await;
     let kv = store(&cluster, 1);
     let (existing, added) = ("paas/kept".parse().unwrap(), "paas/later".parse().unwrap());

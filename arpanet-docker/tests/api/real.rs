@@ -9,7 +9,7 @@ use arpanet_testkit::prerequisites::current_docker;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-use crate::engines::{arguments, has_docker};
+use crate::engines::arguments;
 
 const DOCKER: &str = "/usr/bin/docker";
 
@@ -19,15 +19,11 @@ struct RealEngineFixture {
 }
 
 impl RealEngineFixture {
-    /// Returns `None` if there is no engine. Fails if `ARPANET_LIVE` requires one.
-    async fn new() -> Option<Self> {
+    async fn new() -> Self {
         Self::with_variant(DockerVariant::new(current_docker())).await
     }
 
-    async fn with_variant(variant: DockerVariant) -> Option<Self> {
-        if !has_docker() {
-            return None;
-        }
+    async fn with_variant(variant: DockerVariant) -> Self {
         let engine = Engine::start_variant(variant).await.unwrap();
         let address = ["addr", "add", "10.254.2.12/32", "dev", "lo"];
         let added = engine.command("ip").args(address).status();
@@ -40,7 +36,7 @@ impl RealEngineFixture {
         let config = DockerConfig::default().socket(engine.socket());
         let config = DockerApiConfig::new(&config).dns(dns);
         let api = DockerApi::serve(listener, config).unwrap();
-        Some(Self { engine, api })
+        Self { engine, api }
     }
 
     fn docker(&self, args: &str) -> Command {
@@ -88,11 +84,10 @@ fn random_bytes() -> Vec<u8> {
     bytes
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_data_in_both_directions() {
-    let Some(fixture) = RealEngineFixture::new().await else {
-        return;
-    };
+    let fixture = RealEngineFixture::new().await;
     let data = random_bytes();
     let received = fixture.docker_bytes("run --rm -i $IMAGE cat", &data);
     assert!(
@@ -133,12 +128,11 @@ async fn streams_data_in_both_directions() {
     fixture.api.stop().await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn builds_an_image() {
     // Newer clients need the plugin buildx for BuildKit.
-    let Some(fixture) = RealEngineFixture::with_variant(DockerVariant::default()).await else {
-        return;
-    };
+    let fixture = RealEngineFixture::with_variant(DockerVariant::default()).await;
     let directory = tempfile::tempdir().unwrap();
     let file = format!(
         "FROM {IMAGE}\nCOPY noise /noise\nRUN wc -c < /noise > /count\nCMD [\"cat\", \"/count\"]\n"
@@ -163,11 +157,10 @@ async fn builds_an_image() {
     assert_eq!(fixture.docker_output("run --rm again"), "10485760");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn creates_overlay_containers_with_cluster_dns() {
-    let Some(fixture) = RealEngineFixture::new().await else {
-        return;
-    };
+    let fixture = RealEngineFixture::new().await;
     let dns = "{{json .HostConfig.Dns}} {{json .HostConfig.DnsSearch}}";
     let cluster_dns = r#"["169.254.1.1"] ["service.consul"]"#;
     for (options, expected) in [
@@ -186,11 +179,10 @@ async fn creates_overlay_containers_with_cluster_dns() {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_stopped_engine_to_the_client() {
-    let Some(mut fixture) = RealEngineFixture::new().await else {
-        return;
-    };
+    let mut fixture = RealEngineFixture::new().await;
     fixture.engine.stop(StopMode::Graceful).await.unwrap();
     let output = run_with_input(fixture.docker("ps"), &[]);
     let error = String::from_utf8_lossy(&output.stderr);

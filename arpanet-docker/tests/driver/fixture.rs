@@ -22,7 +22,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::engines::{arguments, has_docker};
+use crate::engines::arguments;
 
 /// The subnet of the network `shop`.
 pub(crate) const SHOP: &str = "10.1.0.0/16";
@@ -221,20 +221,14 @@ pub(crate) struct DriverFixture {
 }
 
 impl DriverFixture {
-    /// Starts an engine whose plugin socket belongs to the agent. Returns `None` if the test is skipped.
-    pub(crate) async fn start() -> Option<Self> {
-        if !has_docker() {
-            return None;
-        }
-        Some(Self::new(Some(EXCLUSIVE_ENGINES.read().await), None).await)
+    /// Starts an engine whose plugin socket belongs to the agent.
+    pub(crate) async fn start() -> Self {
+        Self::new(Some(EXCLUSIVE_ENGINES.read().await), None).await
     }
 
-    /// Starts an engine whose plugin socket belongs to a proxy. Returns `None` if the test is skipped.
-    pub(crate) async fn start_with_proxy(timeout: Duration) -> Option<Self> {
-        if !has_docker() {
-            return None;
-        }
-        Some(Self::new(Some(EXCLUSIVE_ENGINES.read().await), Some(timeout)).await)
+    /// Starts an engine whose plugin socket belongs to a proxy.
+    pub(crate) async fn start_with_proxy(timeout: Duration) -> Self {
+        Self::new(Some(EXCLUSIVE_ENGINES.read().await), Some(timeout)).await
     }
 
     /// Starts one of several engines in a test with exclusive access.

@@ -13,11 +13,10 @@ use arpanet_lab::StopMode;
 
 use fixture::{CREATE_NETWORK, DriverFixture, SHOP};
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_have_an_address_of_their_network_at_the_start() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.create_network("shop", SHOP);
     assert_eq!(fixture.cluster.networks(), [SHOP.parse().unwrap()]);
     let output = fixture.docker(
@@ -38,11 +37,10 @@ async fn containers_have_an_address_of_their_network_at_the_start() {
     assert_eq!(fixture.cluster.networks(), []);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_invalid_networks_with_a_hint() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.create_network("shop", SHOP);
 
     let message = fixture.docker_error("network create -d arpanet --subnet 10.2.0.0/16 bad");
@@ -73,11 +71,10 @@ async fn rejects_invalid_networks_with_a_hint() {
     assert_eq!(subnet, "10.7.0.0/16");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn assigns_an_address_to_one_container_only() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.create_network("shop", SHOP);
     let run = |name, ip| format!("run -d --network shop --name {name} --ip {ip} $IMAGE sleep 600");
     fixture.docker(&run("c1", "10.1.0.5"));
@@ -93,11 +90,10 @@ async fn assigns_an_address_to_one_container_only() {
     fixture.docker("exec c2 ping -c1 -W2 169.254.1.1");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_in_several_networks_has_one_route_into_the_overlay() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.create_network("shop", SHOP);
     fixture.create_network("back", "10.2.0.0/16");
     fixture.docker("run -d --name c1 --network shop -p 8080:80 $IMAGE httpd -f -h /etc");
@@ -130,11 +126,10 @@ async fn a_container_in_several_networks_has_one_route_into_the_overlay() {
     assert_eq!(fixture.cluster.reserved(), []);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_internal_network_has_no_default_route() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.docker(&format!("{CREATE_NETWORK} --subnet {SHOP} --internal shop"));
     let output = fixture.docker(
         "run --rm --network shop --mac-address 02:01:02:03:04:05 $IMAGE \
@@ -145,11 +140,10 @@ async fn an_internal_network_has_no_default_route() {
     assert!(output.contains("1 packets received"), "{output}");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_endpoints_over_restarts_of_engine_and_driver() {
-    let Some(mut fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let mut fixture = DriverFixture::start().await;
     fixture.create_network("shop", SHOP);
     fixture.run_sleep("--name c1 --restart always --ip 10.1.0.5");
     fixture.run_sleep("--name c2");
@@ -214,11 +208,10 @@ networks:
     external: true
 ";
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn compose_creates_networks_and_uses_existing_ones() {
-    let Some(fixture) = DriverFixture::start().await else {
-        return;
-    };
+    let fixture = DriverFixture::start().await;
     fixture.create_network("back", "10.2.0.0/16");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("docker-compose.yml");

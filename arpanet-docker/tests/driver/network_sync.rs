@@ -10,7 +10,6 @@ use arpanet_docker::driver;
 use arpanet_lab::StopMode;
 use arpanet_testkit::simulation::World;
 
-use crate::engines::has_docker;
 use crate::fixture::{CREATE_NETWORK, DriverFixture, EXCLUSIVE_ENGINES};
 
 /// For several engines on one machine. The lab tests measure the delay with one engine per host.
@@ -48,11 +47,9 @@ fn network_settings(fixture: &DriverFixture, name: &str) -> String {
     fixture.docker(&format!("network inspect -f '{format}' {name}"))
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn creates_and_removes_networks_on_all_engines() {
-    if !has_docker() {
-        return;
-    }
     let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let (one, two) = (node(&world, "0.1"), node(&world, "0.2"));
@@ -103,11 +100,9 @@ async fn creates_and_removes_networks_on_all_engines() {
     wait_for_networks(&a, &[]).await;
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn recreates_lost_networks_and_removes_their_orphaned_endpoints() {
-    if !has_docker() {
-        return;
-    }
     let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let one = node(&world, "0.1");

@@ -14,11 +14,10 @@ use crate::fixture::{DriverFixture, SHOP};
 /// An engine waits 45 s for a missing plugin.
 const LIMIT: Duration = Duration::from_secs(20);
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_but_does_not_start_containers_without_an_agent() {
-    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
-        return;
-    };
+    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
     fixture.create_network("shop", SHOP);
     fixture.create_network("back", "10.2.0.0/16");
     fixture.run_sleep("--name c1");
@@ -44,11 +43,10 @@ async fn removes_but_does_not_start_containers_without_an_agent() {
     assert_eq!(fixture.cluster.link_count().await, 1);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_containers_when_the_engine_starts_before_the_agent() {
-    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(60)).await else {
-        return;
-    };
+    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(60)).await;
     fixture.create_network("shop", SHOP);
     fixture.run_sleep("--name c1 --restart always --ip 10.1.0.5");
     fixture.run_sleep("--name c2");
@@ -69,11 +67,10 @@ async fn restarts_containers_when_the_engine_starts_before_the_agent() {
     assert_eq!(fixture.cluster.link_count().await, 1);
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_starts_without_an_agent() {
-    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
-        return;
-    };
+    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
     fixture.create_network("shop", SHOP);
     fixture.run_sleep("--name c1 --restart always");
     fixture.run_sleep("--name c2");
@@ -88,11 +85,10 @@ async fn an_engine_starts_without_an_agent() {
     fixture.docker("exec c1 ping -c1 -W2 169.254.1.1");
 }
 
+#[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_proxy_replaces_the_old_one_and_can_be_stopped() {
-    let Some(mut fixture) = DriverFixture::start_with_proxy(Duration::from_secs(1)).await else {
-        return;
-    };
+    let mut fixture = DriverFixture::start_with_proxy(Duration::from_secs(1)).await;
     let socket = fixture.plugin_socket();
     assert_eq!(
         driver::proxy_version(&socket).await.as_deref(),

@@ -2,7 +2,6 @@
 
 #![allow(dead_code, reason = "each test binary uses a part of this module")]
 
-use std::path::Path;
 use std::time::Duration;
 
 use arpanet_core::runtime::ContainerSpec;
@@ -10,23 +9,10 @@ use arpanet_docker::{DockerConfig, DockerRuntime};
 use arpanet_lab::{DockerVariant, Engine, IMAGE};
 use arpanet_testkit::prerequisites;
 
-pub(crate) fn has_docker() -> bool {
-    is_available("docker", "/usr/sbin/dockerd")
-}
-
 /// Starts the Docker engine of `ARPANET_DOCKER`, or else the installed one.
 pub(crate) async fn start_docker() -> Engine {
     let variant = DockerVariant::new(prerequisites::current_docker());
     Engine::start_variant(variant).await.unwrap()
-}
-
-/// Whether an engine can be started. If not, prints that the test is skipped, or fails if `ARPANET_LIVE` requires the engine.
-fn is_available(engine: &str, program: &str) -> bool {
-    let mut programs = [program, "/usr/bin/docker"].into_iter();
-    let is_installed =
-        nix::unistd::geteuid().is_root() && programs.all(|path| Path::new(path).exists());
-    let requirements = "root, and Debian's docker.io, with podman for Podman";
-    prerequisites::is_available(engine, is_installed, requirements)
 }
 
 /// Splits a command line as a shell does. `$IMAGE` stands for the image of the lab.
@@ -58,25 +44,19 @@ pub(crate) struct EngineFixture {
 }
 
 impl EngineFixture {
-    /// Starts Docker. Returns `None` if the test is skipped.
-    pub(crate) async fn start() -> Option<Self> {
+    /// Starts Docker.
+    pub(crate) async fn start() -> Self {
         Self::start_variant(DockerVariant::new(prerequisites::current_docker())).await
     }
 
-    /// Starts a variant of Docker. Returns `None` if the test is skipped.
-    pub(crate) async fn start_variant(variant: DockerVariant) -> Option<Self> {
-        if !has_docker() {
-            return None;
-        }
-        Some(Self::connect(Engine::start_variant(variant).await.unwrap()).await)
+    /// Starts a variant of Docker.
+    pub(crate) async fn start_variant(variant: DockerVariant) -> Self {
+        Self::connect(Engine::start_variant(variant).await.unwrap()).await
     }
 
-    /// Starts Podman. Returns `None` if the test is skipped.
-    pub(crate) async fn start_podman() -> Option<Self> {
-        if !is_available("podman", "/usr/bin/podman") {
-            return None;
-        }
-        Some(Self::connect(Engine::start_podman().await.unwrap()).await)
+    /// Starts Podman.
+    pub(crate) async fn start_podman() -> Self {
+        Self::connect(Engine::start_podman().await.unwrap()).await
     }
 
     async fn connect(engine: Engine) -> Self {

@@ -237,18 +237,21 @@ async fn isolates_runtimes_with_separate_state_directories(fixture: ProcessFixtu
     assert_eq!(second_runtime.list().await.unwrap(), []);
 }
 
+/// Runs a command as an ordinary user in new namespaces.
+fn run_in_namespace(arguments: &[&str]) -> std::process::Output {
+    let mut command_line = std::process::Command::new("setpriv");
+    command_line.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
+    command_line.args(["unshare", "--user", "--map-root-user", "--mount", "--pid"]);
+    command_line.args(["--fork", "--mount-proc"]);
+    command_line.args(arguments).output().unwrap()
+}
+
+/// Whether a test can run as root on this machine. Some machines do not let users create namespaces.
+pub(crate) fn is_supported(test: &str) -> bool {
+    test != "works_without_root_in_a_user_namespace" || run_in_namespace(&["true"]).status.success()
+}
+
 fn works_without_root_in_a_user_namespace() {
-    let run_in_namespace = |arguments: &[&str]| {
-        let mut command_line = std::process::Command::new("setpriv");
-        command_line.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
-        command_line.args(["unshare", "--user", "--map-root-user", "--mount", "--pid"]);
-        command_line.args(["--fork", "--mount-proc"]);
-        command_line.args(arguments).output().unwrap()
-    };
-    if !run_in_namespace(&["true"]).status.success() {
-        println!("skipped: users cannot create namespaces on this machine");
-        return;
-    }
     let program = std::env::current_exe().unwrap();
     for test in [
         "creates_starts_stops_and_removes_a_container",

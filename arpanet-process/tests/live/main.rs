@@ -1,5 +1,4 @@
-//! Tests of the process runtime on this machine's kernel. They need root and are skipped without it, or fail if `ARPANET_LIVE` contains
-//! `root`.
+//! Tests of the process runtime on this machine's kernel. They need root.
 //!
 //! This binary has several roles, selected by its first argument: it is also the shim of the tested containers, an agent that a test kills,
 //! and the command of some containers.
@@ -66,18 +65,17 @@ fn main() -> ExitCode {
 
 fn run_tests() -> ExitCode {
     let arguments = Arguments::from_args();
-    let is_root = nix::unistd::geteuid().is_root();
-    if !arguments.list
-        && !prerequisites::is_available("root", is_root, "root, to create namespaces")
-    {
-        return ExitCode::SUCCESS;
-    }
+    let is_skipped = !nix::unistd::geteuid().is_root() && !prerequisites::is_required("root");
     let trials = tests().into_iter().map(|(name, test)| {
         // Each test has its own thread, because some tests move it to another mount namespace.
         Trial::test(name, move || {
             let thread = thread::Builder::new().name(name.to_owned()).spawn(test)?;
             thread.join().map_err(|_| "the test panicked".into())
         })
+        .with_ignored_flag(is_skipped || !lifecycle::is_supported(name))
     });
+    if is_skipped {
+        eprintln!("These tests need root.");
+    }
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }

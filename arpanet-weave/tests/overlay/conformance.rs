@@ -1,12 +1,12 @@
 //! Runs the conformance suite of arpanet-core's `Overlay`.
 
-use arpanet_router::testing::{TestHarness, new_namespace};
+use arpanet_router::testing::TestHarness;
 use arpanet_testkit::conformance;
 
-use crate::hosts::{WeaveHost, real_hosts, real_router};
+use crate::hosts::{WeaveHost, real_hosts};
 
-async fn assert_conformance<F: Future<Output = Option<[WeaveHost; 3]>>>(hosts: fn() -> F) {
-    let new_harness = || async { TestHarness::new(hosts().await.unwrap().into()) };
+async fn assert_conformance(hosts: impl AsyncFn() -> [WeaveHost; 3]) {
+    let new_harness = || async { TestHarness::new(hosts().await.into()) };
     let report = conformance::overlay(new_harness).await;
     report.assert_passed();
     let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
@@ -17,16 +17,14 @@ async fn assert_conformance<F: Future<Output = Option<[WeaveHost; 3]>>>(hosts: f
     assert_eq!(skipped, expected);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_the_conformance_suite() {
-    if new_namespace().is_some() {
-        assert_conformance(WeaveHost::on_switch).await;
-    }
+    assert_conformance(async || WeaveHost::on_switch().await.unwrap()).await;
 }
 
+#[arpanet_live::needs(weave)]
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_the_conformance_suite_with_real_weave() {
-    if real_router().is_some() {
-        assert_conformance(real_hosts).await;
-    }
+    assert_conformance(real_hosts).await;
 }

@@ -28,11 +28,10 @@ fn assert_returned_in_time(started: Instant, situation: &str) {
     assert!(elapsed < MAX_CALL_DURATION, "{situation}: {elapsed:?}");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_a_router_that_never_becomes_ready() {
-    let Some([mut one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [mut one] = WeaveHost::on_switch().await.unwrap();
     configure(&mut one, |config| {
         config
             .launch_timeout_ms(2_500)
@@ -64,12 +63,11 @@ async fn removes_a_router_that_never_becomes_ready() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_return_while_the_router_fails() {
     for behavior in ["500", "503", "half", "garbage", "hang"] {
-        let Some([mut one, two]) = WeaveHost::on_switch().await else {
-            return;
-        };
+        let [mut one, two] = WeaveHost::on_switch().await.unwrap();
         configure(&mut one, |config| config.request_timeout_ms(REQUEST_MS));
         one.launch().await;
         two.launch().await;
@@ -137,11 +135,10 @@ async fn calls_return_while_the_router_fails() {
 }
 
 // With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn reset_undoes_a_launch_that_was_cancelled_anywhere() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     let mut polls = 1;
     loop {
         let has_ended = poll_times(one.overlay.launch(&one.membership()), polls)
@@ -169,13 +166,12 @@ fn random_numbers(seed: u64) -> impl Iterator<Item = u64> {
     .map(|number| number >> 33)
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reaches_the_desired_state_after_random_faults() {
     const BEHAVIORS: [&str; 7] = ["", "slow", "500", "503", "half", "garbage", "hang"];
     for seed in [1, 2] {
-        let Some([mut one, two]) = WeaveHost::on_switch().await else {
-            return;
-        };
+        let [mut one, two] = WeaveHost::on_switch().await.unwrap();
         configure(&mut one, |config| config.request_timeout_ms(REQUEST_MS));
         connect(&one, &two).await;
         let mut is_desired = true;

@@ -15,23 +15,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 pub(crate) const WEAVE_PORT: u16 = 6783;
-/// The variable with the path of a real `weaver`.
-const WEAVER_VARIABLE: &str = "ARPANET_WEAVER";
-
-/// Returns the path of a real `weaver`. If it is set, tests that need it are never skipped.
-pub(crate) fn real_router() -> Option<PathBuf> {
-    let Some(program) = std::env::var_os(WEAVER_VARIABLE) else {
-        eprintln!("skipped: {WEAVER_VARIABLE} is not set");
-        return None;
-    };
-    let program = PathBuf::from(program);
-    assert!(
-        program.is_file(),
-        "{WEAVER_VARIABLE} is not a program: {}",
-        program.display()
-    );
-    Some(program)
-}
 
 pub(crate) type WeaveHost = TestHost<WeaveBackend>;
 
@@ -219,14 +202,14 @@ pub(crate) fn configure(host: &mut WeaveHost, change: impl FnOnce(WeaveConfig) -
     host.replace_overlay();
 }
 
-/// Creates hosts with real routers. Returns `None` if the test has to be skipped.
-pub(crate) async fn real_hosts<const COUNT: usize>() -> Option<[WeaveHost; COUNT]> {
-    let program = real_router()?;
+/// Creates hosts with real routers.
+pub(crate) async fn real_hosts<const COUNT: usize>() -> [WeaveHost; COUNT] {
+    let program = std::env::var_os("ARPANET_WEAVER").expect("ARPANET_WEAVER");
     let mut hosts = WeaveHost::on_switch().await.expect("weave needs root");
     for host in &mut hosts {
         configure(host, |config| config.binary(&program));
     }
-    Some(hosts)
+    hosts
 }
 
 /// Launches the overlays of both hosts and connects them.

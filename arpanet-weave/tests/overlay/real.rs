@@ -6,11 +6,10 @@ use arpanet_router::testing::{TEST_TIMEOUT, probe, wait_for_probe};
 
 use crate::hosts::{connect, real_hosts};
 
+#[arpanet_live::needs(weave)]
 #[tokio::test(flavor = "multi_thread")]
 async fn real_weave_carries_packets_after_restarts() {
-    let Some([mut one, two]) = real_hosts().await else {
-        return;
-    };
+    let [mut one, two] = real_hosts().await;
     connect(&one, &two).await;
     assert_eq!(probe(one.namespace(), two.node.overlay()), Reached);
     let router = one.backend.router();
@@ -29,11 +28,10 @@ async fn real_weave_carries_packets_after_restarts() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(weave)]
 #[tokio::test(flavor = "multi_thread")]
 async fn real_weave_reports_a_wrong_password() {
-    let Some([one, mut two]) = real_hosts().await else {
-        return;
-    };
+    let [one, mut two] = real_hosts().await;
     two.key = 8;
     one.launch().await;
     two.launch().await;

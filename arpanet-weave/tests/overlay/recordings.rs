@@ -93,11 +93,10 @@ fn assert_same_structure(report: &Value) {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_have_the_structure_of_recordings() {
-    let Some([one, mut two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, mut two] = WeaveHost::on_switch().await.unwrap();
     one.launch().await;
     assert_same_structure(&one.backend.report());
     // A closed port, and a missing host.
@@ -134,11 +133,10 @@ async fn reports_have_the_structure_of_recordings() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn other_responses_equal_the_recordings() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     one.launch().await;
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
     let index = recording("three-peers/INDEX.tsv");

@@ -6,12 +6,11 @@ use arpanet_router::testing::{ip, probe};
 
 use crate::hosts::{WeaveHost, connect};
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reaches_routers_with_underlay_addresses_in_10_8() {
     for filter in ["1", "2"] {
-        let Some([mut one, two]) = WeaveHost::behind_gateway(filter).await else {
-            return;
-        };
+        let [mut one, two] = WeaveHost::behind_gateway(filter).await.unwrap();
         for host in [&one, &two] {
             host.overlay.preflight(host.node).await.unwrap();
         }

@@ -27,11 +27,10 @@ fn full_message(error: &Error) -> String {
     format!("{} ({hint})", error.message_with_causes())
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_the_peers_of_an_earlier_run() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     fs::create_dir_all(one.path("weave")).unwrap();
     fs::write(one.path("weave/restart.sentinel"), "").unwrap();
     fs::write(one.path("weave/weavedata.db"), "192.168.9.77\n").unwrap();
@@ -46,22 +45,20 @@ async fn ignores_the_peers_of_an_earlier_run() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn lifts_the_limit_of_connections() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     one.launch().await;
     let log = fs::read_to_string(one.path("weave/weaver.log")).unwrap();
     assert!(log.contains("connection limit: 0\n"), "{log}");
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_locked_database_immediately() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     fs::create_dir_all(one.path("weave")).unwrap();
     let database = fs::File::create(one.path("weave/weavedata.db")).unwrap();
     let lock = Flock::lock(database, FlockArg::LockExclusive).unwrap();
@@ -84,11 +81,10 @@ async fn reports_a_locked_database_immediately() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_why_a_router_does_not_start() {
-    let Some([mut one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [mut one] = WeaveHost::on_switch().await.unwrap();
     configure(&mut one, |config| config.launch_timeout_ms(1_500));
     for (start, kind, words) in [
         (
@@ -114,11 +110,10 @@ async fn reports_why_a_router_does_not_start() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reachable_peers_receive_packets() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     for (from, to) in [(&one, &two), (&two, &one)] {
         // The kernel would leave the checksums of these TCP segments to the device.
@@ -138,11 +133,10 @@ async fn reachable_peers_receive_packets() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_existing_addresses_of_the_bridge() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     // Like those of `weave expose`. The kernel deletes the second address of a network together with the first.
     one.net.add_bridge("weave").await.unwrap();
     for address in ["10.200.0.1/8", "10.200.0.2/8"] {
@@ -191,11 +185,10 @@ async fn keeps_existing_addresses_of_the_bridge() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sends_only_safe_requests() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     one.enable_address(SystemSubnet::Docker).await;
     one.overlay.reconnect(two.node).await.unwrap();
@@ -218,11 +211,10 @@ async fn sends_only_safe_requests() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_two_routers_with_the_same_name() {
-    let Some([one, mut two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, mut two] = WeaveHost::on_switch().await.unwrap();
     let other = two.node;
     // Simulates a configuration mistake: both nodes have the same address.
     two.node = one.node;
@@ -238,11 +230,10 @@ async fn reports_two_routers_with_the_same_name() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn distinguishes_wrong_passwords_from_network_failures() {
-    let Some([one, mut two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, mut two] = WeaveHost::on_switch().await.unwrap();
     two.key = 8;
     one.launch().await;
     two.launch().await;
@@ -279,11 +270,10 @@ async fn distinguishes_wrong_passwords_from_network_failures() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_a_peer_that_never_responds() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     one.launch().await;
     // Packets to this network are lost.
     let unreachable_net = Route::new("192.0.2.0/24".parse().unwrap())
@@ -312,11 +302,10 @@ async fn reports_a_peer_that_never_responds() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_or_uses_an_existing_router() {
-    let Some([mut one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [mut one, two] = WeaveHost::on_switch().await.unwrap();
     let name = "0a:00:00:00:00:01";
     let password = RouterPassword::derive(&two.membership().cluster, &two.membership().key);
     let mut unmanaged = one.run(|| one.backend.start_unmanaged_router(name, password.expose()));
@@ -358,11 +347,10 @@ async fn rejects_or_uses_an_existing_router() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_another_program_at_the_api_address() {
-    let Some([one]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one] = WeaveHost::on_switch().await.unwrap();
     let listener = UnixListener::bind(one.path("weave.sock")).unwrap();
     static STOP: AtomicBool = AtomicBool::new(false);
     let server = std::thread::spawn(move || {
@@ -389,11 +377,10 @@ async fn rejects_another_program_at_the_api_address() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_the_router_and_the_bridge() {
-    let Some([mut one, mut two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [mut one, mut two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     let container = one.add_container("a1", "10.1.0.5/16").await;
     let other = two.add_container("b1", "10.1.0.9/16").await;
@@ -422,11 +409,10 @@ async fn restores_the_router_and_the_bridge() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reuses_the_router_after_a_restart() {
-    let Some([mut one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [mut one, two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     let router = one.backend.router();
     for stops in [true, false] {
@@ -471,11 +457,10 @@ async fn reuses_the_router_after_a_restart() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn isolates_docker_bridge_containers_from_the_overlay() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     two.enable_address(SystemSubnet::Docker).await;
     wait_for_probe(one.namespace(), two.node.docker(), Reached);
@@ -504,11 +489,10 @@ async fn container_on_weave_bridge(host: &WeaveHost, address: &str) -> Namespace
     container.namespace().clone()
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn isolates_weave_containers_from_the_overlay() {
-    let Some([one, two]) = WeaveHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = WeaveHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     one.enable_address(SystemSubnet::Docker).await;
     wait_for_probe(two.namespace(), one.node.docker(), Reached);

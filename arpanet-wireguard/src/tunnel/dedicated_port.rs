@@ -127,13 +127,11 @@ mod tests {
         assert_eq!(from, one.socket.local_addr().unwrap());
     }
 
+    #[arpanet_live::needs(root)]
     #[tokio::test]
     async fn replies_from_the_address_that_received_the_datagram() {
         let namespace = arpanet_netlink::Namespace::create();
-        let Some(host) = arpanet_testkit::prerequisites::available_or_skip("root", namespace)
-        else {
-            return;
-        };
+        let host = namespace.unwrap();
         let netlink = host.netlink().unwrap();
         netlink.set_link_up("lo", true).await.unwrap();
         let [client_ip, first, second] =

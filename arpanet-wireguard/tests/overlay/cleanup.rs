@@ -26,11 +26,10 @@ fn assert_unchanged(before: &HostSnapshot, after: &HostSnapshot, what: &str) {
     assert!(differences.is_empty(), "{what}: {differences:?}");
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn detaching_20_containers_restores_the_host() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let router = router_snapshot(&host).await;
     let before = host.net.snapshot().await.unwrap();
@@ -108,6 +107,7 @@ impl TunnelFactory for FailingTunnelFactory {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_launch_leaves_no_changes() {
     for obstacle in [
@@ -117,9 +117,7 @@ async fn failed_launch_leaves_no_changes() {
         Obstacle::Route,
         Obstacle::Tunnel,
     ] {
-        let Some([mut host]) = OverlayHost::on_switch().await else {
-            return;
-        };
+        let [mut host] = OverlayHost::on_switch().await.unwrap();
         let conflicting_route = Route::new(OVERLAY).link("eth0").table(1010);
         let mut blocking_socket = None;
         match obstacle {
@@ -152,11 +150,10 @@ async fn failed_launch_leaves_no_changes() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_relaunch_keeps_the_previous_state() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let a = host.add_container("a", "10.1.0.5/16").await;
     set_tunnel_factory(&mut host, Arc::new(FailingTunnelFactory));
@@ -171,11 +168,10 @@ async fn failed_relaunch_keeps_the_previous_state() {
 }
 
 // With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn reset_removes_all_changes_of_an_interrupted_launch() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     let mut polls = 0;
     loop {
         let membership = host.membership();
@@ -205,11 +201,10 @@ async fn reset_removes_all_changes_of_an_interrupted_launch() {
 }
 
 // With a second thread, a netlink response can be there at the first poll, so that nothing is cancelled.
+#[arpanet_live::needs(root)]
 #[tokio::test]
 async fn cancelled_attach_can_be_completed_or_undone() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let before = router_snapshot(&host).await;
     let mut polls = 0;
@@ -249,11 +244,10 @@ async fn cancelled_attach_can_be_completed_or_undone() {
     host.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_namespace_releases_its_address() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let before = router_snapshot(&host).await;
     let removed_container = TestContainer::new("gone").await;
@@ -278,11 +272,10 @@ async fn deleted_namespace_releases_its_address() {
     host.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_shared_network_namespaces() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let (a, b) = (TestContainer::new("a").await, TestContainer::new("b").await);
     host.attach(&a, "10.1.0.5/16").await;

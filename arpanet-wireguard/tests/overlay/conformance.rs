@@ -1,15 +1,13 @@
 //! Runs arpanet-testkit's conformance tests of overlays.
 
-use arpanet_router::testing::{TestHarness, new_namespace};
+use arpanet_router::testing::TestHarness;
 use arpanet_testkit::conformance;
 
 use crate::hosts::OverlayHost;
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_the_overlay_conformance_suite() {
-    if new_namespace().is_none() {
-        return;
-    }
     let new_harness =
         async || TestHarness::new(OverlayHost::on_switch::<3>().await.unwrap().into());
     let report = conformance::overlay(new_harness).await;

@@ -43,11 +43,10 @@ async fn move_into_container(
     container_net.set_routes(&system).await.unwrap();
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoint_works_before_its_container_is_attached() {
-    let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
     one.launch().await;
     two.launch().await;
     let a1 = TestContainer::new("a1").await;
@@ -80,11 +79,10 @@ async fn endpoint_works_before_its_container_is_attached() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn attach_adopts_the_endpoint_of_the_container() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let a1 = TestContainer::new("a1").await;
     let other = TestContainer::new("a2").await;
@@ -158,11 +156,10 @@ async fn attach_adopts_the_endpoint_of_the_container() {
     host.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_and_removes_unused_endpoints_after_a_crash() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     host.launch().await;
     let initial_state = host.leftover_changes().await;
     let mac = [2, 1, 1, 1, 1, 1];

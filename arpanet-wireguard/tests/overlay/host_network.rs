@@ -62,11 +62,10 @@ fn assert_host_reachable(host: &OverlayHost, neighbour: &OverlayHost, situation:
 }
 
 /// The overlay is not running, so nothing is restored automatically.
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_stays_reachable_when_any_part_is_removed() {
-    let Some([mut one, two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, two] = OverlayHost::on_switch().await.unwrap();
     for host in [&one, &two] {
         // Otherwise, only one probe per second would be answered.
         let unlimited = host.namespace().set_sysctl("net.ipv4.icmp_ratemask", "0");
@@ -106,11 +105,10 @@ async fn host_stays_reachable_when_any_part_is_removed() {
 }
 
 /// When systemd-networkd starts, it removes all rules and routes that neither it nor the kernel has made.
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn survives_a_restart_of_systemd_networkd() {
-    let Some([one, two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [one, two] = OverlayHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     let before = one.net.snapshot().await.unwrap();
     for rule in before
@@ -133,11 +131,10 @@ async fn survives_a_restart_of_systemd_networkd() {
     assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_removed_parts_while_running() {
-    let Some([mut one, two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, two] = OverlayHost::on_switch().await.unwrap();
     let before = one.net.snapshot().await.unwrap();
     // Adds routes for the container's network to the host.
     one.allowed_ips.push("10.1.0.5/16".parse().unwrap());

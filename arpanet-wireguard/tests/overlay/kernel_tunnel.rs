@@ -11,20 +11,10 @@ use arpanet_router::testing::ProbeResult::Reached;
 use arpanet_router::testing::{
     PacketLossProbe, TEST_TIMEOUT, ip, probe, wait_for_probe, wait_until,
 };
-use arpanet_testkit::prerequisites;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
 use arpanet_wireguard::{RecordingTunnelFactory, TunnelFactory, TunnelKind};
 
 use crate::hosts::{OverlayHost, connect, connect_containers, set_tunnel_factory};
-
-/// Creates hosts if `ARPANET_LIVE` requires WireGuard in the kernel. Otherwise the test is skipped.
-async fn kernel_hosts<const COUNT: usize>() -> Option<[OverlayHost; COUNT]> {
-    let is_required = prerequisites::is_required("wireguard");
-    match prerequisites::is_available("wireguard", is_required, "wireguard in ARPANET_LIVE") {
-        true => Some(OverlayHost::on_switch().await.unwrap()),
-        false => None,
-    }
-}
 
 /// Reads the kernel's device.
 async fn kernel_device(host: &OverlayHost) -> WireGuardDevice {
@@ -32,11 +22,10 @@ async fn kernel_device(host: &OverlayHost) -> WireGuardDevice {
     router.wireguard().unwrap().device("wg0").unwrap()
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn loses_no_packets_when_the_agent_restarts() {
-    let Some([mut one, mut two]) = kernel_hosts().await else {
-        return;
-    };
+    let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
     let announcement = one.launch().await;
     let [a1, b1] = connect_containers(&mut one, &mut two).await;
     wait_for_probe(a1.namespace(), ip("10.1.0.9"), Reached);
@@ -74,11 +63,10 @@ async fn loses_no_packets_when_the_agent_restarts() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn userspace_and_kernel_tunnels_are_interchangeable() {
-    let Some([mut one, two]) = kernel_hosts().await else {
-        return;
-    };
+    let [mut one, two] = OverlayHost::on_switch().await.unwrap();
     two.launch().await;
     for (is_stopped, kind) in [
         (true, TunnelKind::Userspace),
@@ -100,11 +88,10 @@ async fn userspace_and_kernel_tunnels_are_interchangeable() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_peers_of_the_previous_agent() {
-    let Some([one, two, three]) = &mut kernel_hosts().await else {
-        return;
-    };
+    let [one, two, three] = &mut OverlayHost::on_switch().await.unwrap();
     connect(one, two).await;
     connect(one, three).await;
     assert_eq!(kernel_device(one).await.peers.len(), 2);
@@ -129,11 +116,10 @@ async fn removes_peers_of_the_previous_agent() {
     }
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn does_not_adopt_a_device_of_another_node() {
-    let Some([mut one, two]) = kernel_hosts().await else {
-        return;
-    };
+    let [mut one, two] = OverlayHost::on_switch().await.unwrap();
     connect(&one, &two).await;
     let before = kernel_device(&one).await.public_key;
     one.crash_and_restart().await;
@@ -146,11 +132,10 @@ async fn does_not_adopt_a_device_of_another_node() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn port_conflict_has_a_hint() {
-    let Some([one, _two]) = kernel_hosts().await else {
-        return;
-    };
+    let [one, _two] = OverlayHost::on_switch().await.unwrap();
     let blocking_socket = one.namespace().run(|| UdpSocket::bind("0.0.0.0:51821"));
     let error = one.overlay.launch(&one.membership()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
@@ -159,11 +144,10 @@ async fn port_conflict_has_a_hint() {
     one.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_kernel_support_has_a_hint_and_leaves_no_changes() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     if kernel_has_wireguard().await.unwrap() {
         return;
     }
@@ -178,11 +162,10 @@ async fn missing_kernel_support_has_a_hint_and_leaves_no_changes() {
     assert_eq!(host.leftover_changes().await, Vec::<String>::new());
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn connects_to_the_announced_tunnel_port() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     let tunnels = Arc::new(RecordingTunnelFactory::new());
     set_tunnel_factory(&mut host, Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
     host.launch().await;

@@ -8,8 +8,9 @@ use arpanet_testkit::prerequisites;
 
 /// Allows for a busy machine.
 const VM_TIMEOUT: Duration = Duration::from_secs(600);
-/// Tests that do not depend on the kernel's tunnel, and are slow in a virtual machine.
+/// This test, and those that do not depend on the kernel's tunnel and are slow in a virtual machine.
 const SKIPPED_TESTS: &[&str] = &[
+    "kernel_vm::",
     "isolation::",
     "endpoints::",
     "tunnel_calls::",
@@ -17,20 +18,16 @@ const SKIPPED_TESTS: &[&str] = &[
     "host_network::",
 ];
 
+#[arpanet_live::needs(qemu)]
 #[tokio::test]
 async fn passes_with_kernel_wireguard_in_a_vm() {
-    if prerequisites::is_required("wireguard") {
-        return;
-    }
-    let Some(kernel) = prerequisites::guest_kernel() else {
-        return;
-    };
+    let kernel = prerequisites::guest_kernel().unwrap();
     let tests = std::env::current_exe().unwrap();
     let vm = TestVm::new(kernel)
         .modules(["wireguard", "tun", "veth", "bridge"])
         .program(&tests)
         .env("ARPANET_LIVE", "root,wireguard");
-    let mut command = vec![tests.as_os_str()];
+    let mut command = vec![tests.as_os_str(), "--include-ignored".as_ref()];
     for name in SKIPPED_TESTS {
         command.extend(["--skip", *name].map(std::ffi::OsStr::new));
     }

@@ -22,11 +22,10 @@ use arpanet_router::testing::{ip, probe, wait_for_probe};
 
 use crate::hosts::{OverlayHost, connect, connect_containers, tunnel_endpoint};
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn only_members_of_a_network_reach_each_other() {
-    let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
     one.launch().await;
     two.launch().await;
     let a1 = one.add_container("a1", "10.1.0.5/16").await;
@@ -85,11 +84,10 @@ async fn only_members_of_a_network_reach_each_other() {
     two.reset_and_verify().await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_attached_containers_after_a_crash() {
-    let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
     let [a1, b1] = connect_containers(&mut one, &mut two).await;
     assert_eq!(probe(a1.namespace(), ip("10.1.0.9")), Reached);
     let before = one.overlay.attached().await.unwrap();

@@ -49,14 +49,13 @@ async fn link_mtus(host: &OverlayHost, container: &TestContainer, addr: &str) ->
     ]
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn transfers_without_fragments_over_any_underlay_mtu() {
     for underlay in [1500_u16, 1460, 1450] {
         // A strict reverse path filter could drop the ICMP errors about packets that are too large.
         for filter in ["0", "1"] {
-            let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
-                return;
-            };
+            let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
             one.set_underlay_mtu(underlay.into()).await;
             two.set_underlay_mtu(underlay.into()).await;
             for host in [&one, &two] {
@@ -74,11 +73,10 @@ async fn transfers_without_fragments_over_any_underlay_mtu() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn updates_the_mtu_of_attached_containers() {
-    let Some([mut one, mut two]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut one, mut two] = OverlayHost::on_switch().await.unwrap();
     let [a, b] = connect_containers(&mut one, &mut two).await;
     let (mut client, mut server) = tcp_connection(a.namespace(), b.namespace(), ip("10.1.0.9"));
     let (mut near, mut far) = tcp_connection(one.namespace(), two.namespace(), ip("10.255.0.2"));

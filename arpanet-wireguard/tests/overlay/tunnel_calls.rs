@@ -96,9 +96,7 @@ async fn with_each_tunnel_kind(test: impl AsyncFn(&mut OverlayHost, &RecordingPr
         Arc::new(RecordingTunnelFactory::new()),
     ] {
         let proxy = RecordingProxyFactory::wrapping(tunnels);
-        let Some([mut host]) = OverlayHost::on_switch().await else {
-            return;
-        };
+        let [mut host] = OverlayHost::on_switch().await.unwrap();
         set_tunnel_factory(&mut host, Arc::clone(&proxy) as Arc<dyn TunnelFactory>);
         host.launch().await;
         test(&mut host, &proxy).await;
@@ -124,6 +122,7 @@ fn peer_with_key(byte: u8) -> PeerSpec {
     PeerSpec::new(node(2), endpoint(2), announcement)
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_may_use_its_system_plugin_and_container_addresses() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -158,6 +157,7 @@ async fn peer_may_use_its_system_plugin_and_container_addresses() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_replaces_the_peer() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -183,6 +183,7 @@ async fn new_key_replaces_the_peer() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn starts_a_handshake_only_for_new_endpoints() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -199,6 +200,7 @@ async fn starts_a_handshake_only_for_new_endpoints() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn address_belongs_to_the_peer_connected_last() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -227,6 +229,7 @@ async fn address_belongs_to_the_peer_connected_last() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_removed_and_unknown_peers() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -249,6 +252,7 @@ async fn ignores_removed_and_unknown_peers() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_invalid_keys_and_ignores_the_local_node() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -268,6 +272,7 @@ async fn rejects_invalid_keys_and_ignores_the_local_node() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_the_tunnel_only_for_another_node() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -298,6 +303,7 @@ async fn restarts_the_tunnel_only_for_another_node() {
     .await;
 }
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stops_the_tunnel_once() {
     with_each_tunnel_kind(async |host, proxy| {
@@ -320,11 +326,10 @@ async fn stops_the_tunnel_once() {
 }
 
 /// Only a recording tunnel can simulate a session.
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_is_up_only_with_a_session() {
-    let Some([mut host]) = OverlayHost::on_switch().await else {
-        return;
-    };
+    let [mut host] = OverlayHost::on_switch().await.unwrap();
     let tunnels = Arc::new(RecordingTunnelFactory::new());
     set_tunnel_factory(&mut host, Arc::clone(&tunnels) as Arc<dyn TunnelFactory>);
     host.launch().await;

@@ -9,12 +9,11 @@ use socket2::{Domain, Socket, Type};
 
 use crate::hosts::{OverlayHost, PORT, connect, tunnel_endpoint};
 
+#[arpanet_live::needs(root)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reaches_peers_whose_underlay_address_is_in_10_8() {
     for filter in ["0", "1", "2"] {
-        let Some([mut one, two]) = OverlayHost::behind_gateway(filter).await else {
-            return;
-        };
+        let [mut one, two] = OverlayHost::behind_gateway(filter).await.unwrap();
         assert_eq!(probe(one.namespace(), two.underlay), Reached);
         for host in [&one, &two] {
             host.overlay.preflight(host.node).await.unwrap();

@@ -37,8 +37,8 @@ pub(crate) struct TunnelHost {
 }
 
 impl TunnelHost {
-    async fn new(number: u8, threads: usize) -> Option<Self> {
-        let net = new_namespace()?.netlink().unwrap();
+    async fn new(number: u8, threads: usize) -> Self {
+        let net = new_namespace().unwrap().netlink().unwrap();
         net.set_link_up("lo", true).await.unwrap();
         let mut host = Self {
             net,
@@ -51,7 +51,7 @@ impl TunnelHost {
         host.start(PORT);
         let overlay = Ipv4Net::new(host.overlay, 24).unwrap();
         host.net.add_address("wg0", overlay).await.unwrap();
-        Some(host)
+        host
     }
 
     pub(crate) fn bind(&self, addr: Ipv4Addr, port: u16) -> UdpSocket {
@@ -122,19 +122,19 @@ impl TunnelHost {
 }
 
 /// Creates two hosts with connected tunnels.
-pub(crate) async fn tunnel_pair() -> Option<(TunnelHost, TunnelHost)> {
+pub(crate) async fn tunnel_pair() -> (TunnelHost, TunnelHost) {
     tunnel_pair_with_threads(1).await
 }
 
 /// Like [`tunnel_pair`], with several threads per direction.
-pub(crate) async fn tunnel_pair_with_threads(threads: usize) -> Option<(TunnelHost, TunnelHost)> {
-    let a = TunnelHost::new(1, threads).await?;
-    let b = TunnelHost::new(2, threads).await?;
+pub(crate) async fn tunnel_pair_with_threads(threads: usize) -> (TunnelHost, TunnelHost) {
+    let a = TunnelHost::new(1, threads).await;
+    let b = TunnelHost::new(2, threads).await;
     link_pair([&a, &b].map(|host| (&host.net, "eth0", Ipv4Net::new_assert(host.underlay, 24))))
         .await;
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     b.add_peer(&a, Some(a.endpoint()), &[a.overlay]);
-    Some((a, b))
+    (a, b)
 }
 
 /// Sends a datagram over the tunnel and returns it.

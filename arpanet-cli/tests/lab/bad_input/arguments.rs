@@ -3,11 +3,10 @@
 use super::expect_rejection;
 use crate::test_lab::TestLab;
 
+#[arpanet_live::needs(root)]
 #[test]
 fn rejects_invalid_arguments_with_valid_examples() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     let expect = |line: &str, texts: &[&str]| {
         expect_rejection(&lab, "node1", line, 2, texts);
     };

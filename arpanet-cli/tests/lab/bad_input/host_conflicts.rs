@@ -12,11 +12,10 @@ fn expect_root_required(lab: &TestLab, line: &str) {
     check_error(&output, line, 1, &["only root", "sudo"]);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn explains_conflicts_before_boot() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     let expect = |texts: &[&str]| {
         expect_rejection(&lab, "node1", "boot 0.1 Apples", 1, texts);
     };
@@ -73,11 +72,10 @@ fn explains_conflicts_before_boot() {
     expect_rejection(&lab, "node1", "start", 1, &texts);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn keeps_a_lan_within_10_0_0_0_8_and_rejects_a_second_node() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     for line in [
         "link add lan0 type veth peer name lan1",
         "addr add 10.128.0.7/20 dev lan0",

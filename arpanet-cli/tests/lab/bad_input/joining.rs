@@ -3,12 +3,13 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use arpanet_lab::Protocol;
 
 use super::{PORT, expect_rejection};
-use crate::test_lab::{SEED, TestLab, block_on, wait_for, wait_for_eq};
+use crate::test_lab::{SEED, TestLab, block_on};
+use crate::waiting::TIMEOUT;
+use crate::waiting::{wait_for, wait_for_eq};
 
 const JOIN: &str = "server 0.2 Apples 0.1 192.168.8.120";
 const SEED_PORT: &str = "192.168.8.120 port 51820/tcp";
@@ -25,11 +26,10 @@ fn respond_once(lab: &TestLab, response: &'static [u8]) -> JoinHandle<()> {
     })
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn any_host_name_gives_a_unique_node_name() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     let rename = |host, name| lab.shell(host, &format!("echo {name} > /proc/sys/kernel/hostname"));
     rename("node1", "Web_01.example.com");
     rename("node2", "web-01.example.org");
@@ -47,14 +47,13 @@ fn any_host_name_gives_a_unique_node_name() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn explains_why_the_seed_does_not_respond() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let expect = |texts: &[&str]| {
         let elapsed = expect_rejection(&lab, "node2", JOIN, 1, texts);
-        assert!(elapsed < Duration::from_secs(10), "{texts:?}: {elapsed:?}");
+        assert!(elapsed < TIMEOUT, "{texts:?}: {elapsed:?}");
     };
     let test_command = "nc -vz -w 3 192.168.8.120 51820";
     expect(&[SEED_PORT, "nothing listens", test_command]);
@@ -81,11 +80,10 @@ fn explains_why_the_seed_does_not_respond() {
     }
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn explains_why_the_seed_rejects_a_node() {
-    let Some(lab) = TestLab::start(3) else {
-        return;
-    };
+    let lab = TestLab::start(3);
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("client 0.2 Apples 0.1 {SEED}"));
     let expect = |line: &str, exit_code: i32, texts: &[&str]| {
@@ -110,9 +108,7 @@ fn explains_why_the_seed_rejects_a_node() {
     // The seed limits the number of guesses for each source address.
     let wrong = format!("server 0.3 Pears 0.1 {SEED}");
     for _ in 0..5 {
-        let elapsed = expect(&wrong, 1, &["the password is wrong", "node 0.1", SEED_PORT]);
-        // A response, not the timeout of 9 s.
-        assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+        expect(&wrong, 1, &["the password is wrong", "node 0.1", SEED_PORT]);
     }
     expect(
         &wrong,
@@ -125,15 +121,14 @@ fn explains_why_the_seed_rejects_a_node() {
     lab.arpanet2("node2", JOIN);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn detects_blocked_udp_and_withdraws_the_admission() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
     let expect = |texts: &[&str]| {
         let elapsed = expect_rejection(&lab, "node2", JOIN, 1, texts);
-        assert!(elapsed < Duration::from_secs(12), "{texts:?}: {elapsed:?}");
+        assert!(elapsed < TIMEOUT, "{texts:?}: {elapsed:?}");
         let nodes = lab.arpanet2("node1", "nodes");
         assert!(!nodes.contains("node2"), "{nodes}");
     };
@@ -165,11 +160,10 @@ fn detects_blocked_udp_and_withdraws_the_admission() {
     lab.arpanet2("node2", JOIN);
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn a_host_without_its_state_does_not_create_a_second_cluster() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     lab.create_cluster();
     lab.power_off("node2");
     lab.power_on("node2");

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::expect_rejection;
-use crate::test_lab::{TestLab, assert_contains, wait_for_within};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::wait_for_within;
 
 const STATE: &str = "/var/lib/arpanet2";
 const FILES: [&str; 4] = [
@@ -13,11 +14,10 @@ const FILES: [&str; 4] = [
     "undo-log.jsonl",
 ];
 
+#[arpanet_live::needs(root)]
 #[test]
 fn names_and_keeps_damaged_files() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     let shell = |script: &str| lab.shell("node1", script);
     // Before the first boot. The files could belong to another installation.
     shell(&format!("mkdir -m 700 {STATE}"));
@@ -47,11 +47,10 @@ fn names_and_keeps_damaged_files() {
     lab.arpanet2("node1", "start");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn network_and_dns_continue_on_a_full_disk() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let host = "node2";
     let mount = format!("mkdir {STATE}; mount -t tmpfs -o size=1m,mode=700 tmpfs {STATE}");
     lab.shell(host, &mount);

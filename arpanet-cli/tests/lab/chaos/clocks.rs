@@ -6,7 +6,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use arpanet_testkit::prerequisites::available_or_skip;
 use tempfile::TempDir;
 
 /// Debian installs the library below a directory for the architecture.
@@ -19,17 +18,17 @@ pub(super) struct HostClocks {
 }
 
 impl HostClocks {
-    /// Creates correct clocks. Returns `None` without libfaketime; the caller must then skip changes of the time.
-    pub(super) fn new(hosts: &[&str]) -> Option<Self> {
+    /// Creates correct clocks.
+    pub(super) fn new(hosts: &[&str]) -> Self {
         let reason = "clock changes need Debian's package libfaketime";
         let clocks = Self {
-            library: available_or_skip("faketime", find_library().ok_or(reason))?,
+            library: find_library().expect(reason),
             files: tempfile::tempdir().unwrap(),
         };
         for host in hosts {
             clocks.set(host, 0);
         }
-        Some(clocks)
+        clocks
     }
 
     fn file(&self, host: &str) -> PathBuf {
@@ -67,11 +66,10 @@ mod tests {
 
     use super::*;
 
+    #[arpanet_live::needs(faketime)]
     #[test]
     fn changes_the_clock_of_one_host() {
-        let Some(clocks) = HostClocks::new(&["node1", "node2"]) else {
-            return;
-        };
+        let clocks = HostClocks::new(&["node1", "node2"]);
         let difference = |host| {
             let script = format!("{} date +%s", clocks.command_prefix(host));
             let output = Command::new("sh").args(["-c", &script]).output().unwrap();

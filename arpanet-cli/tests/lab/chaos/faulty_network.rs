@@ -166,11 +166,10 @@ mod tests {
     use super::*;
     use crate::test_lab::TestLab;
 
+    #[arpanet_live::needs(root)]
     #[test]
     fn loses_delays_and_blocks_packets() {
-        let Some(lab) = TestLab::start(2) else {
-            return;
-        };
+        let lab = TestLab::start(2);
         let switch = lab.hosts.switch_namespace().unwrap();
         let network = FaultyNetwork::new(switch, &["node1", "node2"], 1);
         let ping = |count: u8| {

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_testkit::prerequisites;
-
-use super::has_clients;
-use crate::test_lab::{TestLab, wait_for_eq};
+use crate::test_lab::TestLab;
+use crate::waiting::wait_for_eq;
 
 const FILE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -13,23 +11,11 @@ const FILE: &str = concat!(
 );
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn an_application_scales_survives_a_host_and_leaves_nothing() {
-    let program = std::env::var("ARPANET_COMPOSE")
-        .or(Err("ARPANET_COMPOSE is not set; .ci/compose downloads it"));
-    let Some(program) = prerequisites::available_or_skip("clients", program) else {
-        return;
-    };
-    if !has_clients(&[
-        "/usr/lib/postgresql",
-        "/usr/bin/redis-server",
-        "/usr/sbin/nginx",
-    ]) {
-        return;
-    }
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let program = std::env::var("ARPANET_COMPOSE").expect("ARPANET_COMPOSE; see .ci/compose");
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     let compose = |node: &str, command: &str| {
         lab.run(

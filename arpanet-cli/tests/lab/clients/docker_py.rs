@@ -9,9 +9,7 @@ use crate::test_lab::TestLab;
 #[ignore = "needs the sources of docker-py, and takes six minutes: just docker-py"]
 fn results_are_the_same_through_the_overlay() {
     let sources = std::env::var("ARPANET_DOCKER_PY").expect("the directory of docker-py");
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     let passed_tests = |engine: &str| -> BTreeSet<String> {
         lab.docker(

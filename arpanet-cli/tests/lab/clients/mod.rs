@@ -6,28 +6,17 @@ mod host_resolver;
 mod names;
 mod service_lists;
 
-use std::path::Path;
-
-use arpanet_testkit::prerequisites;
-
 use crate::test_lab::TestLab;
 
 /// Options of `docker run` that make the programs of this machine available.
 const PROGRAMS: &str = "-v /usr:/usr:ro -v /lib:/lib:ro -v /lib64:/lib64:ro";
 
-/// Whether these programs are installed. If not, the caller must skip the test.
-fn has_clients(programs: &[&str]) -> bool {
-    programs
-        .iter()
-        .all(|program| prerequisites::is_available("clients", Path::new(program).exists(), program))
-}
-
 /// Starts a cluster with the network `shop`.
-fn shop_cluster(hosts: u8, programs: &[&str]) -> Option<TestLab> {
-    let lab = has_clients(programs).then(|| TestLab::start_with_docker(hosts))??;
+fn shop_cluster(hosts: u8) -> TestLab {
+    let lab = TestLab::start_with_docker(hosts);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
-    Some(lab)
+    lab
 }
 
 /// Starts a program of this machine in a container in `shop`. The container has `config` in the file `/config`.

@@ -1,7 +1,8 @@
 //! Names resolve in the same containers, and at the same moments, as on a single Docker host.
 
-use super::{PROGRAMS, fetch, has_clients, run_program, shop_cluster};
-use crate::test_lab::{TestLab, assert_contains, wait_for_eq, wait_for_text};
+use super::{PROGRAMS, fetch, run_program, shop_cluster};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for_eq, wait_for_text};
 
 const DIG: &str = "/usr/bin/dig";
 const DNSMASQ: &str = "/usr/sbin/dnsmasq";
@@ -36,11 +37,10 @@ fn start_wildcard_server(lab: &TestLab, ip: &str, addresses: &[&str]) {
     );
 }
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn names_resolve_from_the_first_instruction() {
-    let Some(lab) = shop_cluster(2, &[DIG]) else {
-        return;
-    };
+    let lab = shop_cluster(2);
     lab.docker_run_idle(
         "node2",
         "db",
@@ -83,23 +83,18 @@ fn names_resolve_from_the_first_instruction() {
     }
 }
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn containers_and_services_do_not_mix() {
-    if has_clients(&[DIG])
-        && let Some(lab) = TestLab::start_with_docker(2)
-    {
-        check_scopes(&lab);
-    }
+    check_scopes(&TestLab::start_with_docker(2));
 }
 
+#[arpanet_live::needs(docker, consul, clients)]
 #[test]
 fn containers_and_services_do_not_mix_in_the_dns_of_consul() {
-    if has_clients(&[DIG])
-        && let Some(lab) = TestLab::start_with_docker_and_consul(2)
-    {
-        lab.add_settings("node1", "dns = \"consul\"");
-        check_scopes(&lab);
-    }
+    let lab = TestLab::start_with_docker_and_consul(2);
+    lab.add_settings("node1", "dns = \"consul\"");
+    check_scopes(&lab);
 }
 
 /// `my_db` and `my-db` are different names. Each one is the fallback for the other.
@@ -176,11 +171,10 @@ fn check_scopes(lab: &TestLab) {
     expect_api(&["10.1.0.7"]);
 }
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn search_domains_of_the_host_never_lead_to_a_stranger() {
-    let Some(lab) = shop_cluster(2, &[DIG, DNSMASQ, "/usr/bin/musl-gcc"]) else {
-        return;
-    };
+    let lab = shop_cluster(2);
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/clients/resolve.c");
     lab.shell("node1", &format!("mkdir /run/libc && cd /run/libc && gcc -o glibc {source} && musl-gcc -static -o musl {source}"));
     start_wildcard_server(&lab, "192.168.8.120", &["192.0.2.66", "2001:db8::66"]);
@@ -244,11 +238,10 @@ fn search_domains_of_the_host_never_lead_to_a_stranger() {
     assert_eq!(dig(&lab, "driver", "db.example.com"), NO_ADDRESS);
 }
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn nginx_finds_upstreams_on_all_hosts() {
-    let Some(lab) = shop_cluster(2, &["/usr/sbin/nginx"]) else {
-        return;
-    };
+    let lab = shop_cluster(2);
     let run_api = |host: &str| {
         let options = format!(
             "--name api -h on-{host} --network shop --health-cmd true --health-interval 1h"

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::{PROGRAMS, fetch, has_clients, run_program, shop_cluster};
-use crate::test_lab::{BINARY, TIMEOUT, TestLab, check_for, wait_for_eq, wait_for_within};
+use super::{PROGRAMS, fetch, run_program, shop_cluster};
+use crate::test_lab::{BINARY, TestLab};
+use crate::waiting::{TIMEOUT, check_for, wait_for_eq, wait_for_within};
 
 /// Runs `arpanet2` for each number `$i` in a range.
 fn for_instances(lab: &TestLab, (first, last): (u16, u16), command: &str) {
@@ -16,11 +17,10 @@ fn for_instances(lab: &TestLab, (first, last): (u16, u16), command: &str) {
 const REGISTER: &str =
     "register web --id web$i --port 80 --ip 10.1.$((100 + i / 200)).$((1 + i % 200))";
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn haproxy_follows_a_service_from_10_to_300_instances_and_back() {
-    let Some(lab) = shop_cluster(1, &["/usr/sbin/haproxy"]) else {
-        return;
-    };
+    let lab = shop_cluster(1);
     let servers = || fetch(&lab, "node1", "proxy", "http://127.0.0.1/");
     let wait_for_servers = |count: &str| {
         wait_for_within(count, TIMEOUT * 3, servers, |counts| {
@@ -46,11 +46,10 @@ fn haproxy_follows_a_service_from_10_to_300_instances_and_back() {
     wait_for_servers("10");
 }
 
+#[arpanet_live::needs(docker, clients)]
 #[test]
 fn prometheus_discovers_targets() {
-    let Some(lab) = shop_cluster(1, &["/usr/bin/prometheus"]) else {
-        return;
-    };
+    let lab = shop_cluster(1);
     let config = "scrape_configs:
 - {job_name: a, dns_sd_configs: [{names: [web], type: A, port: 80, refresh_interval: 1s}]}
 - {job_name: srv, dns_sd_configs: [{names: [_web._tcp.service.consul], refresh_interval: 1s}]}";
@@ -76,13 +75,10 @@ fn prometheus_discovers_targets() {
     wait_for_eq([80, 80], targets);
 }
 
+#[arpanet_live::needs(docker, consul, clients)]
 #[test]
 fn large_responses_of_consul_are_not_empty() {
-    let Some(Some(lab)) =
-        has_clients(&["/usr/bin/dig"]).then(|| TestLab::start_with_docker_and_consul(1))
-    else {
-        return;
-    };
+    let lab = TestLab::start_with_docker_and_consul(1);
     lab.arpanet2("node1", "boot --dns consul 0.1 Apples");
     lab.create_docker_network("node1", "shop", "10.1.0.0/16");
     for_instances(&lab, (1, 300), REGISTER);

@@ -1,14 +1,14 @@
 //! The files that an engine writes for its containers, and the paths that it reports.
 
-use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for_success, wait_for_text};
+use crate::test_lab::{DOCKER, TestLab, assert_contains};
+use crate::waiting::{wait_for_success, wait_for_text};
 
 const HOST: &str = "node1";
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn the_hosts_file_has_the_ipv4_addresses_of_a_container() {
-    if let Some(lab) = TestLab::start_with_docker(1) {
-        check_hosts_file(lab);
-    }
+    check_hosts_file(TestLab::start_with_docker(1));
 }
 
 pub(crate) fn check_hosts_file(lab: TestLab) {
@@ -47,11 +47,10 @@ fn restart_like_the_snap(lab: &TestLab) {
     wait_for_success(|| lab.try_run(HOST, &format!("{DOCKER} info")));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn works_with_an_engine_in_its_own_mount_namespace() {
-    if let Some(lab) = TestLab::start_with_docker(1) {
-        check_own_mount_namespace(lab);
-    }
+    check_own_mount_namespace(TestLab::start_with_docker(1));
 }
 
 pub(crate) fn check_own_mount_namespace(lab: TestLab) {

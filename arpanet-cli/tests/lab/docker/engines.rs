@@ -10,18 +10,16 @@ macro_rules! test_other_engines {
         mod $test {
             use super::*;
 
+            #[arpanet_live::needs(docker)]
             #[test]
             fn with_installed_docker() {
-                if let Some(lab) = TestLab::start_with_installed_docker($hosts) {
-                    $module::$test(lab);
-                }
+                $module::$test(TestLab::start_with_installed_docker($hosts));
             }
 
+            #[arpanet_live::needs(docker, current-docker)]
             #[test]
             fn with_containerd_image_store() {
-                if let Some(lab) = TestLab::start_with_containerd_image_store($hosts) {
-                    $module::$test(lab);
-                }
+                $module::$test(TestLab::start_with_containerd_image_store($hosts));
             }
         }
     )*};

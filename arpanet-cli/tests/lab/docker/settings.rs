@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::test_lab::{DOCKER, TestLab, assert_contains, wait_for_success, wait_for_text};
+use crate::test_lab::{DOCKER, TestLab, assert_contains};
+use crate::waiting::{wait_for_success, wait_for_text};
 
 const HOST: &str = "node1";
 const LABEL: &str = "--label arpanet.net=10.4.0.0/16";
@@ -58,11 +59,11 @@ fn wait_for_answer(lab: &TestLab, container: &str, name: &str, address: &str) {
     wait_for_text(&format!("Address: {address}\n"), || lookup().out + "\n");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_use_the_dns_settings_of_the_engine() {
-    if let Some(lab) = TestLab::start_with_docker(1) {
-        with_dns_servers(&lab, || check_dns_settings(&lab));
-    }
+    let lab = TestLab::start_with_docker(1);
+    with_dns_servers(&lab, || check_dns_settings(&lab));
 }
 
 fn check_dns_settings(lab: &TestLab) {
@@ -110,11 +111,10 @@ fn check_dns_settings(lab: &TestLab) {
     wait_for_answer(lab, "plain", "db.example.com", DOCKER_SERVER);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_mounted_resolv_conf_stays_unchanged() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.create_cluster();
     lab.shell(HOST, "echo nameserver 192.0.2.1 > /run/mine.conf");
     let options = format!("{LABEL} -v /run/mine.conf:/etc/resolv.conf:ro");
@@ -127,11 +127,10 @@ fn a_mounted_resolv_conf_stays_unchanged() {
     assert_eq!(lab.run(HOST, "cat /run/mine.conf"), "nameserver 192.0.2.1");
 }
 
+#[arpanet_live::needs(docker, current-docker)]
 #[test]
 fn the_gateway_bridge_gets_the_default_options_or_doctor_names_them() {
-    let Some(lab) = TestLab::start_with_current_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_current_docker(1);
     let options = json!({"bridge": {"com.docker.network.driver.mtu": "1400"}});
     lab.configure_docker(HOST, &json!({"default-network-opts": options}));
     lab.create_cluster();
@@ -168,11 +167,10 @@ fn the_gateway_bridge_gets_the_default_options_or_doctor_names_them() {
     assert_eq!(lab.docker(HOST, "port web 80"), "127.0.0.1:8080");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn containers_connect_whatever_the_settings_of_their_engines() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.shell(HOST, "echo nobody:200000:65536 | tee /etc/subuid /etc/subgid; echo nogroup:200000:65536 >> /etc/subgid");
     lab.docker(HOST, "save -o /run/image.tar arpanet2-lab");
     let settings = json!({

@@ -3,7 +3,8 @@
 use arpanet_netlink::Namespace;
 
 use super::{OuterNetwork, UdpServer, echo};
-use crate::test_lab::{TestLab, assert_contains, wait_for_eq, wait_for_success, wait_for_text};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// The resolver, a database, and an address in an unused plugin subnet.
 const CLOUD_IPS: [&str; 3] = ["10.0.0.2", "10.0.2.9", "10.244.0.9"];
@@ -58,11 +59,10 @@ fn answer_query(query: &[u8], _: &str) -> Vec<u8> {
     [&query[..2], &header, &query[12..name_end + 5], &record].concat()
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn hosts_and_containers_keep_their_paths_in_clouds_with_a_vpn() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     let (cloud, vpn) = (
         OuterNetwork::new("cloud", &CLOUD_IPS),
         OuterNetwork::new("vpn", &VPN_IPS),

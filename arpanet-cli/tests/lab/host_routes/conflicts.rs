@@ -1,7 +1,8 @@
 //! Addresses that both the cluster and a host use.
 
 use super::{OuterNetwork, echo};
-use crate::test_lab::{SEED, TestLab, assert_contains, wait_for_eq, wait_for_text};
+use crate::test_lab::{SEED, TestLab, assert_contains};
+use crate::waiting::{wait_for_eq, wait_for_text};
 
 /// Creates a cluster of `node1` with an empty network, a flat address and a plugin.
 fn boot_with_containers(lab: &TestLab) {
@@ -17,11 +18,10 @@ fn boot_with_containers(lab: &TestLab) {
     lab.wait_for_container_address("node1", "plugin", "10.244.");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_join_names_both_sides_of_a_conflict() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     boot_with_containers(&lab);
     lab.arpanet2("node1", "networks create back 10.2.0.0/16");
     let join = format!("server 0.2 Apples 0.1 {SEED}");
@@ -66,11 +66,10 @@ fn a_join_names_both_sides_of_a_conflict() {
     lab.arpanet2("node2", &join);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn the_host_wins_a_later_conflict() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     let vpn = OuterNetwork::new(
         "vpn",
         &[
@@ -151,11 +150,10 @@ fn the_host_wins_a_later_conflict() {
 }
 
 /// A conflict removes routes, which must not open the APIs to users who bind their sockets to the overlay's link.
+#[arpanet_live::needs(root)]
 #[test]
 fn a_conflict_does_not_open_the_apis_to_other_users() {
-    let Some(lab) = TestLab::start(1) else {
-        return;
-    };
+    let lab = TestLab::start(1);
     lab.create_cluster();
     lab.run("node1", "ip route add 10.254.0.0/16 dev eth0");
     let route = |selector| {

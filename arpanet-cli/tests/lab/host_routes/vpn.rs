@@ -4,7 +4,8 @@ use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 
 use super::{OuterNetwork, echo};
-use crate::test_lab::{TestLab, assert_contains, wait_for_eq};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::wait_for_eq;
 
 const VPN_UP: &str = "ip route replace default via 172.31.0.1 table 51820 && ip rule add not fwmark 51820 table 51820 &&
     ip rule add table main suppress_prefixlength 0 && sysctl -w net.ipv4.conf.all.src_valid_mark=1";
@@ -19,11 +20,10 @@ fn connect_vpn(lab: &TestLab) -> OuterNetwork {
     vpn
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn the_overlay_works_beside_wg_quick_in_either_order() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let _vpn = connect_vpn(&lab);
     let check_both = || {
         wait_for_eq(true, || {
@@ -60,11 +60,10 @@ fn the_overlay_works_beside_wg_quick_in_either_order() {
     assert_eq!(priorities(), "0 32766 32767");
 }
 
+#[arpanet_live::needs(root)]
 #[test]
 fn packets_for_the_overlay_do_not_enter_a_vpn_while_no_agent_runs() {
-    let Some(lab) = TestLab::start(2) else {
-        return;
-    };
+    let lab = TestLab::start(2);
     let vpn = connect_vpn(&lab);
     lab.create_cluster();
     lab.arpanet2("node2", "run --name flat --net 10.9.0.5/8 sleep 600");

@@ -3,15 +3,13 @@
 use std::thread;
 
 use super::{CREATE, listing, wait_for_ping};
-use crate::test_lab::{
-    BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn docker_and_arpanet2_manage_the_same_networks() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.arpanet2("node1", "networks create shop");
     lab.docker_run_idle("node1", "db", "--network shop");
@@ -55,11 +53,10 @@ fn docker_and_arpanet2_manage_the_same_networks() {
     assert!(!listing(&lab, "node1").contains("shop"));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_pruned_network_gets_its_subnet_again() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/24");
     lab.docker_run_idle("node1", "db", "--network shop");
@@ -74,11 +71,10 @@ fn a_pruned_network_gets_its_subnet_again() {
     });
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn creations_and_removals_survive_a_power_cut_of_all_hosts() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "pruned", "10.1.0.0/24");
     lab.create_docker_network("node1", "changed", "10.2.0.0/24");

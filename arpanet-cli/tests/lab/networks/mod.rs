@@ -5,7 +5,8 @@ mod options;
 mod replacement;
 mod subnets;
 
-use crate::test_lab::{TestLab, assert_contains, wait_for_success};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::wait_for_success;
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 const CREATE: &str = "network create -d arpanet --ipam-driver arpanet";

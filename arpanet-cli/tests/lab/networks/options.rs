@@ -1,13 +1,13 @@
 //! The options of `docker network create`.
 
 use super::{CREATE, expect_docker_error, inspect, wait_for_ping};
-use crate::test_lab::{TestLab, wait_for_eq};
+use crate::test_lab::TestLab;
+use crate::waiting::wait_for_eq;
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn options_work_on_all_hosts_or_are_refused() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     for (options, reason) in [
         ("-o com.docker.network.driver.mtu=1200", "derives its MTU"),

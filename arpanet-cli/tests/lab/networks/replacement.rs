@@ -1,22 +1,19 @@
 //! Engines that have another network under a name than the cluster.
 
 use super::{CREATE, expect_docker_error, inspect, listing, subnet, wait_for_ping};
-use crate::test_lab::{
-    TestLab, assert_contains, wait_for, wait_for_eq, wait_for_success, wait_for_text,
-};
+use crate::test_lab::{TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn one_name_from_two_hosts_ends_as_one_network() {
-    if let Some(lab) = TestLab::start_with_docker(2) {
-        check_one_name_from_two_hosts(&lab);
-    }
+    check_one_name_from_two_hosts(&TestLab::start_with_docker(2));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn one_name_from_two_hosts_ends_as_one_network_with_installed_docker() {
-    if let Some(lab) = TestLab::start_with_installed_docker(2) {
-        check_one_name_from_two_hosts(&lab);
-    }
+    check_one_name_from_two_hosts(&TestLab::start_with_installed_docker(2));
 }
 
 fn check_one_name_from_two_hosts(lab: &TestLab) {
@@ -55,11 +52,10 @@ fn check_one_name_from_two_hosts(lab: &TestLab) {
     }
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn an_engine_starts_nothing_in_a_network_that_should_be_internal() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "back", "10.1.0.0/24");
     lab.docker_run_idle("node2", "db", "--network back");
@@ -92,11 +88,10 @@ fn an_engine_starts_nothing_in_a_network_that_should_be_internal() {
 }
 
 /// Compose does this if the engine gets the network between its check and its request.
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_name_that_the_engine_has_accepted_twice_becomes_unique() {
-    let Some(lab) = TestLab::start_with_installed_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_installed_docker(1);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/24");
     lab.docker_run_idle("node1", "db", "--network shop");
@@ -116,11 +111,10 @@ fn a_name_that_the_engine_has_accepted_twice_becomes_unique() {
     lab.docker("node1", "run --rm --network shop arpanet2-lab ping -c1 db");
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn a_local_network_keeps_its_name() {
-    let Some(lab) = TestLab::start_with_installed_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_installed_docker(2);
     lab.create_cluster();
     lab.docker("node2", "network create shop.eu");
     lab.docker("node2", "network create shop-us");

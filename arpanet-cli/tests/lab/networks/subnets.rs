@@ -6,15 +6,13 @@ use std::time::Duration;
 use itertools::Itertools;
 
 use super::{CREATE, HOSTS, expect_docker_error, listing, subnet, wait_for_ping};
-use crate::test_lab::{
-    BINARY, TestLab, assert_contains, wait_for, wait_for_eq, wait_for_text, wait_for_within,
-};
+use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_text, wait_for_within};
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn three_hosts_create_30_networks_each_at_once() {
-    let Some(lab) = TestLab::start_with_docker(3) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(3);
     lab.create_cluster();
     let on_all_hosts = |script: &(dyn Fn(usize) -> String + Sync)| {
         thread::scope(|threads| {
@@ -84,11 +82,10 @@ fn three_hosts_create_30_networks_each_at_once() {
     assert!(!listing(&lab, "node1").contains("warning"));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn subnets_avoid_the_routes_and_resolvers_of_all_hosts() {
-    let Some(lab) = TestLab::start_with_installed_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_installed_docker(2);
     for host in ["node1", "node2"] {
         lab.add_settings(host, "subnet_pool = [\"10.200.0.0/22\"]\nsubnet_size = 24");
     }
@@ -110,11 +107,10 @@ fn subnets_avoid_the_routes_and_resolvers_of_all_hosts() {
     lab.expect_error("node1", "networks create three", 1, &["subnet_pool"]);
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn docker_stops_asking_on_a_host_with_a_route_to_all_of_10() {
-    let Some(lab) = TestLab::start_with_docker(1) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(1);
     lab.create_cluster();
     lab.run("node1", "ip route add 10.0.0.0/8 dev eth0");
     expect_docker_error(
@@ -127,11 +123,10 @@ fn docker_stops_asking_on_a_host_with_a_route_to_all_of_10() {
     lab.docker("node1", &format!("{CREATE} shop"));
 }
 
+#[arpanet_live::needs(docker)]
 #[test]
 fn networks_with_one_explicit_subnet_stay_apart_after_a_partition() {
-    let Some(lab) = TestLab::start_with_docker(2) else {
-        return;
-    };
+    let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.cut("node2");
     for (host, name, last) in [("node1", "red", 5), ("node2", "blue", 6)] {

@@ -16,14 +16,11 @@ exec /usr/sbin/runc "$@"
 END
 chmod +x /usr/local/bin/runc"#;
 
+#[arpanet_live::needs(consul, systemd)]
 #[test]
 fn images_of_weave_and_consul_return_after_restarts() {
-    let Some(consul) = consul_program() else {
-        return;
-    };
-    let Some([mut first, second]) = machine::start([Ifupdown, Networkd]) else {
-        return;
-    };
+    let consul = consul_program();
+    let [mut first, second] = machine::start([Ifupdown, Networkd]);
     first.share(&consul, "consul");
     first.share(Path::new(SIMULATED_WEAVER), "weaver");
     first.share(&std::env::current_exe().unwrap(), "program");

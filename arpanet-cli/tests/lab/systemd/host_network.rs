@@ -5,11 +5,10 @@ use super::machine::{self, FETCH, create_cluster};
 use super::service::INSTALL;
 use crate::test_lab::assert_contains;
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn connections_and_names_survive_network_managers() {
-    let Some([first, second]) = machine::start([Networkd, NetworkManager]) else {
-        return;
-    };
+    let [first, second] = machine::start([Networkd, NetworkManager]);
     first.run(INSTALL);
     second.run(INSTALL);
     second.run("mkdir -p /etc/arpanet2 && echo 'host_dns = true' >> /etc/arpanet2/config.toml");
@@ -72,11 +71,10 @@ fn connections_and_names_survive_network_managers() {
     );
 }
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn doctor_finds_a_default_drop_policy_and_its_rules_work() {
-    let Some([machine]) = machine::start([Ifupdown]) else {
-        return;
-    };
+    let [machine] = machine::start([Ifupdown]);
     machine.run(INSTALL);
     let apply_hints = |report: &str| {
         assert_contains(

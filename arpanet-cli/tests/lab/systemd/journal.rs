@@ -3,11 +3,10 @@
 use super::machine::{self, NetworkStack};
 use super::service::INSTALL;
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn errors_and_warnings_have_their_priority() {
-    let Some([machine]) = machine::start([NetworkStack::Ifupdown]) else {
-        return;
-    };
+    let [machine] = machine::start([NetworkStack::Ifupdown]);
     let wait_for_entry = |priority: &str, pattern: &str| {
         let journal = format!("journalctl -u arpanet2 -o cat -p {priority}..{priority}");
         machine.wait_until(&format!("{journal} | grep '{pattern}'"));

@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use arpanet_netlink::Namespace;
-use arpanet_testkit::prerequisites;
 use tempfile::TempDir;
 
-use crate::test_lab::{BINARY, ProcessOutput, SEED, TIMEOUT, is_root, wait_for, wait_for_within};
+use crate::test_lab::{BINARY, ProcessOutput, SEED};
+use crate::waiting::{TIMEOUT, wait_for, wait_for_within};
 
 /// Creates the image `box`.
 const IMPORT_IMAGE: &str = "mkdir -p /tmp/box/bin; cp /bin/busybox /tmp/box/bin
@@ -43,13 +43,9 @@ pub(super) struct Machine {
     nspawn: Option<Child>,
 }
 
-/// Starts `node1`, `node2` and so on, from 192.168.8.120. If it returns `None`, the caller must skip the test.
-pub(super) fn start<const N: usize>(stacks: [NetworkStack; N]) -> Option<[Machine; N]> {
-    let rootfs = std::env::var_os("ARPANET_ROOTFS").filter(|_| is_root());
-    let rootfs = prerequisites::available_or_skip(
-        "systemd",
-        rootfs.ok_or("ARPANET_ROOTFS is not set; see .ci/rootfs"),
-    )?;
+/// Starts `node1`, `node2` and so on, from 192.168.8.120.
+pub(super) fn start<const N: usize>(stacks: [NetworkStack; N]) -> [Machine; N] {
+    let rootfs = std::env::var_os("ARPANET_ROOTFS").expect("ARPANET_ROOTFS; see .ci/rootfs");
     let lan = Arc::new(MachineLan {
         rootfs: rootfs.into(),
         switch: Namespace::create().unwrap(),
@@ -74,7 +70,7 @@ pub(super) fn start<const N: usize>(stacks: [NetworkStack; N]) -> Option<[Machin
         machine.wait_for_boot();
         machine.run(IMPORT_IMAGE);
     }
-    Some(machines)
+    machines
 }
 
 /// Creates a cluster, with the container `web` on the first machine and `client` on the second. Both restart always.

@@ -2,16 +2,14 @@
 
 use super::machine::NetworkStack::{Ifupdown, NetworkManager, Networkd};
 use super::machine::{self, FETCH, Machine, create_cluster};
-use crate::test_lab::{assert_contains, check_error};
-use crate::upgrade_alone::previous_release;
+use crate::test_lab::{assert_contains, check_error, previous_release};
 
 const INSTALL: &str = "sh /release/install.sh /release";
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn containers_stay_connected_from_installation_to_purge() {
-    let Some(mut machines) = machine::start([Networkd, NetworkManager]) else {
-        return;
-    };
+    let mut machines = machine::start([Networkd, NetworkManager]);
     let footprints = machines.each_ref().map(Machine::footprint);
     let [first, second] = &mut machines;
     first.build_release();
@@ -71,14 +69,11 @@ fn containers_stay_connected_from_installation_to_purge() {
     assert_eq!(machines.each_ref().map(Machine::footprint), footprints);
 }
 
+#[arpanet_live::needs(systemd, previous)]
 #[test]
 fn the_package_keeps_the_networks_and_drains_of_the_previous_release() {
-    let Some(previous) = previous_release() else {
-        return;
-    };
-    let Some([machine]) = machine::start([Ifupdown]) else {
-        return;
-    };
+    let previous = previous_release();
+    let [machine] = machine::start([Ifupdown]);
     machine.build_release();
     machine.share(previous.as_ref(), "previous");
     machine.run(
@@ -89,11 +84,10 @@ fn the_package_keeps_the_networks_and_drains_of_the_previous_release() {
     assert_contains(&records, &["10.7.0.0/16", "drained"]);
 }
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn the_installer_verifies_and_upgrades_the_tarball() {
-    let Some([machine]) = machine::start([Ifupdown]) else {
-        return;
-    };
+    let [machine] = machine::start([Ifupdown]);
     machine.build_release();
     machine.run("rm /etc/debian_version; cp -r /release /tmp/bad; echo | tee -a /tmp/bad/*.tar.gz");
     check_error(

@@ -8,11 +8,10 @@ const IS_SERVICE: &str =
     "test $(systemctl show --value -p MainPID arpanet2) = $(cat /run/arpanet2/agent.lock)
     systemctl restart arpanet2; arpanet2 status";
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn the_service_takes_over_from_a_running_agent_and_runs_a_restored_node() {
-    let Some([machine]) = machine::start([Ifupdown]) else {
-        return;
-    };
+    let [machine] = machine::start([Ifupdown]);
     machine.run(INSTALL);
     let footprint = machine.footprint();
     machine.run("arpanet2 boot 0.1 Apples --no-service; arpanet2 networks create shop; arpanet2 backup /root/node1.tar");

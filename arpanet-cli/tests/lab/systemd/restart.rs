@@ -7,11 +7,10 @@ use super::service::INSTALL;
 /// Looks a name up, without retries, until the file `/srv/done` exists. Writes one line per lookup.
 const LOOKUPS: &str = "until test -e /srv/done; do nslookup -type=a -retry=1 -timeout=30 web.service.consul. 2>&1 | grep -c 10.1.0.5; sleep 0.01; done > /srv/results";
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn no_lookup_fails_during_restarts_and_upgrades() {
-    let Some([first, second]) = machine::start([Networkd, Networkd]) else {
-        return;
-    };
+    let [first, second] = machine::start([Networkd, Networkd]);
     first.run(INSTALL);
     second.run(INSTALL);
     create_cluster(&first, &second);

@@ -6,11 +6,10 @@ use crate::test_lab::{assert_contains, check_error};
 
 pub(super) const INSTALL: &str = "install /release/arpanet2 /usr/local/bin/";
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn containers_survive_a_stricter_sandbox_and_a_failing_agent() {
-    let Some([mut first, second]) = machine::start([Ifupdown, Networkd]) else {
-        return;
-    };
+    let [mut first, second] = machine::start([Ifupdown, Networkd]);
     first.run(INSTALL);
     second.run(INSTALL);
     first.run(
@@ -35,11 +34,10 @@ fn containers_survive_a_stricter_sandbox_and_a_failing_agent() {
     second.wait_until(FETCH);
 }
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn containers_keep_their_network_until_they_have_ended() {
-    let Some([first, mut second]) = machine::start([Ifupdown, Ifupdown]) else {
-        return;
-    };
+    let [first, mut second] = machine::start([Ifupdown, Ifupdown]);
     first.run(INSTALL);
     second.run(INSTALL);
     create_cluster(&first, &second);
@@ -66,11 +64,10 @@ fn containers_keep_their_network_until_they_have_ended() {
     assert_eq!(started_at(), before);
 }
 
+#[arpanet_live::needs(systemd)]
 #[test]
 fn failed_starts_and_resets_leave_nothing() {
-    let Some([machine]) = machine::start([Networkd]) else {
-        return;
-    };
+    let [machine] = machine::start([Networkd]);
     let footprint = machine.footprint();
     let expect_error = |line, code, text| check_error(&machine.try_run(line), line, code, &[text]);
     expect_error(

@@ -44,10 +44,11 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     }
     let _lock = lock_upgrades(context)?;
     volatile_records::save(context).await?;
-    // `previous` is the way back from the last successful upgrade, so only another success replaces it.
+    // `previous` is the way back from the last successful upgrade, so only a successful change of the program replaces it.
     let [staged, current, previous] = [STAGED_EXTENSION, "old", "previous"]
         .map(|extension| program.with_added_extension(extension));
     let version = stage(file, &staged).inspect_err(|_| drop(remove_file(&staged)))?;
+    let is_changed = !have_same_content(&staged, &program)?;
     // A lost SSH connection or Ctrl-C must not leave the node stopped.
     let _ignored = [SignalKind::hangup(), SignalKind::interrupt()].map(signal);
     remove_file(&current)?;
@@ -61,17 +62,25 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
             "the node did not resume with {version}, and runs the previous version again"
         )));
     }
-    rename_durably(&current, &previous).map_err(file_error("write", &previous))?;
+    if is_changed {
+        rename_durably(&current, &previous).map_err(file_error("write", &previous))?;
+    }
     // A rename does nothing if both names are links to one file.
     remove_file(&current)?;
-    print_message(match is_running {
-        true => format!(
+    print_message(match (is_running, is_changed) {
+        (true, true) => format!(
             "the node runs {version}; to go back: arpanet2 upgrade {}",
             previous.display()
         ),
-        false => format!("{version} is installed; no agent was running"),
+        (true, false) => format!("the node runs {version}, which was already installed"),
+        (false, _) => format!("{version} is installed; no agent was running"),
     });
     Ok(())
+}
+
+fn have_same_content(one: &Path, other: &Path) -> Result<bool> {
+    let read = |path: &Path| fs::read(path).map_err(file_error("read", path));
+    Ok(read(one)? == read(other)?)
 }
 
 fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {

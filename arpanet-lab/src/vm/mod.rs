@@ -83,7 +83,9 @@ impl TestVm {
             kernel: kernel.into(),
             memory: 1024,
             modules: Vec::new(),
-            kernel_parameters: "console=ttyS0 quiet panic=-1 reboot=t mitigations=off".to_owned(),
+            // With random addresses, the emulator would translate a program again at each start.
+            kernel_parameters: "console=ttyS0 quiet panic=-1 reboot=t mitigations=off norandmaps"
+                .to_owned(),
             programs: Vec::new(),
             files: BTreeMap::new(),
             environment: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Tests on Debian machines with systemd, Docker and the usual network managers. `.ci/rootfs` builds their root file system.
 
 mod classic;
+mod first_release;
 mod host_network;
 mod journal;
 mod machine;

@@ -48,6 +48,7 @@ pub use self::name::{
 #[doc(inline)]
 pub use self::overlay::Overlay;
 #[doc(hidden)]
+#[deprecated = "use `SystemSubnet` and `DatagramTransport`"]
 pub use self::renamed::{addr::Plane, transport::Datagrams};
 #[doc(inline)]
 pub use self::roster::{Roster, RosterEntry};

@@ -50,15 +50,15 @@ pub struct Rule {
     pub fwmark: Option<(u32, u32)>,
     /// What the kernel does with matching packets.
     pub action: RuleAction,
-    /// The priority at which the evaluation continues, in place of `action`; see [`Rule::goto`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub goto: Option<u32>,
     /// Ignores routes with a prefix of at most this length.
     pub suppress_prefixlength: Option<u32>,
     /// Whether the rule applies to packets that do *not* match.
     pub inverted: bool,
     /// The origin (`RTPROT_…`): 0 for unspecified, 2 for the kernel. It has no effect on packets.
     pub protocol: u8,
+    /// The priority at which the evaluation continues, in place of `action`; see [`Rule::goto`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goto: Option<u32>,
 }
 
 /// The effect of a rule on matching packets.

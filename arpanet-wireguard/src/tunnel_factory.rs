@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{Ipv6Addr, UdpSocket};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
@@ -84,6 +85,10 @@ pub struct TunnelSpec {
     pub(crate) more_sockets: Vec<UdpSocket>,
     pub(crate) store: Arc<dyn DescriptorStore>,
 }
+
+// The private store would remove these traits, which released versions of the type have.
+impl UnwindSafe for TunnelSpec {}
+impl RefUnwindSafe for TunnelSpec {}
 
 impl TunnelSpec {
     /// Creates a configuration with a new key. With the old one, peers would silently ignore initiations after this host's

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{Ipv6Addr, UdpSocket};
 use std::num::NonZero;
 use std::os::fd::AsFd;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
@@ -65,6 +66,10 @@ pub struct UserspaceTunnelConfig {
     pub(crate) store: Arc<dyn DescriptorStore>,
     pub(crate) owner: String,
 }
+
+// The private store would remove these traits, which released versions of the type have.
+impl UnwindSafe for UserspaceTunnelConfig {}
+impl RefUnwindSafe for UserspaceTunnelConfig {}
 
 impl UserspaceTunnelConfig {
     /// Creates a configuration with default values. The device is created in `namespace`.

@@ -86,7 +86,7 @@ pub struct TunnelSpec {
     pub(crate) store: Arc<dyn DescriptorStore>,
 }
 
-// The private store would remove these traits, which released versions of the type have.
+// Released versions of this type have these traits. The field `store` keeps the compiler from deriving them.
 impl UnwindSafe for TunnelSpec {}
 impl RefUnwindSafe for TunnelSpec {}
 

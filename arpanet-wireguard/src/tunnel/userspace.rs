@@ -67,7 +67,7 @@ pub struct UserspaceTunnelConfig {
     pub(crate) owner: String,
 }
 
-// The private store would remove these traits, which released versions of the type have.
+// Released versions of this type have these traits. The field `store` keeps the compiler from deriving them.
 impl UnwindSafe for UserspaceTunnelConfig {}
 impl RefUnwindSafe for UserspaceTunnelConfig {}
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 
 /// TCP connections that can wait for their acceptance.
 const BACKLOG: i32 = 128;

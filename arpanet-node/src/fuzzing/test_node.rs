@@ -13,14 +13,14 @@ use axum::Router;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
+use crate::agent::descriptor_store::DescriptorStore;
 use crate::api;
-use crate::descriptor_store::DescriptorStore;
+use crate::backends::overlay::RouterHost;
 use crate::dns::ClusterDns;
-use crate::host_network::HostNetworkSubsystem;
-use crate::node_builder::NodeParts;
-use crate::operator_state::OperatorState;
-use crate::overlay::RouterHost;
-use crate::paths::Paths;
+use crate::host::network::HostNetworkSubsystem;
+use crate::node::parts::NodeParts;
+use crate::state::operator::OperatorState;
+use crate::state::paths::Paths;
 
 /// Node 0.1 of a cluster of two nodes.
 pub(super) struct SimulatedNode {

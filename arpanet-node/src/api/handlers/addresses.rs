@@ -1,0 +1,52 @@
+//! Addresses of running containers, and of the node in the system subnets.
+
+use std::net::Ipv4Addr;
+
+use arpanet_client::HideableSubnet;
+use arpanet_core::runtime::NetRequest;
+use arpanet_core::{AppAddr, Cluster, ContainerName, Error, ErrorKind};
+use axum::Json;
+use axum::extract::{Path, State};
+
+use crate::api::error::ApiResult;
+use crate::node::parts::NodeParts;
+
+pub(crate) async fn attach(
+    State(cluster): State<Cluster>,
+    Path(name): Path<ContainerName>,
+    Json(net): Json<NetRequest>,
+) -> ApiResult<AppAddr> {
+    Ok(Json(cluster.attach(&name, net).await?))
+}
+
+pub(crate) async fn detach(
+    State(cluster): State<Cluster>,
+    Path((name, ip)): Path<(ContainerName, Ipv4Addr)>,
+) -> ApiResult<()> {
+    let container = cluster.runtime()?.inspect(&name).await?;
+    let mut addresses = Cluster::container_addresses(&container).into_iter();
+    if !addresses.any(|addr| addr.ip() == ip) {
+        let message = format!("the container {name} does not have the address {ip}");
+        return Err(Error::new(ErrorKind::NotFound, message)
+            .with_hint("arpanet2 ps lists the addresses of all containers")
+            .into());
+    }
+    cluster.detach(&name, ip).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn expose(
+    State(state): State<NodeParts>,
+    Path(subnet): Path<HideableSubnet>,
+) -> ApiResult<()> {
+    state.operator_state.expose(&state.cluster, subnet).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn hide(
+    State(state): State<NodeParts>,
+    Path(subnet): Path<HideableSubnet>,
+) -> ApiResult<()> {
+    state.operator_state.hide(&state.cluster, subnet).await?;
+    Ok(Json(()))
+}

@@ -1,0 +1,102 @@
+//! Nodes of the cluster, and the end of the agent.
+
+use arpanet_client::{ErrorReport, ListedNode, Shutdown};
+use arpanet_core::cluster::{NodeStatus, RemovalReport};
+use arpanet_core::roster::NodeRef;
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
+use axum::extract::{Path, State};
+use axum::{Extension, Json};
+use tokio::sync::mpsc;
+
+use crate::api::error::ApiResult;
+use crate::node::parts::NodeParts;
+
+fn to_listed_node(node: NodeStatus) -> ListedNode {
+    ListedNode {
+        address: node.address,
+        name: node.name,
+        role: node.role,
+        state: node.state,
+        drained: node.drained,
+        version: node.version,
+        endpoint: node.endpoint,
+        path_mtu: node.path_mtu,
+        // Rounded to microseconds.
+        rtt_ms: node
+            .round_trip
+            .map(|rtt| (rtt.as_secs_f64() * 1e6).round() / 1e3),
+    }
+}
+
+pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedNode>> {
+    let nodes = cluster.nodes().await?;
+    Ok(Json(nodes.into_iter().map(to_listed_node).collect()))
+}
+
+/// Returns the address of the node in a path.
+pub(super) async fn node_address(cluster: &Cluster, node: &NodeRef) -> Result<NodeAddr> {
+    match node {
+        NodeRef::Address(address) => Ok(*address),
+        NodeRef::Name(_) => Ok(cluster.find_node(node).await?.node),
+    }
+}
+
+pub(crate) async fn remove_node(
+    State(cluster): State<Cluster>,
+    Path(node): Path<NodeRef>,
+) -> ApiResult<RemovalReport> {
+    let node = node_address(&cluster, &node).await?;
+    if node == cluster.local_node() {
+        return Err(
+            Error::new(ErrorKind::InvalidInput, format!("{node} is this node"))
+                .with_hint("arpanet2 reset removes this node from the cluster")
+                .into(),
+        );
+    }
+    Ok(Json(cluster.forget(node).await?))
+}
+
+pub(crate) async fn find_peer(
+    State(state): State<NodeParts>,
+    Json(endpoint): Json<std::net::SocketAddr>,
+) -> ApiResult<()> {
+    let search = state
+        .peer_search
+        .ok_or_else(|| Error::unsupported("this node", "search for peers"))?;
+    Ok(Json(search.find_at(endpoint).await?))
+}
+
+pub(crate) async fn family_mismatch(State(state): State<NodeParts>) -> Json<Option<ErrorReport>> {
+    let mismatch = state
+        .family_table()
+        .await
+        .and_then(|table| table.local_mismatch());
+    Json(mismatch.as_ref().map(ErrorReport::from))
+}
+
+pub(crate) async fn drain(
+    State(cluster): State<Cluster>,
+    Path(node): Path<NodeRef>,
+) -> ApiResult<()> {
+    cluster.drain(node_address(&cluster, &node).await?).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn undrain(
+    State(cluster): State<Cluster>,
+    Path(node): Path<NodeRef>,
+) -> ApiResult<()> {
+    cluster
+        .undrain(node_address(&cluster, &node).await?)
+        .await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn shut_down(
+    Extension(requests): Extension<mpsc::Sender<Shutdown>>,
+    Json(shutdown): Json<Shutdown>,
+) -> ApiResult<()> {
+    // Fails if an earlier request is being processed, which has the same effect.
+    let _ = requests.try_send(shutdown);
+    Ok(Json(()))
+}

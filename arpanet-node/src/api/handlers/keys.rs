@@ -1,0 +1,88 @@
+//! Rotation of the cluster key, and changes of the password.
+
+use arpanet_client::KeyRotation;
+use arpanet_core::admission::{Admission, Password, PasswordVerifier};
+use arpanet_core::discovery::{MemberState, WriteResult};
+use arpanet_core::{Cluster, Error, ErrorKind, Result};
+use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity, PasswordHash};
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+
+use crate::api::error::ApiResult;
+
+pub(crate) async fn rotate(State(cluster): State<Cluster>) -> ApiResult<KeyRotation> {
+    let written = cluster.rekey().await.map_err(explain_unsupported)?;
+    Ok(Json(key_rotation(&cluster, written).await?))
+}
+
+/// A [`NewPassword`](arpanet_client::NewPassword), or the password itself, which clients of the first release send.
+#[derive(Deserialize)]
+pub(crate) struct PasswordRequest {
+    verifier: Option<PasswordVerifier>,
+    password: Option<String>,
+}
+
+impl PasswordRequest {
+    async fn into_verifier(self) -> Result<PasswordVerifier> {
+        match (self.verifier, self.password) {
+            (Some(verifier), None) => Ok(verifier),
+            (None, Some(password)) => {
+                let password = Password::new(password)?;
+                let admission =
+                    JoinAdmission::new(JoinConfig::default(), NodeIdentity::generate()?);
+                admission.create_password_verifier(&password).await
+            }
+            _ => {
+                let message = "the request needs either the field verifier or the field password";
+                Err(Error::new(ErrorKind::InvalidInput, message)
+                    .with_hint("arpanet2 passwd sends this request"))
+            }
+        }
+    }
+}
+
+pub(crate) async fn change_password(
+    State(cluster): State<Cluster>,
+    Json(request): Json<PasswordRequest>,
+) -> ApiResult<KeyRotation> {
+    let verifier = request.into_verifier().await?;
+    // With an invalid verifier, no node could join the cluster any more.
+    PasswordHash::from_verifier(&verifier)?;
+    let written = if cluster.discovery().capabilities().key_rotation {
+        cluster.change_password_verifier(verifier).await?
+    } else {
+        // Verifiers reach other servers only with a new key.
+        cluster.set_local_password(verifier).await?;
+        WriteResult::default()
+    };
+    Ok(Json(key_rotation(&cluster, written).await?))
+}
+
+fn explain_unsupported(error: Error) -> Error {
+    if error.kind() != ErrorKind::Unsupported {
+        return error;
+    }
+    error.with_hint(
+        "with weave, the key cannot change: weave derives its own password from the key when it starts",
+    )
+}
+
+async fn key_rotation(cluster: &Cluster, written: WriteResult) -> Result<KeyRotation> {
+    let members = cluster.discovery().members().await?;
+    let is_running = |node| {
+        let mut members = members.iter();
+        members.any(|member| member.node == node && member.state != MemberState::Down)
+    };
+    // Stopped nodes are only in the roster.
+    let roster = cluster.discovery().roster().await?;
+    let nodes = roster.holders().map(|holder| holder.node);
+    Ok(KeyRotation {
+        key_id: cluster
+            .membership()
+            .await
+            .map_or(0, |membership| membership.key.id),
+        unacknowledged: written.unacknowledged.into_iter().collect(),
+        down: nodes.filter(|node| !is_running(*node)).collect(),
+    })
+}

@@ -1,0 +1,205 @@
+//! The key-value store. Values are bodies, and their revisions are in a header.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_client::kv::{KeyQuery, KvChange, KvEntry, LockEvent, PrefixQuery, REVISION_HEADER};
+use arpanet_core::kv::{Key, Revision, SessionId};
+use arpanet_core::watch::Change;
+use arpanet_core::{Cluster, Error, ErrorKind, KeyValue, Result};
+use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use futures_util::stream;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use super::json_lines;
+use crate::api::error::{ApiError, ApiResult};
+
+/// Time until the lock of a failed agent expires.
+const SESSION_TTL: Duration = Duration::from_secs(15);
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time that a client has to stop its work after the loss of a lock is reported. `arpanet2 kv lock` needs 2 s.
+const STOP_TIME: Duration = Duration::from_secs(5);
+
+/// Limit for requests. The store can have a lower limit for values.
+const MAX_VALUE_BYTES: usize = 1024 * 1024;
+
+pub(crate) fn router() -> Router<Cluster> {
+    Router::new()
+        .route("/", get(list))
+        .route("/entry", get(read).put(write).delete(remove))
+        .route("/watch", get(watch))
+        .route("/lock", post(lock))
+        .layer(DefaultBodyLimit::max(MAX_VALUE_BYTES))
+}
+
+fn store(cluster: &Cluster) -> Result<&Arc<dyn KeyValue>> {
+    cluster.key_value().map_err(|error| {
+        error.with_hint("it exists in clusters that were created with --discovery consul")
+    })
+}
+
+async fn list(
+    State(cluster): State<Cluster>,
+    Query(query): Query<PrefixQuery>,
+) -> ApiResult<Vec<String>> {
+    let keys = store(&cluster)?.list(&query.prefix).await?;
+    Ok(Json(keys.iter().map(Key::to_string).collect()))
+}
+
+async fn read(
+    State(cluster): State<Cluster>,
+    Query(query): Query<KeyQuery>,
+) -> Result<Response, ApiError> {
+    let key = query.key.parse()?;
+    let entry = store(&cluster)?.get(&key).await?.ok_or_else(|| {
+        let message = format!("the key {key} does not exist");
+        Error::new(ErrorKind::NotFound, message)
+    })?;
+    let revision = entry.revision.0.to_string();
+    Ok(([(REVISION_HEADER, revision)], entry.value).into_response())
+}
+
+/// Waits for the end of an election with a read. Writes are never retried, because a repeated one could overwrite a later one.
+async fn wait_for_leader(store: &dyn KeyValue, key: &Key) -> Result<()> {
+    store.get(key).await.map(drop)
+}
+
+async fn write(
+    State(cluster): State<Cluster>,
+    Query(query): Query<KeyQuery>,
+    value: Bytes,
+) -> ApiResult<u64> {
+    let (store, key) = (store(&cluster)?, query.key.parse()?);
+    wait_for_leader(&**store, &key).await?;
+    let revision = match query.expect {
+        None => store.put(&key, value).await?,
+        Some(expected) => {
+            let expected = (expected > 0).then_some(Revision(expected));
+            store.compare_and_swap(&key, expected, value).await?
+        }
+    };
+    Ok(Json(revision.0))
+}
+
+async fn remove(State(cluster): State<Cluster>, Query(query): Query<KeyQuery>) -> ApiResult<()> {
+    let (store, key) = (store(&cluster)?, query.key.parse()?);
+    wait_for_leader(&**store, &key).await?;
+    Ok(Json(store.delete(&key).await?))
+}
+
+async fn watch(
+    State(cluster): State<Cluster>,
+    Query(query): Query<PrefixQuery>,
+) -> Result<Response, ApiError> {
+    let watch = store(&cluster)?.watch(&query.prefix).await?;
+    let changes = stream::unfold(watch, async |mut watch| {
+        let change = match watch.next().await? {
+            Change::Snapshot(entries) => {
+                KvChange::Snapshot(entries.iter().map(KvEntry::from).collect())
+            }
+            Change::Upsert(key, entry) => KvChange::Put(KvEntry::from((&key, &entry))),
+            Change::Removed(key) => KvChange::Deleted(key.to_string()),
+            Change::Stale => KvChange::Stale,
+            _ => KvChange::Fresh,
+        };
+        Some((change, watch))
+    });
+    Ok(json_lines(changes).into_response())
+}
+
+async fn lock(
+    State(cluster): State<Cluster>,
+    Query(query): Query<KeyQuery>,
+) -> Result<Response, ApiError> {
+    let key: Key = query.key.parse()?;
+    let store = Arc::clone(store(&cluster)?);
+    let opened_at = Instant::now();
+    let session = store.open_session(SESSION_TTL).await?;
+    let (events, mut receiver) = mpsc::channel(1);
+    tokio::spawn(hold_lock(store, key, session, opened_at, events));
+    let events = stream::poll_fn(move |context| receiver.poll_recv(context));
+    Ok(json_lines(events).into_response())
+}
+
+/// Acquires a lock and holds it until the client disconnects, which closes the channel.
+async fn hold_lock(
+    store: Arc<dyn KeyValue>,
+    key: Key,
+    session: SessionId,
+    opened_at: Instant,
+    events: mpsc::Sender<LockEvent>,
+) {
+    let renewed = Notify::new();
+    let hold = async {
+        let lock = store.campaign(&key, &session).await?;
+        // The client's timeout starts with the event, so the session must be fresh.
+        let renewal = timeout(RENEWAL_INTERVAL, store.renew_session(&session)).await;
+        if !matches!(renewal, Ok(Ok(()))) {
+            renewed.notified().await;
+        }
+        let _ = events.send(LockEvent::Acquired(lock.fencing_token)).await;
+        loop {
+            renewed.notified().await;
+            let _ = events.try_send(LockEvent::Renewed);
+        }
+    };
+    let error = tokio::select! {
+        biased;
+        () = events.closed() => None,
+        error = renew_until_failure(&*store, &session, opened_at, &renewed) => Some(error),
+        result = hold => Result::<()>::err(result),
+    };
+    if let Some(error) = &error {
+        let _ = events.send(LockEvent::Lost(error.into())).await;
+        let _ = timeout(STOP_TIME, events.closed()).await;
+    }
+    let release = async {
+        store.unlock(&key, &session).await?;
+        store.close_session(&session).await
+    };
+    if let Err(error) = release.await {
+        tracing::warn!(%error, %key, "could not release a lock, which expires with its session");
+    }
+}
+
+/// Renews a session, and reports each renewal. Fails at least [`STOP_TIME`] before the session can expire.
+async fn renew_until_failure(
+    store: &dyn KeyValue,
+    session: &SessionId,
+    mut renewed_at: Instant,
+    renewed: &Notify,
+) -> Error {
+    let mut sent_at = renewed_at;
+    loop {
+        let deadline = renewed_at + SESSION_TTL - STOP_TIME;
+        sleep_until(deadline.min(sent_at + RENEWAL_INTERVAL)).await;
+        // The store may have restarted the TTL at any time after this.
+        sent_at = Instant::now();
+        if sent_at >= deadline {
+            return Error::new(
+                ErrorKind::Timeout,
+                "the session could not be renewed in time",
+            );
+        }
+        match timeout_at(
+            deadline.min(sent_at + RENEWAL_INTERVAL),
+            store.renew_session(session),
+        )
+        .await
+        {
+            Ok(Ok(())) => {
+                renewed_at = sent_at;
+                renewed.notify_waiters();
+            }
+            Ok(Err(error)) if !error.is_retryable() => return error,
+            _ => {}
+        }
+    }
+}

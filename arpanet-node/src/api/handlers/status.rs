@@ -1,0 +1,189 @@
+//! The status of the node and its cluster.
+
+use std::time::Duration;
+
+use arpanet_client::{ErrorReport, ListedNode, NodeSummary, StackInfo, Status, StatusDetails};
+use arpanet_consul::agent::AgentState;
+use arpanet_core::discovery::MemberState;
+use arpanet_core::overlay::PeerState;
+use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_wireguard::TunnelKind;
+use axum::Json;
+use axum::extract::State;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::error::ApiResult;
+use crate::api::handlers::cluster::list_nodes;
+use crate::api::handlers::services::to_listed_services;
+use crate::node::parts::NodeParts;
+
+/// The status must be available while weave or Consul hang.
+const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a reply of a node whose last pings were lost.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
+
+const STOPPED_CONSUL_ADVICE: &str =
+    "Consul does not run on this host; see arpanet2 doctor and the log";
+const NO_LEADER_ADVICE: &str = "Consul needs a majority of its servers: start those that are stopped, and remove those that are lost with arpanet2 forget NODE";
+
+pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDetails> {
+    let cluster = &state.cluster;
+    let membership = cluster
+        .membership()
+        .await
+        .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
+    let catalog = cluster.catalog().await?;
+    let Json(nodes) = list_nodes(State(cluster.clone())).await?;
+    let mut advice = super::roles::advice(cluster).await;
+    if let Some(consul) = &state.consul {
+        let servers = nodes.iter().filter(|node| node.role.admits()).count();
+        let is_running = matches!(*consul.state().borrow(), AgentState::Running { .. });
+        advice.extend(match (is_running, catalog.is_stale) {
+            (false, _) => Some(STOPPED_CONSUL_ADVICE.to_owned()),
+            (true, true) => Some(NO_LEADER_ADVICE.to_owned()),
+            (true, false) => consul_advice(servers),
+        });
+        if let Ok(Ok(voters)) = timeout(BACKEND_TIMEOUT, consul.voters()).await
+            && voters < servers
+        {
+            advice.push(format!(
+                "only {voters} of {servers} servers vote in Consul; a server gets its vote within half a minute after its Consul has started"
+            ));
+        }
+    }
+    advice.extend(state.dns.advice());
+    let families = state.family_table().await;
+    let mut problems = Vec::from_iter(families.and_then(|table| table.local_mismatch()));
+    if let Ok(Ok(of_host)) = timeout(BACKEND_TIMEOUT, state.host_network.problems()).await {
+        problems.extend(of_host);
+    }
+    for problem in problems {
+        advice.push(format!("{problem}; {}", problem.hint().unwrap_or_default()));
+    }
+    let mut connections = Vec::new();
+    if let Some(weave) = &state.weave {
+        match timeout(BACKEND_TIMEOUT, weave.transport().connections()).await {
+            Ok(Ok(lines)) => connections = lines,
+            _ => advice.push(
+                "the weave router does not respond; see arpanet2 doctor and the log".to_owned(),
+            ),
+        }
+    }
+    let wireguard = state.wireguard.as_ref();
+    let tunnel = wireguard.and_then(|overlay| overlay.transport().tunnel_kind());
+    let status = Status {
+        node: NodeSummary {
+            address: membership.local_node.node,
+            name: membership.local_node.name,
+            role: membership.local_node.role,
+        },
+        ready: true,
+        stack: StackInfo {
+            overlay: cluster.overlay().name().to_owned(),
+            tunnel: tunnel.map(|kind| match kind {
+                TunnelKind::Kernel => "kernel".to_owned(),
+                _ => "user".to_owned(),
+            }),
+            discovery: cluster.discovery().name().to_owned(),
+            runtime: cluster
+                .runtime()
+                .map_or("none", |runtime| runtime.name())
+                .to_owned(),
+            dns: state.dns.kind().name().to_owned(),
+        },
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster: membership.cluster.to_string(),
+        key: membership.key.id,
+        nodes,
+        services: to_listed_services(cluster, catalog.instances),
+        stale: catalog.is_stale,
+        hidden: state.operator_state.hidden_subnets(),
+        advice,
+        connections,
+    };
+    Ok(Json(add_details(cluster, status).await?))
+}
+
+async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails> {
+    let mut details = StatusDetails::from(status);
+    let members = &details.status.nodes;
+    // After `arpanet2 stop`, a node is only in the roster.
+    let roster = cluster.discovery().roster().await?;
+    let stopped = roster
+        .holders()
+        .filter(|holder| members.iter().all(|node| node.address != holder.node));
+    details.stopped_nodes = stopped
+        .map(|holder| ListedNode {
+            address: holder.node,
+            name: holder.name.clone(),
+            role: holder.role,
+            state: MemberState::Down,
+            drained: cluster.is_drained(holder.node),
+            version: None,
+            endpoint: holder.endpoint,
+            rtt_ms: None,
+            path_mtu: None,
+        })
+        .collect();
+    let all = members.iter().chain(&details.stopped_nodes);
+    details.downtimes_s = all
+        .filter_map(|node| Some((node.address, cluster.downtime(node.address)?.as_secs())))
+        .collect();
+    details.uptime_s = cluster.uptime().map(|uptime| uptime.as_secs());
+    details.disconnected_nodes = disconnected_nodes(cluster).await?;
+    Ok(details)
+}
+
+/// Returns the live members that do not respond over the overlay. Tests them again, because they can have returned just now.
+async fn disconnected_nodes(cluster: &Cluster) -> Result<Vec<NodeAddr>> {
+    let nodes = cluster.nodes().await?.into_iter();
+    let tests = nodes
+        .filter(|node| node.state == MemberState::Alive)
+        .filter(|node| node.connection.is_some_and(|state| state != PeerState::Up))
+        .map(|node| async move {
+            let reply = cluster
+                .overlay()
+                .wait_reachable(node.address, RECHECK_TIMEOUT);
+            let has_replied = matches!(timeout(BACKEND_TIMEOUT, reply).await, Ok(Ok(_)));
+            (!has_replied).then_some(node.address)
+        });
+    Ok(join_all(tests).await.into_iter().flatten().collect())
+}
+
+pub(crate) async fn list_host_problems(
+    State(state): State<NodeParts>,
+) -> ApiResult<Vec<ErrorReport>> {
+    let problems = state.host_network.problems().await?;
+    Ok(Json(problems.iter().map(ErrorReport::from).collect()))
+}
+
+/// Recommends a number of Consul servers. Consul needs a majority of them.
+fn consul_advice(servers: usize) -> Option<String> {
+    match servers {
+        0..=2 => Some(
+            "Consul stops if one of its servers fails: three or five are recommended".to_owned(),
+        ),
+        _ if servers.is_multiple_of(2) => Some(format!(
+            "{servers} servers tolerate no more failures than {}: an odd number is recommended",
+            servers - 1
+        )),
+        8.. => Some(format!(
+            "{servers} servers have to agree on each change: three or five are recommended, and clients for the rest"
+        )),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recommends_an_odd_number_of_three_to_seven_servers() {
+        let advised = (1..=9).filter(|servers| consul_advice(*servers).is_some());
+        assert_eq!(advised.collect::<Vec<_>>(), [1, 2, 4, 6, 8, 9]);
+        assert!(consul_advice(1).is_some_and(|advice| advice.contains("if one of its servers")));
+        assert!(consul_advice(4).is_some_and(|advice| advice.contains("no more failures than 3")));
+    }
+}

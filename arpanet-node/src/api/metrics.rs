@@ -1,0 +1,212 @@
+//! Metrics in the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
+use arpanet_core::{Error, ErrorKind, ServiceName};
+use axum::Router;
+use axum::extract::State;
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use socket2::SockRef;
+use tokio::net::TcpSocket;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::api::error::ApiError;
+use crate::node::parts::NodeParts;
+
+/// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
+const MAX_CONNECTIONS: usize = 16;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a service without instances is reported as 0. The limit bounds the series of clusters with short-lived services.
+const SERVICE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Shared by the API and the metrics address. A process runs one agent.
+static REPORTED_SERVICES: Mutex<ReportedServices> = Mutex::new(ReportedServices(BTreeMap::new()));
+
+type Labels = Vec<(&'static str, String)>;
+
+/// The last time at which each service was reported with an instance.
+struct ReportedServices(BTreeMap<ServiceName, Instant>);
+
+impl ReportedServices {
+    /// Returns both series of each current or former service, because alerts do not fire for a series that has vanished.
+    fn gauges(&mut self, current: &[ServiceSummary], now: Instant) -> Family<Labels, Gauge> {
+        self.0
+            .extend(current.iter().map(|summary| (summary.service.clone(), now)));
+        self.0
+            .retain(|_, reported_at| now.duration_since(*reported_at) < SERVICE_RETENTION);
+        let gauges = Family::<Labels, Gauge>::default();
+        let set = |service: &ServiceName, passing: usize, total: usize| {
+            for (is_passing, count) in [(true, passing), (false, total - passing)] {
+                let labels = vec![
+                    ("service", service.to_string()),
+                    ("passing", is_passing.to_string()),
+                ];
+                let count = i64::try_from(count).unwrap_or(i64::MAX);
+                gauges.get_or_create(&labels).set(count);
+            }
+        };
+        self.0.keys().for_each(|service| set(service, 0, 0));
+        for summary in current {
+            set(&summary.service, summary.passing, summary.total);
+        }
+        gauges
+    }
+}
+
+/// Serves only `/metrics` on a TCP address, until the result is dropped. The host may get the address later.
+pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHandle<()>, Error> {
+    let listen = || {
+        let socket = if addr.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
+        socket.set_reuseaddr(true)?;
+        SockRef::from(&socket).set_freebind_v4(true)?;
+        socket.bind(addr)?;
+        socket.listen(128)
+    };
+    let listener = listen().map_err(|source| {
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("metrics are not available on {addr}"),
+        )
+        .with_source(source)
+    })?;
+    let service = TowerToHyperService::new(
+        Router::new()
+            .route("/metrics", get(render))
+            .with_state(node),
+    );
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut connections = VecDeque::new();
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            };
+            let connection = http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service.clone());
+            connections.push_front(AbortOnDropHandle::new(tokio::spawn(connection)));
+            connections.retain(|task| !task.is_finished());
+            connections.truncate(MAX_CONNECTIONS);
+        }
+    })))
+}
+
+pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, ApiError> {
+    let cluster = &state.cluster;
+    let catalog = cluster.catalog().await?;
+    let members = Family::<Labels, Gauge>::default();
+    let round_trips = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
+    // After `arpanet2 stop`, a node is only in the roster.
+    for holder in cluster.discovery().roster().await?.holders() {
+        members
+            .get_or_create(&vec![("node", holder.node.to_string())])
+            .set(0);
+    }
+    for node in cluster.nodes().await? {
+        let label = vec![("node", node.address.to_string())];
+        members
+            .get_or_create(&label)
+            .set(i64::from(node.state != MemberState::Down));
+        if let Some(round_trip) = node.round_trip {
+            round_trips
+                .get_or_create(&label)
+                .set(round_trip.as_secs_f64());
+        }
+    }
+    let services = summarize(&catalog.instances);
+    let instances = REPORTED_SERVICES.lock().gauges(&services, Instant::now());
+    let mut registry = Registry::with_prefix("arpanet2");
+    registry.register(
+        "member_up",
+        "Whether the node is reachable, by node",
+        members,
+    );
+    registry.register(
+        "peer_round_trip_seconds",
+        "The last measured round trip over the overlay, by node",
+        round_trips,
+    );
+    registry.register(
+        "instances",
+        "Service instances, by service and whether DNS returns them",
+        instances,
+    );
+    let is_stale: Gauge = Gauge::default();
+    is_stale.set(catalog.is_stale.into());
+    registry.register(
+        "catalog_stale",
+        "Whether the service catalog is unreachable",
+        is_stale,
+    );
+    let build = Family::<Labels, Gauge>::default();
+    build
+        .get_or_create(&vec![("version", env!("CARGO_PKG_VERSION").to_owned())])
+        .set(1);
+    registry.register("build_info", "The version of the agent", build);
+    registry.register(
+        "gossip_rejected",
+        "Rejected datagrams, records and roster entries, by reason",
+        gossip_rejections(&state),
+    );
+    let mut text = String::new();
+    encode(&mut text, &registry).map_err(|source| {
+        Error::new(ErrorKind::Internal, "the metrics could not be encoded").with_source(source)
+    })?;
+    Ok(text)
+}
+
+fn gossip_rejections(state: &NodeParts) -> Family<Labels, Counter> {
+    let family = Family::<Labels, Counter>::default();
+    let counters = state
+        .peer_search
+        .as_ref()
+        .and_then(|search| search.gossip.rejections().ok());
+    for (reason, count) in serde_json::json!(counters)
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
+        family
+            .get_or_create(&vec![("reason", reason.clone())])
+            .inc_by(count.as_u64().unwrap_or_default());
+    }
+    family
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_a_former_service_as_zero_for_a_limited_time() {
+        let web = serde_json::json!({ "service": "web", "passing": 2, "total": 3 });
+        let web = serde_json::from_value(web).unwrap();
+        let (mut reported, start) = (ReportedServices(BTreeMap::new()), Instant::now());
+        let mut counts = |current: &[ServiceSummary], elapsed| {
+            let gauges = reported.gauges(current, start + elapsed);
+            ["true", "false"].map(|passing| {
+                let labels = vec![("service", "web".into()), ("passing", passing.into())];
+                gauges.get(&labels).map(|gauge| gauge.get())
+            })
+        };
+        assert_eq!(counts(&[web], Duration::ZERO), [Some(2), Some(1)]);
+        assert_eq!(counts(&[], SERVICE_RETENTION / 2), [Some(0), Some(0)]);
+        assert_eq!(counts(&[], SERVICE_RETENTION), [None, None]);
+    }
+}

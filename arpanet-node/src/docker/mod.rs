@@ -1,0 +1,6 @@
+//! The services of a node for its Docker engine.
+
+pub(crate) mod api;
+pub(crate) mod certificates;
+pub(crate) mod network_driver;
+mod published_ports;

@@ -1,0 +1,130 @@
+//! Keeps the overlay out of the way of the host's own network, and rejects hosts that conflict with their new cluster.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::{Cluster, Error, ErrorKind, Result};
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::backends::overlay::RouterHost;
+use crate::host;
+
+/// Longest delay until the overlay knows a new DNS server of the host, or a network that has no container yet.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a joining node waits for the records of other members than the seed.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
+const RECORDS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Passes the networks of the cluster and the DNS servers of the host to the overlay, and the host's own addresses to the cluster.
+#[derive(Debug)]
+pub(crate) struct HostNetworkSubsystem {
+    sources: Sources,
+    /// Whether a conflict fails the start. A member resumes in spite of one.
+    is_new: bool,
+    task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+#[derive(Debug, Clone)]
+struct Sources {
+    router: Arc<dyn RouterHost>,
+    cluster: Arc<OnceLock<Cluster>>,
+}
+
+impl Sources {
+    /// Applies the current values.
+    async fn refresh(&self) -> Result<()> {
+        let Some(cluster) = self.cluster.get() else {
+            return Ok(());
+        };
+        let (networks, resolvers) = (cluster.network_subnets(), host::host_resolvers());
+        self.router
+            .set_networks_and_resolvers(networks, resolvers)
+            .await?;
+        cluster
+            .set_host_prefixes(self.router.host_prefixes().await?)
+            .await
+    }
+}
+
+impl HostNetworkSubsystem {
+    /// Starts nothing.
+    pub(crate) fn new(
+        router: Arc<dyn RouterHost>,
+        cluster: Arc<OnceLock<Cluster>>,
+        is_new: bool,
+    ) -> Self {
+        Self {
+            sources: Sources { router, cluster },
+            is_new,
+            task: Mutex::default(),
+        }
+    }
+
+    /// Publishes the current addresses of the host. Called before the cluster chooses a subnet.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        self.sources.refresh().await
+    }
+
+    /// Returns the current problems; see [`RoutedOverlay::host_problems`](arpanet_router::RoutedOverlay::host_problems).
+    pub(crate) async fn problems(&self) -> Result<Vec<Error>> {
+        self.sources.refresh().await?;
+        self.sources.router.host_problems().await
+    }
+
+    /// Fails if the host conflicts with a network, flat address or plugin subnet of the cluster.
+    async fn reject_conflicts(&self) -> Result<()> {
+        if let Some(cluster) = self.sources.cluster.get() {
+            // A conflict in records that arrive later is reported like any other conflict of a running node.
+            let _ = timeout(RECORDS_TIMEOUT, wait_for_records(cluster)).await;
+        }
+        let mut problems = self.problems().await?.into_iter();
+        problems
+            .find(|problem| problem.kind() == ErrorKind::Conflict)
+            .map_or(Ok(()), Err)
+    }
+}
+
+/// Waits until the overlay has a peer for each other live member.
+async fn wait_for_records(cluster: &Cluster) -> Result<()> {
+    while cluster.overlay().peers().await?.len() + 1 < cluster.live_nodes().len() {
+        sleep(RECORDS_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl Subsystem for HostNetworkSubsystem {
+    fn name(&self) -> &'static str {
+        "the host's routes to the cluster"
+    }
+
+    async fn start(&self, _: &SubsystemContext) -> Result<()> {
+        if self.is_new {
+            self.reject_conflicts().await?;
+        }
+        let sources = self.sources.clone();
+        let poll = async move {
+            loop {
+                if let Err(error) = sources.refresh().await {
+                    tracing::warn!(%error, "could not update the host's routes to the cluster");
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        *self.task.lock() = Some(AbortOnDropHandle::new(tokio::spawn(poll)));
+        Ok(())
+    }
+
+    async fn stop(&self) -> Result<()> {
+        let task = self.task.lock().take();
+        if let Some(task) = task {
+            task.abort();
+            let _ = task.await;
+        }
+        Ok(())
+    }
+}

@@ -21,17 +21,17 @@ pub(crate) const STDIN_ARGUMENT: &str = "-";
 /// Options for the password.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PasswordOptions {
-    /// Read the password from this file
+    /// Read the password or token from this file
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
 }
 
-/// Reads the password of an existing cluster: from the argument, a file, the environment, or the terminal.
+/// Reads the password of an existing cluster, or a token: from the argument, a file, the environment, or the terminal.
 ///
 /// The password is not normalized, because a join tries both forms.
 pub(crate) fn read_password(argument: Option<&str>, options: &PasswordOptions) -> Result<Password> {
     choose_source(argument, options, || {
-        prompt("password of the cluster (not shown): ")
+        prompt("password of the cluster, or token (not shown): ")
     })
 }
 
@@ -48,6 +48,7 @@ pub(crate) fn read_new_password(
         let message = "the two passwords differ";
         Err(Error::new(ErrorKind::InvalidInput, message))
     })?;
+    given.check_not_token()?;
     let password = normalize_password(&given).ok_or_else(|| {
         usage_error(
             "the password has only spaces or invisible characters",

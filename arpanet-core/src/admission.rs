@@ -7,9 +7,11 @@
 pub(crate) mod address_set;
 mod ipam_state;
 mod shared_records;
+mod token;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use derive_more::Constructor;
@@ -19,6 +21,9 @@ use zeroize::{Zeroize, Zeroizing};
 pub use self::address_set::AddressSet;
 pub use self::ipam_state::{IpamState, OwnedRanges, RangeGrant, RangeRequest, RangeRequests};
 pub use self::shared_records::SharedRecords;
+pub use self::token::{
+    CreatedToken, JoinToken, TokenRequest, TokenState, TokenStatus, TokenVerifier,
+};
 use crate::roster::{ClusterId, NodePublicKey, RecoveryConfirmation, Role, Roster, RosterEntry};
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
@@ -74,7 +79,7 @@ mod secret_bytes {
     }
 }
 
-/// The cluster's password. It is hidden in `Debug` output and overwritten when dropped.
+/// The cluster's password, or the text of a [`JoinToken`]. It is hidden in `Debug` output and overwritten when dropped.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Password(secret)")]
 pub struct Password(Zeroizing<Box<str>>);
@@ -276,7 +281,7 @@ pub struct Membership {
     /// Verifies the password after it was changed; only on nodes that admit others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_verifier: Option<PasswordVerifier>,
-    /// The networks and drained nodes of the cluster; empty for a new node.
+    /// The networks, drained nodes, tokens and application records of the cluster; empty for a new node.
     #[serde(default, skip_serializing_if = "SharedRecords::is_empty")]
     pub shared_records: SharedRecords,
     /// The recovery that this node's operator has confirmed, until it is complete or a server returns.
@@ -321,7 +326,7 @@ impl Membership {
     }
 }
 
-/// Accepts or rejects joining nodes that proved the password. The cluster logic implements it, and [`Admission`]
+/// Accepts or rejects joining nodes that proved the password or a token. The cluster logic implements it, and [`Admission`]
 /// backends call it.
 #[cfg_attr(feature = "mock", mockall::automock)]
 #[async_trait]
@@ -339,13 +344,37 @@ pub trait AdmissionPolicy: fmt::Debug + Send + Sync + 'static {
 
     /// Withdraws the admission of a node that failed to start. Returns whether discovery received any message from it.
     ///
-    /// A second call, and a call with another node's key, change nothing.
+    /// A token that has admitted the node gets its use back. A second call, and a call with another node's key, change nothing.
     ///
     /// # Errors
     /// [`Unsupported`](crate::ErrorKind::Unsupported) if admissions cannot be withdrawn.
     async fn withdraw(&self, node: NodeAddr, public_key: NodePublicKey) -> Result<bool> {
         let _ = (node, public_key);
         Err(Error::unsupported("this admission policy", "withdraw"))
+    }
+
+    /// Returns the public key of a token in any state, or `None` for an unknown id. The caller is not authenticated yet.
+    ///
+    /// # Errors
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) while the node is not in a cluster.
+    async fn token_public_key(&self, id: &str) -> Result<Option<NodePublicKey>> {
+        let _ = id;
+        Ok(None)
+    }
+
+    /// Same as [`admit`](Self::admit), for a node that has proved a token. Takes one use, unless the request is repeated or fails.
+    ///
+    /// # Errors
+    /// Those of [`admit`](Self::admit). [`Unauthenticated`](crate::ErrorKind::Unauthenticated) for a used, expired or revoked token.
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the request needs a server token.
+    async fn admit_with_token(
+        &self,
+        id: &str,
+        joining_node: RosterEntry,
+        replace: bool,
+    ) -> Result<Roster> {
+        let _ = (id, joining_node, replace);
+        Err(Error::unsupported("this admission policy", "accept tokens"))
     }
 }
 
@@ -366,11 +395,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         local_node: &NodeInfo,
     ) -> Result<Membership>;
 
-    /// Proves the password to the seed and requests the address in `node`. A second call with the same key succeeds
+    /// Proves the password or token to the seed and requests the address in `node`. A second call with the same key succeeds
     /// again.
     ///
     /// # Errors
-    /// [`Unauthenticated`](crate::ErrorKind::Unauthenticated) for a wrong password.
+    /// [`Unauthenticated`](crate::ErrorKind::Unauthenticated) for a wrong password, and for an unknown, used, expired or revoked token.
     /// [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the address or the name is taken.
     /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the seed is a client.
     /// [`Incompatible`](crate::ErrorKind::Incompatible) for another protocol version.
@@ -422,6 +451,34 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// [`Internal`](crate::ErrorKind::Internal) if the verifier cannot be encoded.
     fn password_verifier(&self) -> Result<Option<PasswordVerifier>> {
         Ok(None)
+    }
+
+    /// Returns the random bits of a new token. Each call returns other ones.
+    ///
+    /// # Errors
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) if the backend has no tokens.
+    fn generate_token_secret(&self) -> Result<Secret<16>> {
+        Err(Error::unsupported(
+            "this admission backend",
+            "create tokens",
+        ))
+    }
+
+    /// Derives the verifier of a token from its random bits. Each call returns the same one.
+    ///
+    /// # Errors
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) if the backend has no tokens.
+    fn token_verifier(&self, token: &JoinToken) -> Result<TokenVerifier> {
+        let _ = token;
+        Err(Error::unsupported(
+            "this admission backend",
+            "verify tokens",
+        ))
+    }
+
+    /// Returns the time of the clock by which tokens expire.
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
     }
 
     /// Starts to admit other nodes, or on a client, to reject them with an explanation.

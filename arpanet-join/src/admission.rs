@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{
-    Admission, AdmissionPolicy, ClusterKey, Membership, NodeInfo, Password, PasswordVerifier,
-    SOLICITATION_PREFIX, Secret, Seed,
+    Admission, AdmissionPolicy, ClusterKey, JoinToken, Membership, NodeInfo, Password,
+    PasswordVerifier, SOLICITATION_PREFIX, Secret, Seed, TokenVerifier,
 };
 use arpanet_core::roster::{ClusterId, Roster, RosterEntry};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -23,6 +23,7 @@ use crate::identity::random_bytes;
 use crate::rate_limit::GuessQueue;
 use crate::server::{JoinServer, ServerState};
 use crate::server_probe::client_without_server;
+use crate::token::TokenKey;
 use crate::{JoinConfig, NodeIdentity, PasswordHash, password_hash};
 
 /// Time in which members stop sending datagrams to a node that was reset or forgotten.
@@ -232,10 +233,12 @@ impl Admission for JoinAdmission {
         let seed_endpoint = dual_stack::canonical(seed.endpoint);
         membership.roster.set_endpoint(seed.node, seed_endpoint);
         // After a password change, the members must distinguish the new hash from older ones.
-        if node.role.admits() && membership.key.password_key_id != 0 {
+        if let Some(password_hash) = &password_hash
+            && membership.key.password_key_id != 0
+        {
             membership.password_verifier = Some(password_hash.to_verifier()?);
         }
-        *self.password_hash.lock() = node.role.admits().then_some(password_hash);
+        *self.password_hash.lock() = password_hash;
         Ok(membership)
     }
 
@@ -256,6 +259,14 @@ impl Admission for JoinAdmission {
     fn password_verifier(&self) -> Result<Option<PasswordVerifier>> {
         let password_hash = self.password_hash();
         password_hash.map(|hash| hash.to_verifier()).transpose()
+    }
+
+    fn generate_token_secret(&self) -> Result<Secret<16>> {
+        Ok(Secret::from_bytes(*random_bytes()?))
+    }
+
+    fn token_verifier(&self, token: &JoinToken) -> Result<TokenVerifier> {
+        Ok(TokenKey::new(token).verifier())
     }
 
     async fn serve(&self, membership: &Membership, policy: Arc<dyn AdmissionPolicy>) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use arpanet_core::admission::{Membership, NodeInfo, Password, Seed};
+use arpanet_core::admission::{JoinToken, Membership, NodeInfo, Password, Seed};
 use arpanet_core::roster::ClusterId;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::dual_stack;
@@ -17,6 +17,7 @@ use crate::sealed_messages::{
     MAX_RESPONSE_BYTES, SOFTWARE_VERSION, SealedRequest, SealedResponse, SignedIdentity,
 };
 use crate::session::{JoinSide, SessionKeys, Transcript, start_pake};
+use crate::token::{TokenKey, pake_secret};
 use crate::wire::{
     HelloResponse, JoinHello, MAX_CLEAR_FRAME_BYTES, PROTOCOL_VERSION, PakeOffer, PasswordProof,
     ProofResponse, decode, encode, encode_preamble, read_frame, read_preamble, write_frame,
@@ -41,14 +42,15 @@ struct CompletedExchange {
     response: SealedResponse,
     keys: SessionKeys,
     cluster: ClusterId,
-    password_hash: PasswordHash,
+    /// `None` in a join with a token.
+    password_hash: Option<PasswordHash>,
 }
 
-/// Requests admission from the seed.
+/// Requests admission from the seed. Returns the membership, and for a server the password hash.
 pub(crate) async fn join(
     config: &JoinConfig,
     request: &AdmissionRequest<'_>,
-) -> Result<(Membership, PasswordHash)> {
+) -> Result<(Membership, Option<PasswordHash>)> {
     let seed = request.seed;
     let exchange = send_request(config, request).await?;
     let grant = exchange.response.into_admitted();
@@ -65,8 +67,13 @@ pub(crate) async fn join(
         let problem = "its roster has another node at this address";
         return Err(error::invalid_admission(seed, problem));
     }
+    let password_hash = exchange.password_hash.or(grant.password_hash);
+    let password_hash = password_hash.filter(|_| node.role.admits());
+    if node.role.admits() && password_hash.is_none() {
+        return Err(error::invalid_admission(seed, "it sent no password hash"));
+    }
     let membership = Membership::new(node, public_key, exchange.cluster, grant.key, grant.roster);
-    Ok((membership, exchange.password_hash))
+    Ok((membership, password_hash))
 }
 
 /// Withdraws an admission. Returns whether the seed has received anything from this node over discovery.
@@ -82,7 +89,8 @@ async fn send_request(
     config: &JoinConfig,
     request: &AdmissionRequest<'_>,
 ) -> Result<CompletedExchange> {
-    if let Some(password) = &password_hash::normalize_password(request.password)
+    if request.password.token_role().is_none()
+        && let Some(password) = &password_hash::normalize_password(request.password)
         && password.expose() != request.password.expose()
     {
         let normalized = AdmissionRequest {
@@ -94,7 +102,12 @@ async fn send_request(
             result => return result,
         }
     }
-    send_once(config, request).await
+    let result = send_once(config, request).await;
+    // A password can begin like a token, so this check must follow its rejection.
+    if matches!(&result, Err(error) if error.kind() == ErrorKind::Unauthenticated) {
+        JoinToken::check_not_damaged(request.password)?;
+    }
+    result
 }
 
 async fn send_once(
@@ -142,16 +155,34 @@ async fn run_protocol(
     transcript.add(&preamble);
     transcript.add(&encode_preamble(seed_version));
 
+    let token = JoinToken::from_password(request.password).map(|token| TokenKey::new(&token));
+    let verifier = token.as_ref().map(TokenKey::verifier);
     let hello = encode(&JoinHello {
         node: request.node.node,
         seed: seed.node,
+        token: verifier.as_ref().map(|verifier| verifier.id.clone()),
     })?;
     write_frame(stream, &hello).await?;
     transcript.add(&hello);
     let response = read_frame(stream, MAX_CLEAR_FRAME_BYTES).await?;
     transcript.add(&response);
-    let offer: PakeOffer = match decode(&response)? {
-        HelloResponse::Offer(offer) if offer.node == seed.node => offer,
+    let mut password_hash = None;
+    let (cluster, seed_message, secret) = match decode(&response)? {
+        HelloResponse::TokenOffer { cluster, pake } => {
+            let verifier = verifier.ok_or(JoinError::InvalidPakeMessage)?;
+            (cluster, pake, pake_secret(&verifier.public_key))
+        }
+        HelloResponse::UnknownToken => return Err(error::unknown_token(seed).into()),
+        HelloResponse::Offer(_) if token.is_some() => {
+            return Err(error::seed_without_tokens(seed).into());
+        }
+        HelloResponse::Offer(offer) if offer.node == seed.node => {
+            let hash = password_hash::hash_password(request.password, offer.kdf, Some(offer.salt))
+                .await
+                .map_err(|source| error::invalid_kdf_params(seed, source))?;
+            let secret = password_hash.insert(hash).hash().clone();
+            (offer.cluster, offer.pake, secret)
+        }
         HelloResponse::Offer(PakeOffer { node, .. }) | HelloResponse::WrongNode { node } => {
             return Err(error::wrong_node(seed, node).into());
         }
@@ -167,17 +198,9 @@ async fn run_protocol(
         }
     };
 
-    let password_hash = password_hash::hash_password(request.password, offer.kdf, Some(offer.salt))
-        .await
-        .map_err(|source| error::invalid_kdf_params(seed, source))?;
-    let (pake, message) = start_pake(
-        JoinSide::Joiner,
-        password_hash.hash(),
-        request.node.node,
-        seed.node,
-    );
+    let (pake, message) = start_pake(JoinSide::Joiner, &secret, request.node.node, seed.node);
     transcript.add(&message);
-    let keys = SessionKeys::agree(pake, &offer.pake, transcript)?;
+    let keys = SessionKeys::agree(pake, &seed_message, transcript)?;
     let proof = PasswordProof {
         pake: message,
         confirmation: *keys.confirmation(JoinSide::Joiner),
@@ -203,12 +226,13 @@ async fn run_protocol(
         replace: request.replace,
         withdraw: request.withdraw,
         software_version: SOFTWARE_VERSION.to_owned(),
+        token_signature: token.map(|token| token.sign(&keys)).unwrap_or_default(),
     };
     channel.send(stream, &encode(&sealed_request)?).await?;
     Ok(CompletedExchange {
         response: decode(&channel.receive(stream, MAX_RESPONSE_BYTES).await?)?,
         keys,
-        cluster: offer.cluster,
+        cluster,
         password_hash,
     })
 }

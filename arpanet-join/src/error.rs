@@ -47,7 +47,7 @@ pub(crate) fn tcp_endpoint(endpoint: SocketAddr) -> String {
     format!("{} port {}/tcp", endpoint.ip(), endpoint.port())
 }
 
-fn connectivity_hint(endpoint: SocketAddr) -> String {
+pub(crate) fn connectivity_hint(endpoint: SocketAddr) -> String {
     format!(
         "test the connection with: nc -vz -w 3 {} {}",
         endpoint.ip(),
@@ -174,9 +174,28 @@ fn wrong_password(seed: Seed) -> Error {
 /// The seed accepted the password's proof, but can't prove the password itself.
 pub(crate) fn unauthenticated_seed(seed: Seed) -> Error {
     let endpoint = tcp_endpoint(seed.endpoint);
-    let message = format!("the service at {endpoint} does not know the cluster's password");
+    let message =
+        format!("the service at {endpoint} does not know the cluster's password or token");
     join_error(ErrorKind::Unauthenticated, message)
         .with_hint("check the seed's address; someone may be intercepting the connection")
+}
+
+/// The seed has no token with this id.
+pub(crate) fn unknown_token(seed: Seed) -> Error {
+    let (node, endpoint) = (seed.node, tcp_endpoint(seed.endpoint));
+    let message = format!("node {node} at {endpoint} does not know this token");
+    join_error(ErrorKind::Unauthenticated, message).with_hint(
+        "check that it was copied correctly and is for this cluster, or create another one on that node: arpanet2 token create",
+    )
+}
+
+/// The seed has ignored the token in the hello.
+pub(crate) fn seed_without_tokens(seed: Seed) -> Error {
+    let (node, endpoint) = (seed.node, tcp_endpoint(seed.endpoint));
+    let message = format!("node {node} at {endpoint} runs a release without join tokens");
+    join_error(ErrorKind::Incompatible, message).with_hint(
+        "use the server that has created the token as the seed, or join with the password",
+    )
 }
 
 /// Another node than the seed responded.

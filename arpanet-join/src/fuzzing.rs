@@ -49,6 +49,7 @@ fn authenticated_client(bytes: &[u8], has_identity: bool) {
     let response = block_on(join_server().handle_request(
         &server_state(),
         keys,
+        None,
         request,
         ([192, 0, 2, 7], 4711).into(),
     ));
@@ -128,7 +129,7 @@ fn password_hash() -> PasswordHash {
     PASSWORD_HASH.get_or_init(hash).clone()
 }
 
-fn server_state() -> ServerState {
+pub(crate) fn server_state() -> ServerState {
     ServerState {
         membership: Membership::new(
             NodeInfo::new(node(), "node1".parse().unwrap(), Role::Boot),
@@ -147,7 +148,7 @@ pub(crate) fn join_server() -> JoinServer {
     JoinServer::new(identity(1), server_state(), Arc::default())
 }
 
-fn session_keys() -> &'static SessionKeys {
+pub(crate) fn session_keys() -> &'static SessionKeys {
     static KEYS: OnceLock<SessionKeys> = OnceLock::new();
     KEYS.get_or_init(|| {
         let joining_node = "0.2".parse().unwrap();

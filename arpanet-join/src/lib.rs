@@ -16,11 +16,13 @@ mod server;
 mod server_probe;
 mod session;
 mod state;
+mod token;
 mod wire;
 
 pub use self::admission::JoinAdmission;
 pub use self::config::JoinConfig;
 pub use self::identity::{NodeIdentity, Signature, verify};
 pub use self::password_hash::{KdfParams, PasswordHash, normalize_password};
+pub use self::server_probe::find_seed;
 pub use self::state::JoinState;
 pub use self::wire::{PROTOCOL_VERSION, ProtocolVersion};

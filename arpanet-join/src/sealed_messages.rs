@@ -5,6 +5,7 @@ use arpanet_core::roster::{NodePublicKey, Roster};
 use arpanet_core::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
+use crate::PasswordHash;
 use crate::error::JoinError;
 use crate::identity::{NodeIdentity, verify};
 use crate::session::{JoinSide, SessionKeys};
@@ -28,6 +29,9 @@ pub(crate) struct SealedRequest {
     #[serde(default)]
     pub(crate) withdraw: bool,
     pub(crate) software_version: String,
+    /// The signature of the transcript by the token's key. Empty in a join with the password.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) token_signature: Vec<u8>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,6 +54,9 @@ pub(crate) struct AdmissionGrant {
     pub(crate) key: ClusterKey,
     pub(crate) roster: Roster,
     pub(crate) identity: SignedIdentity,
+    /// Only for a server that has joined with a token, so that it can admit others by password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) password_hash: Option<PasswordHash>,
 }
 
 impl SealedResponse {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{AdmissionPolicy, Membership};
-use arpanet_core::roster::RosterEntry;
+use arpanet_core::roster::{NodePublicKey, RosterEntry};
 use arpanet_core::{Error, ErrorKind, NodeAddr};
 use arpanet_util::dual_stack::canonical;
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use crate::sealed_messages::{
     check_software_version,
 };
 use crate::session::{JoinSide, SessionKeys, Transcript, start_pake};
+use crate::token::{is_signed, pake_secret};
 use crate::wire::{
     HelloResponse, JoinHello, MAX_CLEAR_FRAME_BYTES, PROTOCOL_VERSION, PakeOffer, PasswordProof,
     ProofResponse, decode, encode, encode_preamble, read_frame, read_preamble, write_frame,
@@ -62,6 +63,9 @@ impl ServerState {
         servers
     }
 }
+
+/// The id and the public key of the token in a hello.
+type KnownToken<'a> = (&'a str, NodePublicKey);
 
 /// Admits nodes, or refers them to servers if this node is a client.
 #[derive(Debug)]
@@ -149,7 +153,18 @@ impl JoinServer {
         let mut transcript = Transcript::default();
         let hello = with_timeout(HELLO_TIMEOUT, receive_hello(stream, &mut transcript)).await?;
         progress(JoinProgress::Introduced);
-        let verification = self.check_proof(stream, peer.ip(), &state, &hello, transcript);
+        let mut token = None;
+        if let Some(id) = hello.token.as_deref()
+            && hello.seed == state.node()
+            && state.membership.local_node.role.admits()
+        {
+            let Some(public_key) = state.policy.token_public_key(id).await? else {
+                send(stream, &HelloResponse::UnknownToken).await?;
+                return Err(Error::new(ErrorKind::Unauthenticated, "the token is unknown").into());
+            };
+            token = Some((id, public_key));
+        }
+        let verification = self.check_proof(stream, peer.ip(), &state, &hello, token, transcript);
         let Some(keys) = verification.await? else {
             return Ok(None);
         };
@@ -162,7 +177,9 @@ impl JoinServer {
             return Err(JoinError::Tampered);
         }
         let node = (!request.withdraw).then_some(request.info.node);
-        let response = self.handle_request(&state, &keys, request, peer).await;
+        let response = self
+            .handle_request(&state, &keys, token, request, peer)
+            .await;
         let rejection = match &response {
             SealedResponse::Admitted(_) | SealedResponse::Withdrawn { .. } => None,
             SealedResponse::Rejected { message, .. } => Some(message.clone()),
@@ -186,6 +203,7 @@ impl JoinServer {
         source: IpAddr,
         state: &ServerState,
         hello: &JoinHello,
+        token: Option<KnownToken<'_>>,
         mut transcript: Transcript,
     ) -> Result<Option<SessionKeys>, JoinError> {
         let node = state.node();
@@ -193,7 +211,28 @@ impl JoinServer {
             send(stream, &HelloResponse::WrongNode { node }).await?;
             return Ok(None);
         }
-        let Some(password_hash) = &state.password_hash else {
+        let cluster = state.membership.cluster;
+        let (pake, offer) = if let Some((_, public_key)) = token {
+            let secret = pake_secret(&public_key);
+            let (pake, message) = start_pake(JoinSide::Seed, &secret, hello.node, node);
+            (
+                pake,
+                HelloResponse::TokenOffer {
+                    cluster,
+                    pake: message,
+                },
+            )
+        } else if let Some(hash) = &state.password_hash {
+            let (pake, message) = start_pake(JoinSide::Seed, hash.hash(), hello.node, node);
+            let offer = PakeOffer {
+                node,
+                cluster,
+                kdf: hash.kdf,
+                salt: hash.salt,
+                pake: message,
+            };
+            (pake, HelloResponse::Offer(offer))
+        } else {
             let servers = state.suggested_servers(source);
             let response = HelloResponse::NotAdmitting {
                 node,
@@ -203,14 +242,7 @@ impl JoinServer {
             send(stream, &response).await?;
             return Ok(None);
         };
-        let (pake, message) = start_pake(JoinSide::Seed, password_hash.hash(), hello.node, node);
-        let offer = encode(&HelloResponse::Offer(PakeOffer {
-            node,
-            cluster: state.membership.cluster,
-            kdf: password_hash.kdf,
-            salt: password_hash.salt,
-            pake: message,
-        }))?;
+        let offer = encode(&offer)?;
         let exchange = async {
             write_frame(stream, &offer).await?;
             read_frame(stream, MAX_CLEAR_FRAME_BYTES).await
@@ -224,7 +256,10 @@ impl JoinServer {
                 let expected = keys.confirmation(JoinSide::Joiner);
                 proof.confirmation.ct_eq(expected.as_ref()).into()
             });
-        if let Err(retry_after) = self.guess_queue.wait_for_turn(source, keys.is_some()).await {
+        // A token cannot be guessed, so wrong passwords of others do not delay it.
+        if token.is_none()
+            && let Err(retry_after) = self.guess_queue.wait_for_turn(source, keys.is_some()).await
+        {
             tracing::warn!(%source, "too many wrong passwords");
             let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
             send(stream, &ProofResponse::RateLimited { retry_after_ms }).await?;
@@ -244,6 +279,7 @@ impl JoinServer {
         &self,
         state: &ServerState,
         keys: &SessionKeys,
+        token: Option<KnownToken<'_>>,
         request: SealedRequest,
         peer: SocketAddr,
     ) -> SealedResponse {
@@ -257,6 +293,10 @@ impl JoinServer {
             );
             return SealedResponse::rejected(&error);
         };
+        if token.is_some_and(|(_, key)| !is_signed(&key, keys, &request.token_signature)) {
+            let message = "the signature of the token is invalid";
+            return SealedResponse::rejected(&Error::new(ErrorKind::Unauthenticated, message));
+        }
         let info = request.info;
         if request.withdraw {
             return match state.policy.withdraw(info.node, identity).await {
@@ -264,15 +304,28 @@ impl JoinServer {
                 Err(error) => SealedResponse::rejected(&error),
             };
         }
+        let needs_hash = token.is_some() && info.role.admits();
+        if needs_hash && state.password_hash.is_none() {
+            let node = state.node();
+            let message = format!("the server {node} has no password yet, and admits only clients");
+            let error = Error::new(ErrorKind::PermissionDenied, message)
+                .with_hint(format!("set one on {node}: arpanet2 passwd"));
+            return SealedResponse::rejected(&error);
+        }
         let endpoint = SocketAddr::new(peer.ip(), request.udp_port);
         // The policy sets the logical time.
         let entry = RosterEntry::new(info.node, info.name, info.role, identity, 0)
             .with_endpoint(Some(canonical(info.advertise.unwrap_or(endpoint))));
-        match state.policy.admit(entry, request.replace).await {
+        let admission = match token {
+            Some((id, _)) => state.policy.admit_with_token(id, entry, request.replace),
+            None => state.policy.admit(entry, request.replace),
+        };
+        match admission.await {
             Ok(roster) => SealedResponse::Admitted(Box::new(AdmissionGrant {
                 key: state.membership.key.clone(),
                 roster,
                 identity: SignedIdentity::new(&self.identity, JoinSide::Seed, keys),
+                password_hash: state.password_hash.clone().filter(|_| needs_hash),
             })),
             Err(error) => SealedResponse::rejected(&error),
         }
@@ -326,10 +379,48 @@ async fn close_gracefully(stream: &mut TcpStream) {
 
 #[cfg(test)]
 mod tests {
+    use arpanet_core::admission::{JoinToken, NodeInfo, Secret};
+    use arpanet_core::roster::Role;
     use tokio::time::Instant;
 
     use super::*;
-    use crate::fuzzing::join_server;
+    use crate::fuzzing::{join_server, server_state, session_keys};
+    use crate::sealed_messages::SOFTWARE_VERSION;
+    use crate::token::TokenKey;
+
+    #[tokio::test]
+    async fn requires_the_signature_of_the_token() {
+        let key = |byte| {
+            TokenKey::new(&JoinToken::new(
+                Role::Client,
+                Secret::from_bytes([byte; 16]),
+            ))
+        };
+        let (verifier, keys) = (key(1).verifier(), session_keys());
+        // The policy has no tokens, so it answers `Unsupported` if the request reaches it.
+        for (token_signature, expected) in [
+            (Vec::new(), ErrorKind::Unauthenticated),
+            (key(2).sign(keys), ErrorKind::Unauthenticated),
+            (key(1).sign(keys), ErrorKind::Unsupported),
+        ] {
+            let identity = NodeIdentity::generate().unwrap();
+            let request = SealedRequest {
+                info: NodeInfo::new("0.2".parse().unwrap(), "two".parse().unwrap(), Role::Client),
+                identity: SignedIdentity::new(&identity, JoinSide::Joiner, keys),
+                udp_port: 1,
+                replace: false,
+                withdraw: false,
+                software_version: SOFTWARE_VERSION.to_owned(),
+                token_signature,
+            };
+            let token = Some((&*verifier.id, verifier.public_key));
+            let peer = ([192, 0, 2, 7], 4711).into();
+            let response = join_server()
+                .handle_request(&server_state(), keys, token, request, peer)
+                .await;
+            assert!(matches!(response, SealedResponse::Rejected { kind, .. } if kind == expected));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn closes_connections_without_a_hello_or_a_proof_in_time() {

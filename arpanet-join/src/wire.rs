@@ -80,6 +80,9 @@ pub(crate) async fn read_preamble(
 pub(crate) struct JoinHello {
     pub(crate) node: NodeAddr,
     pub(crate) seed: NodeAddr,
+    /// The id of the token that takes the place of the password. A seed without tokens ignores it, and sends an `Offer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
 }
 
 /// Response to the hello.
@@ -88,6 +91,10 @@ pub(crate) struct JoinHello {
 pub(crate) enum HelloResponse {
     /// The seed's PAKE message, with the parameters of the password hash.
     Offer(PakeOffer),
+    /// The seed's PAKE message for the token of the hello.
+    TokenOffer { cluster: ClusterId, pake: Vec<u8> },
+    /// The seed has no token with the id of the hello.
+    UnknownToken,
     /// The hello was meant for another node.
     WrongNode { node: NodeAddr },
     /// The seed is a client. These servers can admit nodes.

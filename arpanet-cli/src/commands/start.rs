@@ -37,7 +37,7 @@ pub(crate) struct BootArgs {
 pub(crate) struct JoinArgs {
     /// The address of this node, A.B
     pub(crate) address: NodeAddr,
-    /// SEED-ADDR SEED-IP: address and IP of a boot or server node. The password can precede them; - reads it from standard input.
+    /// SEED-ADDR SEED-IP: address and IP of a boot or server node. The password or a token can precede them; - reads it from standard input.
     /// Without --password-file and ARPANET2_PASSWORD, you are asked for it
     #[arg(required = true, num_args = 2..=3, value_names = ["SEED-ADDR", "SEED-IP"])]
     pub(crate) positional: Vec<String>,

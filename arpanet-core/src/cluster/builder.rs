@@ -94,8 +94,12 @@ impl ClusterBuilder {
             Some(name) => name,
             None => format!("node-{a}-{b}").parse()?,
         };
+        let overlay = required(self.overlay, "an overlay")?;
+        let discovery = required(self.discovery, "discovery")?;
+        let admission = required(self.admission, "admission")?;
         Ok(Cluster {
-            node: Arc::new(NodeInner {
+            node: Arc::new_cyclic(|weak_self| NodeInner {
+                weak_self: weak_self.clone(),
                 addr,
                 name,
                 advertise: self.advertise,
@@ -103,13 +107,13 @@ impl ClusterBuilder {
                     .version
                     .unwrap_or_else(|| env!("CARGO_PKG_VERSION").to_owned()),
                 domain: self.domain.unwrap_or_else(|| "consul".to_owned()),
-                overlay: required(self.overlay, "an overlay")?,
-                discovery: required(self.discovery, "discovery")?,
+                overlay,
+                discovery,
                 runtime: self.runtime,
                 runtime_timeout: self.runtime_timeout.unwrap_or(Duration::from_secs(10)),
                 key_value: self.key_value,
                 prober: self.prober,
-                admission: required(self.admission, "admission")?,
+                admission,
                 membership: MembershipWriter::new(Arc::clone(&store), Arc::clone(&wake_reconciler)),
                 store,
                 subsystems: self.subsystems,

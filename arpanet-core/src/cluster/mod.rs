@@ -36,6 +36,7 @@
 //!
 //! Lookups, status queries and health checks need none of the first three locks.
 
+mod app_records;
 mod attachments;
 mod builder;
 mod containers;
@@ -58,10 +59,11 @@ mod record_index;
 mod registrations;
 mod status;
 mod subsystem;
+mod token_table;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast, watch};
@@ -101,6 +103,8 @@ pub struct Cluster {
 /// State shared by all clones of a [`Cluster`].
 #[derive(Debug)]
 struct NodeInner {
+    /// For the admission policy, which must not keep the node alive.
+    weak_self: Weak<Self>,
     addr: NodeAddr,
     name: NodeName,
     advertise: Option<SocketAddr>,

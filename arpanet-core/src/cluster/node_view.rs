@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::app_records::AppRecords;
 use super::health::CheckScheduler;
 use super::ipam::{AllocatorState, ClaimState, FixedAddresses, SubnetStock};
 use super::local_containers::LocalContainers;
@@ -12,6 +13,7 @@ use super::networks::BindingState;
 use super::reconcile::SharedState;
 use super::record;
 use super::record_index::RecordIndex;
+use super::token_table::TokenTable;
 use crate::admission::{ClusterKeys, IpamState};
 use crate::discovery::{Instance, Member, MemberState};
 use crate::health::ContainerHealth;
@@ -60,6 +62,8 @@ pub(super) struct NodeView {
     pub(super) subnets: SubnetStock,
     pub(super) bindings: BindingState,
     pub(super) shared: SharedState,
+    pub(super) app_records: AppRecords,
+    pub(super) tokens: TokenTable,
     /// The reports about this host that this process has published, by key.
     pub(super) published_reports: BTreeMap<String, Bytes>,
     pub(super) checks: CheckScheduler,

@@ -45,6 +45,12 @@ pub(super) const MAX_VALUE_BYTES: usize = 16 * 1024;
 
 pub(super) const DRAIN_PREFIX: &str = "drain/";
 
+/// Prefix of the durable records of applications.
+pub(super) const APP_PREFIX: &str = "app/";
+
+/// Prefix of the join tokens. The id follows.
+pub(super) const TOKEN_PREFIX: &str = "token/";
+
 /// Prefix of the keys for owned addresses. The /16 follows.
 pub(super) const RANGE_PREFIX: &str = "range/";
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use bytes::Bytes;
 use ipnet::Ipv4Net;
 
 use super::multimap::{decrement, remove_from};
@@ -65,7 +66,7 @@ pub(super) struct RecordChanges {
     pub(super) nodes: BTreeSet<NodeAddr>,
     /// Addresses whose claims have changed.
     pub(super) claims: BTreeSet<Ipv4Addr>,
-    /// Keys of networks and drained nodes.
+    /// Keys of the records that belong to no single node.
     pub(super) shared_records: BTreeSet<RecordKey>,
     /// Address ranges, requests or grants.
     pub(super) ranges: bool,
@@ -228,7 +229,7 @@ impl RecordIndex {
     }
 
     fn mark_changed(&mut self, owner: NodeAddr, key: &str) {
-        if key.starts_with(record::NETWORKS_PREFIX) || key.starts_with(record::DRAIN_PREFIX) {
+        if key.starts_with(record::NETWORKS_PREFIX) || is_merged_by_key(key) {
             self.changes.shared_records.insert(key.to_owned());
         } else if let Some(block) = key.strip_prefix(record::RANGE_PREFIX) {
             self.changes.ranges = true;
@@ -345,6 +346,14 @@ impl RecordIndex {
         nodes.filter_map(|node| self.get(*node, key))
     }
 
+    /// Returns the values that reachable nodes publish under a shared key.
+    pub(super) fn current_values(&self, key: &str) -> Vec<(NodeAddr, Bytes)> {
+        let nodes = self.publishers.get(key).into_iter().flatten();
+        let records = nodes.filter_map(|node| Some((*node, self.get(*node, key)?)));
+        let current = records.filter(|(_, record)| !record.suspended);
+        current.map(|(node, it)| (node, it.value.clone())).collect()
+    }
+
     pub(super) fn claim(&self, owner: NodeAddr, key: &str) -> Option<&Claim> {
         self.content(owner, key)?.claim()
     }
@@ -431,10 +440,18 @@ impl RecordIndex {
 
 /// Whether a key is looked up across all of its publishers.
 fn is_shared(key: &str) -> bool {
-    [record::DRAIN_PREFIX, record::RANGE_PREFIX]
-        .iter()
-        .any(|prefix| key.starts_with(prefix))
-        || is_legacy_key(key)
+    is_merged_by_key(key) || key.starts_with(record::RANGE_PREFIX) || is_legacy_key(key)
+}
+
+/// Whether nodes merge all published values of a key into one stored value.
+fn is_merged_by_key(key: &str) -> bool {
+    [
+        record::DRAIN_PREFIX,
+        record::APP_PREFIX,
+        record::TOKEN_PREFIX,
+    ]
+    .iter()
+    .any(|prefix| key.starts_with(prefix))
 }
 
 /// Returns the claim with the highest precedence, and whether its node is suspended. Reachable nodes come first.

@@ -3,6 +3,7 @@
 
 mod address_assignment;
 mod address_waits;
+mod app_records;
 mod attachments;
 mod blocked_store;
 mod claims;
@@ -28,3 +29,4 @@ mod restore;
 mod running_holders;
 mod runtime_unavailable;
 mod stored_roster;
+mod tokens;

@@ -1,16 +1,18 @@
 //! Simulated admission. It follows the rules of `arpanet-join`, without cryptography.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use tokio::time::Instant;
 
 use super::state::{HostHandle, WorldState};
 use super::underlay_state::HostIndex;
 use arpanet_core::admission::{
-    Admission, AdmissionPolicy, ClusterKey, Membership, MembershipStore, NodeInfo, Password,
-    PasswordVerifier, Secret, Seed,
+    Admission, AdmissionPolicy, ClusterKey, JoinToken, Membership, MembershipStore, NodeInfo,
+    Password, PasswordVerifier, Secret, Seed, TokenVerifier,
 };
+use arpanet_core::random::SeededRng;
 use arpanet_core::roster::{ClusterId, NodePublicKey, Roster, RosterEntry};
 use arpanet_core::{Error, ErrorKind, Result};
 
@@ -38,6 +40,8 @@ struct AcceptedPassword {
     policy: Arc<dyn AdmissionPolicy>,
     joining_node: RosterEntry,
     public_key: NodePublicKey,
+    /// The cluster's password, which a server receives if it joins with a token.
+    password: Option<Password>,
 }
 
 impl MemoryAdmission {
@@ -45,7 +49,7 @@ impl MemoryAdmission {
         Self { handle }
     }
 
-    /// Connects to the seed and verifies the password.
+    /// Connects to the seed and verifies the password. A token is verified later, by the admission policy.
     fn connect(&self, password: &Password, me: &NodeInfo, seed: Seed) -> Result<AcceptedPassword> {
         self.handle.with_state(|state, host| {
             let at = find_seed(state, host, seed)?;
@@ -64,7 +68,9 @@ impl MemoryAdmission {
                     .with_hint("use the boot node or a server as the seed"));
             }
             let known = state.hosts[at].password.as_ref();
-            if known.is_none_or(|known| known.expose() != password.expose()) {
+            if password.token_role().is_none()
+                && known.is_none_or(|known| known.expose() != password.expose())
+            {
                 return Err(Error::new(
                     ErrorKind::Unauthenticated,
                     "the password is wrong",
@@ -84,6 +90,7 @@ impl MemoryAdmission {
                 policy: Arc::clone(&process.policy),
                 joining_node,
                 public_key,
+                password: known.cloned(),
             })
         })
     }
@@ -108,6 +115,27 @@ fn find_seed(state: &WorldState, host: HostIndex, seed: Seed) -> Result<HostInde
             Error::new(ErrorKind::Timeout, message)
                 .with_hint("is that host running, and is the port open?")
         })
+}
+
+/// Derives the verifier of a token. In the simulation, it does not protect the token.
+fn token_verifier(token: &JoinToken) -> TokenVerifier {
+    let bits = u128::from_be_bytes(*token.secret().expose());
+    let mut random = SeededRng::new((bits ^ (bits >> 64)) as u64);
+    TokenVerifier::new(random.bytes(), NodePublicKey::from_bytes(random.bytes()))
+}
+
+/// Admits a node whose password was accepted, or whose token the seed knows.
+async fn admit(accepted: &AcceptedPassword, password: &Password, replace: bool) -> Result<Roster> {
+    let (policy, entry) = (&accepted.policy, accepted.joining_node.clone());
+    let Some(token) = JoinToken::from_password(password) else {
+        return policy.admit(entry, replace).await;
+    };
+    let token = token_verifier(&token);
+    if policy.token_public_key(&token.id).await? != Some(token.public_key) {
+        let message = "the seed does not know this token";
+        return Err(Error::new(ErrorKind::Unauthenticated, message));
+    }
+    policy.admit_with_token(&token.id, entry, replace).await
 }
 
 /// Returns the password in a verifier. In the simulation, a verifier contains the plain password.
@@ -154,16 +182,14 @@ impl Admission for MemoryAdmission {
         let _busy = self.handle.track_operation();
         tokio::time::sleep(self.round_trip(seed)?).await;
         let accepted = self.connect(password, me, seed).map_err(with_context)?;
-        let roster = accepted
-            .policy
-            .admit(accepted.joining_node, replace)
+        let roster = admit(&accepted, password, replace)
             .await
             .map_err(with_context)?;
         self.handle
             .with_state(|state, host| {
                 find_seed(state, host, seed)?;
                 if me.role.admits() {
-                    state.hosts[host].password = Some(password.clone());
+                    state.hosts[host].password.clone_from(&accepted.password);
                 }
                 Ok(())
             })
@@ -178,6 +204,33 @@ impl Admission for MemoryAdmission {
             roster,
         );
         Ok(membership.with_password_verifier(verifier))
+    }
+
+    async fn withdraw(&self, password: &Password, me: &NodeInfo, seed: Seed) -> Result<bool> {
+        if password.token_role().is_none() {
+            return Err(Error::unsupported(BACKEND, "withdraw a join by password"));
+        }
+        let _busy = self.handle.track_operation();
+        tokio::time::sleep(self.round_trip(seed)?).await;
+        let accepted = self.connect(password, me, seed)?;
+        accepted.policy.withdraw(me.node, accepted.public_key).await
+    }
+
+    fn generate_token_secret(&self) -> Result<Secret<16>> {
+        self.handle
+            .with_state(|state, _| Ok(Secret::from_bytes(state.random.bytes())))
+    }
+
+    fn token_verifier(&self, token: &JoinToken) -> Result<TokenVerifier> {
+        Ok(token_verifier(token))
+    }
+
+    fn now(&self) -> SystemTime {
+        let now = self
+            .handle
+            .with_state(|state, _| Ok(state.wall_clock(Instant::now())));
+        // The agent process of this handle has ended.
+        now.unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     async fn create_password_verifier(&self, password: &Password) -> Result<PasswordVerifier> {

@@ -1,11 +1,12 @@
 //! Decides which nodes can join the cluster.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 
 use super::membership_writer::MembershipWriter;
-use crate::admission::{AdmissionPolicy, Membership};
+use super::tokens::rejection;
+use crate::admission::{AdmissionPolicy, Membership, TokenState};
 use crate::cluster::{NodeInner, record};
 use crate::discovery::MemberState;
 use crate::roster::{NodePublicKey, Role, Roster, RosterEntry};
@@ -19,9 +20,16 @@ struct RosterAdmissionPolicy {
     local_node: NodeAddr,
     discovery: Arc<dyn Discovery>,
     membership: MembershipWriter,
+    node: Weak<NodeInner>,
 }
 
 impl RosterAdmissionPolicy {
+    fn node(&self) -> Result<Arc<NodeInner>> {
+        let message = || format!("node {} has stopped", self.local_node);
+        let node = self.node.upgrade();
+        node.ok_or_else(|| Error::new(ErrorKind::Unavailable, message()))
+    }
+
     async fn is_down(&self, node: NodeAddr) -> Result<bool> {
         let members = self.discovery.members().await?;
         Ok(members
@@ -65,11 +73,13 @@ impl RosterAdmissionPolicy {
             _ => false,
         })
     }
-}
 
-#[async_trait]
-impl AdmissionPolicy for RosterAdmissionPolicy {
-    async fn admit(&self, joining_node: RosterEntry, replace: bool) -> Result<Roster> {
+    /// Checks a request against the roster. Returns the roster, or `None` if it has the requested entry already.
+    async fn check_request(
+        &self,
+        joining_node: &RosterEntry,
+        replace: bool,
+    ) -> Result<Option<Roster>> {
         if !self.role.admits() {
             return Err(Error::new(
                 ErrorKind::PermissionDenied,
@@ -94,9 +104,39 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
             if holder.public_key != joining_node.public_key {
                 self.check_replaceable(holder, replace).await?;
             } else if holder.name == joining_node.name && holder.role == joining_node.role {
-                return self.store_roster().await;
+                return Ok(None);
             }
         }
+        Ok(Some(roster))
+    }
+
+    /// Removes a node that has failed to start. Returns whether discovery has received any message from it.
+    async fn remove_withdrawn(&self, node: NodeAddr, identity: NodePublicKey) -> Result<bool> {
+        let roster = self.discovery.roster().await?;
+        if roster
+            .holder(node)
+            .is_none_or(|entry| entry.public_key != identity)
+        {
+            return Ok(false);
+        }
+        let was_seen = !self.is_down(node).await? || self.has_announced(node).await?;
+        match self.discovery.remove_member(node).await {
+            // The node is still connected, so it removes itself.
+            Err(error) if was_seen => {
+                tracing::debug!(%node, %error, "the withdrawn node removes itself")
+            }
+            result => result?,
+        }
+        Ok(was_seen)
+    }
+}
+
+#[async_trait]
+impl AdmissionPolicy for RosterAdmissionPolicy {
+    async fn admit(&self, joining_node: RosterEntry, replace: bool) -> Result<Roster> {
+        let Some(roster) = self.check_request(&joining_node, replace).await? else {
+            return self.store_roster().await;
+        };
         let previous = roster.entry(joining_node.node);
         let latest = roster.entries().map(|entry| entry.logical_time).max();
         let entry = RosterEntry {
@@ -117,22 +157,55 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
     }
 
     async fn withdraw(&self, node: NodeAddr, identity: NodePublicKey) -> Result<bool> {
-        let roster = self.discovery.roster().await?;
-        if roster
-            .holder(node)
-            .is_none_or(|entry| entry.public_key != identity)
-        {
-            return Ok(false);
-        }
-        let was_seen = !self.is_down(node).await? || self.has_announced(node).await?;
-        match self.discovery.remove_member(node).await {
-            // The node is still connected, so it removes itself.
-            Err(error) if was_seen => {
-                tracing::debug!(%node, %error, "the withdrawn node removes itself")
-            }
-            result => result?,
+        let was_seen = self.remove_withdrawn(node, identity).await?;
+        if let Some(seed) = self.node.upgrade() {
+            seed.refund_failed_join(node, identity).await;
         }
         Ok(was_seen)
+    }
+
+    async fn token_public_key(&self, id: &str) -> Result<Option<NodePublicKey>> {
+        let token = self.node()?.read_token(id).await?;
+        Ok(token.map(|(token, _)| token.public_key))
+    }
+
+    async fn admit_with_token(
+        &self,
+        id: &str,
+        joining_node: RosterEntry,
+        replace: bool,
+    ) -> Result<Roster> {
+        let seed = self.node()?;
+        let (node, public_key) = (joining_node.node, joining_node.public_key);
+        let token = seed.token_status(id).await?;
+        if matches!(token.state, TokenState::Revoked | TokenState::Expired) {
+            return Err(rejection(&token));
+        }
+        let needs_server_token = |action: &str| {
+            let message = format!("the token {id} is for clients, and cannot {action}");
+            Error::new(ErrorKind::PermissionDenied, message)
+                .with_hint("create a token for servers: arpanet2 token create --role server")
+        };
+        if joining_node.role.admits() && !token.role.admits() {
+            return Err(needs_server_token("admit a server"));
+        }
+        let roster = match self.check_request(&joining_node, replace).await {
+            // The response to the node's first request was lost.
+            Ok(None) => return self.store_roster().await,
+            _ if token.state == TokenState::Used => return Err(rejection(&token)),
+            Ok(Some(roster)) => roster,
+            Err(error) => return Err(error),
+        };
+        if !token.role.admits() && roster.holder(node).is_some_and(|it| it.role.admits()) {
+            return Err(needs_server_token(&format!("replace the server {node}")));
+        }
+        seed.take_token_use(id).await?;
+        let roster = self.admit(joining_node, replace).await;
+        seed.note_token_use(id, node, public_key);
+        if roster.is_err() {
+            seed.refund_failed_join(node, public_key).await;
+        }
+        roster
     }
 }
 
@@ -144,6 +217,7 @@ impl NodeInner {
             local_node: self.addr,
             discovery: Arc::clone(&self.discovery),
             membership: self.membership.clone(),
+            node: self.weak_self.clone(),
         };
         self.admission.serve(membership, Arc::new(policy)).await
     }

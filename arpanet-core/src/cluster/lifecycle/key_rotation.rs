@@ -32,6 +32,7 @@ impl Cluster {
     /// Same as [`rekey`](Self::rekey), and those of
     /// [`Admission::create_password_verifier`](crate::admission::Admission::create_password_verifier).
     pub async fn change_password(&self, password: &Password) -> Result<WriteResult> {
+        password.check_not_token()?;
         self.node.check_is_server("change keys")?;
         let verifier = self
             .node

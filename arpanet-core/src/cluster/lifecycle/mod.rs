@@ -11,6 +11,7 @@ mod role_follower;
 mod rollback;
 mod shutdown;
 mod startup;
+mod tokens;
 
 use tokio::task::AbortHandle;
 

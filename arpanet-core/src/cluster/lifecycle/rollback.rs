@@ -18,7 +18,7 @@ pub(super) struct JoinParams<'a> {
 /// The rollback of one startup step.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RollbackStep<'a> {
-    /// Asks the seed to withdraw the admission, while other nodes do not know this node yet.
+    /// Asks the seed to withdraw the admission, while other nodes do not know this node yet, or after a join with a token.
     WithdrawAdmission(&'a JoinParams<'a>),
     ClearStore,
     ResetOverlay,

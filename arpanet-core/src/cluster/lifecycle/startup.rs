@@ -43,14 +43,17 @@ impl Cluster {
     /// If a step fails, the earlier ones are undone.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`] if this node is in a cluster, and those of the failed step, which the message names.
+    /// [`ErrorKind::AlreadyExists`] if this node is in a cluster, [`ErrorKind::InvalidInput`] if the password is a token, and those
+    /// of the failed step, which the message names.
     pub async fn boot(&self, password: &Password) -> Result<()> {
+        password.check_not_token()?;
         self.start(StartMode::Boot(password)).await
     }
 
     /// Joins the cluster of `seed` as a server or client. When this returns, the seed is reachable over the overlay.
     ///
-    /// `replace` takes the address over from a dead node. If a step fails, the earlier ones are undone.
+    /// The password can be a [token](Self::create_token). `replace` takes the address over from a dead node. If a step fails, the
+    /// earlier ones are undone, and the token gets its use back.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`] for the role of a boot node
@@ -296,8 +299,11 @@ async fn run_startup_steps<'a>(
         .start(&membership)
         .await
         .step_context("start discovery")?;
-    // From now on, the node can remove itself from the cluster.
-    rollback.retain(|step| !matches!(step, RollbackStep::WithdrawAdmission(_)));
+    // From now on, the node can remove itself from the cluster. Only the seed can give a token its use back.
+    rollback.retain(|step| match step {
+        RollbackStep::WithdrawAdmission(join) => join.password.token_role().is_some(),
+        _ => true,
+    });
     if node.discovery.capabilities().records {
         node.publish_node_record(BTreeSet::new())
             .await

@@ -274,6 +274,9 @@ impl NodeInner {
                         self.wake_reconciler.notify_one();
                     }
                 }
+                if view.mark_tokens_changed() {
+                    self.wake_reconciler.notify_one();
+                }
                 view.allocator.needs_update = true;
                 view.allocator.have_members_changed = true;
             }

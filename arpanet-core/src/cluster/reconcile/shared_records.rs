@@ -1,7 +1,8 @@
-//! Stores and publishes the records that belong to no single node: networks and drained nodes.
+//! Stores and publishes the records that belong to no single node: networks, drained nodes, application records and tokens.
 //!
 //! Every node stores all of them. The first live member, the *publisher*, publishes all of them. Another node publishes a record only
 //! while the publisher has a different value: at once after a change of its own, and otherwise after a delay.
+//! Tokens follow the same rules among the servers alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -15,7 +16,9 @@ use super::ReconcileReport;
 use crate::admission::SharedRecords;
 use crate::cluster::networks::{is_legacy_key, legacy_keys};
 use crate::cluster::node_view::NodeView;
+use crate::cluster::token_table::{is_server, token_key};
 use crate::cluster::{NodeInner, record};
+use crate::watch::Change;
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
 /// Records that one reconciliation publishes. A new publisher must not publish all of them before it is ready.
@@ -42,6 +45,15 @@ pub(crate) struct SharedState {
     legacy_members: BTreeSet<NodeAddr>,
 }
 
+impl SharedState {
+    /// Sets or removes a record, and schedules its publication if that has changed it.
+    pub(crate) fn set(&mut self, key: &str, value: Option<&str>) {
+        if self.records.set(key, value) {
+            self.pending.insert(key.to_owned());
+        }
+    }
+}
+
 /// The shared records that this node has published.
 #[derive(Debug, Default)]
 pub(crate) struct PublishedRecords {
@@ -50,6 +62,8 @@ pub(crate) struct PublishedRecords {
     differing: BTreeMap<String, Instant>,
     /// The publisher and whether a member needs the records of the previous release, at the last check.
     roles: Option<(NodeAddr, bool)>,
+    /// The publisher of the tokens at the last check.
+    token_publisher: Option<NodeAddr>,
 }
 
 impl NodeView {
@@ -57,6 +71,8 @@ impl NodeView {
     pub(crate) fn restore_shared_records(&mut self, stored: &SharedRecords) {
         for (key, value) in stored.iter() {
             self.records.merge_networks(key, value.as_bytes());
+            self.merge_app_record(key, value.as_bytes());
+            self.merge_token_record(key, value.as_bytes());
             if key.starts_with(record::DRAIN_PREFIX) {
                 self.shared.records.set(key, Some(value));
             }
@@ -92,10 +108,24 @@ impl NodeView {
             legacy.iter().any(|node| *node != local_node) || requests.next().is_some();
         (publisher.unwrap_or(local_node), needs_legacy)
     }
+
+    /// Returns the first live server that can publish tokens, or this node if there are no tokens.
+    fn token_publisher(&self, local_node: NodeAddr) -> NodeAddr {
+        if self.tokens.by_id.is_empty() {
+            return local_node;
+        }
+        let can_publish = |node: &NodeAddr| {
+            is_server(&self.roster, *node)
+                && self.is_alive(*node)
+                && !self.shared.legacy_members.contains(node)
+        };
+        let mut earlier = self.members.range(..local_node).map(|(node, _)| *node);
+        earlier.find(can_publish).unwrap_or(local_node)
+    }
 }
 
 impl NodeInner {
-    /// Applies the changes of networks and drained nodes to the view, and returns the keys of the changed records.
+    /// Applies the changes of shared records to the view, and returns the keys of the changed records.
     fn update_shared_records(&self, view: &mut NodeView) -> Vec<String> {
         let changes = view.records.networks.take_changes();
         view.update_bindings(&changes.nets);
@@ -127,13 +157,17 @@ impl NodeInner {
         }
         for key in take(&mut view.records.changes.shared_records) {
             view.update_drain_record(&key);
+            view.update_token_record(self.addr, &key);
+            for (_, encoded) in view.records.current_values(&key) {
+                view.merge_app_record(&key, &encoded);
+            }
             view.shared.pending.insert(key);
         }
         view.shared.pending.extend(changed.iter().cloned());
         changed
     }
 
-    /// Applies the changes of networks and drained nodes, and stores them in the background.
+    /// Applies the changes of shared records, and stores them in the background.
     pub(super) fn store_shared_records(&self) -> Result<()> {
         let mut view = self.view();
         self.update_shared_records(&mut view);
@@ -164,6 +198,38 @@ impl NodeInner {
             .await;
         self.wake_reconciler.notify_one();
         Ok(())
+    }
+
+    /// Stores this node's change of one record, and publishes it ahead of other pending records.
+    ///
+    /// A failure of discovery is no error: the reconciler publishes the record later.
+    pub(crate) async fn commit_shared_record(&self, key: &str) -> Result<()> {
+        if !self.discovery.capabilities().records {
+            return Err(Error::unsupported(self.discovery.name(), "publish records"));
+        }
+        // `flush` retries a failed write, and returns its error.
+        let _ = self.store_shared_records();
+        self.membership.flush().await?;
+        let mut report = ReconcileReport::default();
+        let mut applied = self.applied.lock().await;
+        self.view().shared.urgent.insert(key.to_owned());
+        while report.is_ok() && self.view().shared.urgent.contains(key) {
+            self.publish_shared_records(&mut applied.shared, &mut report)
+                .await;
+        }
+        self.wake_reconciler.notify_one();
+        Ok(())
+    }
+
+    /// Returns the values that reachable nodes publish under a key, including those that the reconciler has not applied yet.
+    pub(crate) async fn published_values(&self, key: &str) -> Result<Vec<(NodeAddr, Bytes)>> {
+        let mut watch = self.discovery.watch_records(key).await?;
+        let Some(Change::Snapshot(records)) = watch.next().await else {
+            return Ok(Vec::new());
+        };
+        let records = records.into_iter();
+        let current = records.filter(|((_, other), record)| other == key && !record.suspended);
+        Ok(current.map(|((node, _), it)| (node, it.value)).collect())
     }
 
     /// Publishes and retracts a limited number of records.
@@ -212,6 +278,11 @@ impl NodeInner {
                     .extend(legacy_keys(table.names(), table.nets()));
             }
         }
+        let token_publisher = view.token_publisher(self.addr);
+        if published.token_publisher.replace(token_publisher) != Some(token_publisher) {
+            let ids = view.tokens.by_id.keys();
+            view.shared.pending.extend(ids.map(|id| token_key(id)));
+        }
         let mut writes = Vec::new();
         let urgent = view.shared.urgent.iter();
         let keys = urgent.chain(view.shared.pending.difference(&view.shared.urgent));
@@ -237,6 +308,10 @@ impl NodeInner {
                     .records
                     .get(key)
                     .map(|value| Bytes::from(value.to_owned())),
+            };
+            let publisher = match key.starts_with(record::TOKEN_PREFIX) {
+                true => token_publisher,
+                false => publisher,
             };
             let of_publisher = view.records.get(publisher, key).map(|record| &record.value);
             if publisher != self.addr && of_publisher == value.as_ref() {

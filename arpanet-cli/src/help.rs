@@ -48,6 +48,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "run --net 10.1.0.0/16 --service web --port 80 --image nginx",
             "run --net shop --name test sleep 1h",
+            "run -v data:/data -p 6379:6379 --memory 512m --cpus 0.5 --image redis",
             "ps",
             "exec web ls -l /",
             "exec -it web sh",

@@ -25,6 +25,7 @@ mod password_argument;
 #[cfg(test)]
 mod released;
 mod service;
+mod units;
 
 use std::process::ExitCode;
 

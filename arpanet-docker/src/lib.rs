@@ -16,6 +16,7 @@ mod event_watcher;
 mod exec;
 mod first_release;
 mod fixed_addresses;
+mod host_resources;
 mod image;
 mod inventory;
 mod label_store;

@@ -28,7 +28,7 @@ use crate::event_watcher::LazyEventWatcher;
 use crate::inventory::ContainerInventory;
 use crate::label_store::LabelStore;
 use crate::spec::{self, InspectedContainer};
-use crate::{exec, image, logs, resolver};
+use crate::{exec, host_resources, image, logs, resolver};
 
 /// Stop timeout if neither the spec nor the container has one.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -181,7 +181,7 @@ impl EngineRuntime {
                         return Err(error);
                     }
                 }
-                _ => return Err(error),
+                _ => return Err(host_resources::explain_create_error(error)),
             }
         }
     }
@@ -212,7 +212,7 @@ impl EngineRuntime {
             let message = format!("{name} cannot be started: {error}");
             return Err(backend_error(ErrorKind::InvalidInput, message));
         }
-        Err(error)
+        Err(host_resources::explain_start_error(&name, error))
     }
 
     /// Sets the engine's restart policy for a container with [`RestartPolicy::Always`].
@@ -373,7 +373,11 @@ impl Runtime for DockerRuntime {
 
     fn capabilities(&self) -> RuntimeCapabilities {
         // The engine creates the network namespace when it starts the container.
-        RuntimeCapabilities::all().without_attach_before_start()
+        RuntimeCapabilities::all()
+            .without_attach_before_start()
+            .with_mounts()
+            .with_ports()
+            .with_limits()
     }
 
     async fn pull(&self, request: &PullRequest) -> Result<Pull> {
@@ -386,7 +390,9 @@ impl Runtime for DockerRuntime {
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<Container> {
-        let name = spec::validate(spec).map_err(|error| error.operation("create"))?;
+        let supported = self.capabilities().check(BACKEND, spec);
+        let name = supported.and_then(|()| spec::validate(spec));
+        let name = name.map_err(|error| error.operation("create"))?;
         let spec = spec.clone();
         self.run_exclusive("create", name, |inner, _| inner.create(spec))
             .await

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::creator_settings::{self, CreatorSettings, env_value};
 use crate::error::backend_error;
 use crate::first_release;
+use crate::host_resources;
 use crate::image::ImageDefaults;
 use crate::label_store::LabelChanges;
 use crate::timestamp;
@@ -116,7 +117,10 @@ pub(crate) fn create_body(
         _ => RestartPolicyNameEnum::NO,
     };
     let dns = spec.dns.iter().map(ToString::to_string).collect();
+    let resources = host_resources::host_config(spec);
+    let ports = resources.port_bindings.as_ref();
     Ok(ContainerCreateBody {
+        exposed_ports: ports.map(|ports| ports.keys().cloned().collect()),
         hostname: is_host_name(name).then(|| name.to_string()),
         image: spec.image.clone(),
         cmd: non_empty(spec.command.clone()),
@@ -134,7 +138,7 @@ pub(crate) fn create_body(
             }),
             dns: non_empty(dns),
             dns_search: non_empty(spec.dns_search.clone()),
-            ..HostConfig::default()
+            ..resources
         }),
         ..ContainerCreateBody::default()
     })

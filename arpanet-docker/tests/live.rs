@@ -356,3 +356,73 @@ async fn reports_an_unavailable_image() {
     assert!(error.to_string().contains("nowhere.invalid/web:1") && error.hint().is_some());
     assert!(fixture.runtime.list().await.unwrap().is_empty());
 }
+
+#[arpanet_live::needs(docker)]
+#[tokio::test(flavor = "multi_thread")]
+async fn applies_mounts_published_ports_and_limits() {
+    let fixture = EngineFixture::start().await;
+    let runtime = &fixture.runtime;
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("file"), "of the host").unwrap();
+    let read_only = format!("{}:/host:ro", directory.path().display());
+    let server = |name: &str| {
+        shell(name, "exec httpd -f -p 80 -h /data")
+            .mount("pages:/data".parse().unwrap())
+            .mount(read_only.parse().unwrap())
+            .port("8080:80".parse().unwrap())
+            .port("127.0.0.1:8081:80".parse().unwrap())
+            .port("5353:53/udp".parse().unwrap())
+            .memory_bytes(64 << 20)
+            .millicpus(500)
+    };
+    let first = fixture.run(&server("first")).await;
+    fixture.docker("exec first cp /host/file /data/page");
+    let written = fixture.docker("exec first sh -c 'touch /host/new 2>&1; true'");
+    assert!(written.contains("Read-only file system"), "{written}");
+    // The files of control groups in version 1 and in version 2.
+    let files = "memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us memory.max cpu.max";
+    let script = format!("cd /sys/fs/cgroup; cat {files} 2>/dev/null; true");
+    let limits = fixture.docker(&format!("exec first sh -c '{script}'"));
+    assert!(limits.starts_with("67108864\n50000"), "{limits}");
+    assert!(fixture.docker("port first 53/udp").contains(":5353"));
+
+    // The port of a container, and the port of a process.
+    let namespace = fixture.engine.namespace().unwrap();
+    let listener = namespace.run(|| std::net::TcpListener::bind("0.0.0.0:8082"));
+    let _listener = listener.unwrap().unwrap();
+    for port in ["8080", "8082"] {
+        let spec = shell("late", "sleep 600").port(format!("{port}:80").parse().unwrap());
+        let name = runtime.create(&spec).await.unwrap().name;
+        let error = runtime.start(&name).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+        assert!(error.message_with_causes().contains(port), "{error:?}");
+        runtime.remove(&name).await.unwrap();
+    }
+
+    let missing = directory.path().join("missing");
+    let mount = format!("{}:/data", missing.display()).parse().unwrap();
+    let error = runtime.create(&shell("lost", "true").mount(mount)).await;
+    let error = error.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    let expected = format!("{} does not exist", missing.display());
+    assert!(error.to_string().starts_with(&expected), "{error}");
+    assert!(!missing.exists());
+    runtime.remove(&first).await.unwrap();
+    assert_eq!(fixture.docker("ps -aq"), "");
+
+    fixture.run(&server("second")).await;
+    for port in [8080, 8081] {
+        let url = format!("http://127.0.0.1:{port}/page");
+        let answered = async {
+            loop {
+                let mut wget = fixture.engine.command("busybox");
+                let output = wget.args(["wget", "-qO-", &url]).output().unwrap();
+                if output.stdout == b"of the host" {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        within(TIMEOUT, "the published port does not answer", answered).await;
+    }
+}

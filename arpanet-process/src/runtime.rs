@@ -71,6 +71,8 @@ impl Runtime for ProcessRuntime {
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<Container> {
+        let supported = self.capabilities().check(BACKEND, spec);
+        supported.map_err(|error| error.operation("create"))?;
         let name =
             container_manager::validate_spec(spec).map_err(|error| error.operation("create"))?;
         let operation = Arc::clone(&self.manager).create(name.clone(), spec.clone());

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use arpanet_core::label::parse_duration;
 use arpanet_core::runtime::{
-    Check, ContainerSpec, NetRequest, Probe, PullPolicy, PullRequest, RestartPolicy, ServiceRequest,
+    Check, ContainerSpec, Mount, NetRequest, Probe, PublishedPort, PullPolicy, PullRequest,
+    RestartPolicy, ServiceRequest,
 };
 use arpanet_core::{ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 use clap::Args;
 
 use super::pull;
 use crate::context::CommandContext;
+use crate::error_output::usage_error;
 use crate::output::spinner;
+use crate::units::{parse_bytes, parse_millicpus};
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
@@ -51,6 +54,18 @@ pub(crate) struct RunArgs {
     /// When to restart the container: no, on-failure or always
     #[arg(long, default_value = "no", value_parser = parse_restart_policy)]
     restart: RestartPolicy,
+    /// A volume, or a path of the container's host; requires Docker
+    #[arg(short, long = "volume", value_name = "SOURCE:TARGET[:ro]")]
+    volumes: Vec<String>,
+    /// Forward a port of the host to the container; requires Docker
+    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
+    publish: Vec<PublishedPort>,
+    /// The limit of memory, such as 512m or 1.5g; requires Docker
+    #[arg(short, long, value_name = "SIZE", value_parser = parse_bytes)]
+    memory: Option<u64>,
+    /// The limit of CPU time, as a number of CPUs such as 0.5; requires Docker
+    #[arg(long, value_name = "NUMBER", value_parser = parse_millicpus)]
+    cpus: Option<u32>,
     /// The image; requires Docker
     #[arg(long)]
     image: Option<String>,
@@ -74,6 +89,20 @@ fn parse_restart_policy(text: &str) -> Result<RestartPolicy> {
     }
 }
 
+/// Parses a mount whose source can be relative to the working directory, as in Docker.
+fn parse_mount(text: &str) -> Result<Mount> {
+    match text.split_once(':') {
+        Some((source, rest)) if source.starts_with('.') => {
+            let path = std::fs::canonicalize(source).map_err(|error| {
+                let message = format!("{source} cannot be mounted");
+                usage_error(message, "create it first").with_source(error)
+            })?;
+            format!("{}:{rest}", path.display()).parse()
+        }
+        _ => text.parse(),
+    }
+}
+
 impl RunArgs {
     fn into_spec(self) -> Result<ContainerSpec> {
         let mut spec = ContainerSpec::command(self.command);
@@ -83,6 +112,13 @@ impl RunArgs {
         spec.user = self.user;
         spec.workdir = self.workdir;
         spec.restart = self.restart;
+        for volume in &self.volumes {
+            spec.mounts.push(parse_mount(volume)?);
+        }
+        spec.ports = self.publish;
+        // As in Docker, 0 is no limit.
+        spec.memory_bytes = self.memory.filter(|bytes| *bytes > 0);
+        spec.millicpus = self.cpus.filter(|millicpus| *millicpus > 0);
         spec.service = self.service.map(|name| {
             let mut service = ServiceRequest::new(name, self.port);
             service.tags = self.tags;

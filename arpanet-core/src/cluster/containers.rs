@@ -18,16 +18,21 @@ impl Cluster {
     /// with the same name and spec is running, nothing changes; if it has exited, it is replaced.
     ///
     /// # Errors
-    /// - [`ErrorKind::Conflict`] if the name or an address is in use
+    /// - [`ErrorKind::Conflict`] if the name, an address or a published port is in use
     /// - [`ErrorKind::NotFound`] if a named network does not exist
     /// - [`ErrorKind::Exhausted`] if a network has no free address
+    /// - [`ErrorKind::Unsupported`] if the runtime lacks mounts, published ports or limits, and the spec has them
     /// - errors of the overlay, discovery or runtime
     ///
-    /// After an error or a cancellation, everything that was created is removed. The node retries failed removals in the
-    /// background.
+    /// After an error or a cancellation, everything that was created is removed, except for volumes. The node retries failed
+    /// removals in the background.
     pub async fn run(&self, spec: &ContainerSpec) -> Result<Container> {
         let node = &self.node;
         let runtime = node.runtime()?;
+        // Mocks of runtimes can lack these two calls.
+        if spec.uses_host_resources() {
+            runtime.capabilities().check(runtime.name(), spec)?;
+        }
         let mut pending = PendingContainer::begin(node, spec.name.as_ref())?;
         let name = pending.name.clone();
         let bindings = node.bind_requested(&spec.nets)?;

@@ -3,8 +3,11 @@
 //! Backends implement the trait [`Runtime`]. A [`ContainerSpec`] describes a container to create, and a [`Container`]
 //! an existing one.
 
+mod capabilities;
 mod check;
 mod host;
+mod mount;
+mod published_port;
 mod pull;
 mod spec;
 
@@ -20,8 +23,11 @@ use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+pub use self::capabilities::RuntimeCapabilities;
 pub use self::check::{Check, EngineHealth, Probe};
 pub use self::host::{HostContainerRuntime, HostContainerSpec};
+pub use self::mount::Mount;
+pub use self::published_port::PublishedPort;
 pub use self::pull::{
     Pull, PullPhase, PullPolicy, PullProgress, PullReporter, PullRequest, PulledImage,
     RegistryCredentials,
@@ -34,72 +40,6 @@ use crate::{ContainerName, Error, ExactName, HostName, Result};
 
 #[doc(hidden)]
 pub use crate::renamed::runtime::*;
-
-/// The optional features of a runtime backend. Calls that need a missing feature return
-/// [`Unsupported`](crate::ErrorKind::Unsupported).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RuntimeCapabilities {
-    /// Whether the backend runs and pulls images. Otherwise it runs commands of the host.
-    pub images: bool,
-    /// Whether containers can be attached to networks before they start.
-    pub attach_before_start: bool,
-    /// Whether commands can run in running containers.
-    pub exec: bool,
-    /// Whether the labels of existing containers can be changed.
-    pub relabel: bool,
-    /// Whether the DNS configuration of running containers can be changed.
-    pub resolver: bool,
-}
-
-impl RuntimeCapabilities {
-    /// Enables all features.
-    #[must_use]
-    pub const fn all() -> Self {
-        Self {
-            images: true,
-            attach_before_start: true,
-            exec: true,
-            relabel: true,
-            resolver: true,
-        }
-    }
-
-    /// Disables images.
-    #[must_use]
-    pub const fn without_images(mut self) -> Self {
-        self.images = false;
-        self
-    }
-
-    /// Disables running commands in containers.
-    #[must_use]
-    pub const fn without_exec(mut self) -> Self {
-        self.exec = false;
-        self
-    }
-
-    /// Disables changing labels.
-    #[must_use]
-    pub const fn without_relabel(mut self) -> Self {
-        self.relabel = false;
-        self
-    }
-
-    /// Disables changing the DNS configuration.
-    #[must_use]
-    pub const fn without_resolver(mut self) -> Self {
-        self.resolver = false;
-        self
-    }
-
-    /// Disables attaching containers before they start.
-    #[must_use]
-    pub const fn without_attach_before_start(mut self) -> Self {
-        self.attach_before_start = false;
-        self
-    }
-}
 
 /// The state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -373,7 +313,10 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// The errors of [`pull`](Runtime::pull).
     /// [`Conflict`](crate::ErrorKind::Conflict) if the name belongs to a container with another spec.
-    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for a spec without a name or that the backend does not support.
+    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for a spec without a name or that the backend does not support,
+    /// and for a mount of a path that does not exist.
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) for mounts, ports or limits without their feature; see
+    /// [`RuntimeCapabilities::check`].
     async fn create(&self, spec: &ContainerSpec) -> Result<Container>;
 
     /// Starts a container. Does nothing if it is running.
@@ -381,6 +324,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown container.
     /// [`InvalidInput`](crate::ErrorKind::InvalidInput) if the command cannot be started, with the reason.
+    /// [`Conflict`](crate::ErrorKind::Conflict) if a published port is in use.
     async fn start(&self, name: &ContainerName) -> Result<()>;
 
     /// Stops a container and returns its exit code. Sends SIGTERM, and SIGKILL after the grace period. Returns at once
@@ -391,6 +335,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     async fn stop(&self, name: &ContainerName) -> Result<i32>;
 
     /// Kills a container and deletes all its data, including its logs. A second call does nothing.
+    ///
+    /// Volumes and paths of its [mounts](ContainerSpec::mounts) stay.
     async fn remove(&self, name: &ContainerName) -> Result<()>;
 
     /// Returns a container.

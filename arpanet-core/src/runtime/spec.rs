@@ -1,6 +1,6 @@
 //! Descriptions of containers to create.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -9,9 +9,13 @@ use std::time::Duration;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, PullPolicy};
+use super::{Check, Mount, PublishedPort, PullPolicy};
 use crate::addr::PluginBlock;
-use crate::{AppAddr, AppNet, ContainerName, Error, Result, ServiceName, Tag};
+use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
+
+/// The lowest limits that Docker and the kernel accept.
+const MIN_MEMORY_BYTES: u64 = 6 << 20;
+const MIN_MILLICPUS: u32 = 10;
 
 /// Environment variables of a container. `Debug` output hides their values.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,11 +77,9 @@ impl FromStr for NetRequest {
             let message = format!(
                 "{text} is the whole overlay, in which no address is assigned automatically"
             );
-            return Err(
-                Error::new(crate::ErrorKind::InvalidInput, message).with_hint(
-                    "use a network such as 10.1.0.0/16, or a privileged address such as 10.3.0.9/8",
-                ),
-            );
+            return Err(Error::new(ErrorKind::InvalidInput, message).with_hint(
+                "use a network such as 10.1.0.0/16, or a privileged address such as 10.3.0.9/8",
+            ));
         }
         // A CIDR without host bits is a network, any other one an address.
         text.parse().map(Self::Net).or_else(|net: Error| {
@@ -162,6 +164,18 @@ pub struct ContainerSpec {
     /// system address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plugin: Option<PluginBlock>,
+    /// Volumes and paths of the host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<Mount>,
+    /// Ports of the host that are forwarded to the container.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PublishedPort>,
+    /// The limit of memory in bytes, at least 6 MiB. The kernel kills a process that exceeds it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// The limit of CPU time in thousandths of one CPU, at least 10, and at most all CPUs of the host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub millicpus: Option<u32>,
     /// DNS servers, set by the cluster logic.
     pub dns: Vec<Ipv4Addr>,
     /// DNS search domains, set by the cluster logic.
@@ -250,5 +264,71 @@ impl ContainerSpec {
     pub fn label(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.labels.insert(name.into(), value.into());
         self
+    }
+
+    /// Adds a volume or a path of the host.
+    #[must_use]
+    pub fn mount(mut self, mount: Mount) -> Self {
+        self.mounts.push(mount);
+        self
+    }
+
+    /// Publishes a port on the host.
+    #[must_use]
+    pub fn port(mut self, port: PublishedPort) -> Self {
+        self.ports.push(port);
+        self
+    }
+
+    /// Limits the memory, in bytes.
+    #[must_use]
+    pub const fn memory_bytes(mut self, bytes: u64) -> Self {
+        self.memory_bytes = Some(bytes);
+        self
+    }
+
+    /// Limits the CPU time, in thousandths of one CPU.
+    #[must_use]
+    pub const fn millicpus(mut self, millicpus: u32) -> Self {
+        self.millicpus = Some(millicpus);
+        self
+    }
+
+    pub(super) const fn has_limits(&self) -> bool {
+        self.memory_bytes.is_some() || self.millicpus.is_some()
+    }
+
+    /// Whether the container has mounts, published ports or limits.
+    pub(crate) const fn uses_host_resources(&self) -> bool {
+        !self.mounts.is_empty() || !self.ports.is_empty() || self.has_limits()
+    }
+
+    pub(super) fn validate_host_resources(&self) -> Result<()> {
+        let invalid = |message: String, hint: &str| {
+            Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
+        };
+        if let Some(bytes @ ..MIN_MEMORY_BYTES) = self.memory_bytes {
+            let message = format!("a memory limit of {bytes} bytes is too low");
+            return invalid(message, "the minimum is 6 MiB");
+        }
+        if let Some(millicpus @ ..MIN_MILLICPUS) = self.millicpus {
+            let message = format!("a limit of 0.{millicpus:03} CPUs is too low");
+            return invalid(message, "the minimum is 0.01 CPUs");
+        }
+        let mut targets = BTreeSet::new();
+        for target in self.mounts.iter().map(Mount::target) {
+            if !targets.insert(target.trim_end_matches('/')) {
+                let message = format!("two mounts have the target {target}");
+                return invalid(message, "remove one of them");
+            }
+        }
+        for (index, port) in self.ports.iter().enumerate() {
+            let mut earlier = self.ports[..index].iter();
+            if let Some(other) = earlier.find(|other| other.conflicts_with(port)) {
+                let message = format!("{other} and {port} need the same port of the host");
+                return invalid(message, "remove one of them");
+            }
+        }
+        Ok(())
     }
 }

@@ -1,13 +1,15 @@
 //! Containers that fail to start or whose caller is cancelled. Nothing remains of them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::mock::MockRuntime;
 use arpanet_core::overlay::Overlay;
-use arpanet_core::runtime::{ContainerSpec, Runtime};
+use arpanet_core::runtime::{ContainerSpec, Runtime, RuntimeCapabilities};
 use arpanet_core::{Cluster, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-use crate::fixtures::{net, password};
+use crate::fixtures::{builder, net, password};
 
 fn unnamed_web() -> ContainerSpec {
     ContainerSpec::command(["httpd"])
@@ -82,4 +84,47 @@ async fn concurrent_runs_get_different_names() {
     );
     // When the container runs, the same spec again changes nothing.
     assert_eq!(node.run(&named).await.unwrap().id, created.id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejects_invalid_mounts_ports_and_limits() {
+    let (world, nodes) = World::with_clusters(1).await;
+    let mount = |text: &str| unnamed_web().mount(text.parse().unwrap());
+    let port = "8080:80".parse().unwrap();
+    for spec in [
+        mount("/nonexistent:/data"),
+        mount("one:/data").mount("other:/data/".parse().unwrap()),
+        unnamed_web().port(port).port("8080:81".parse().unwrap()),
+        unnamed_web().memory_bytes(512),
+        unnamed_web().millicpus(0),
+    ] {
+        let error = nodes[0].run(&spec).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
+    }
+    let first = ContainerSpec::command(["httpd"]).port(port);
+    let first = nodes[0].run(&first).await.unwrap();
+    let error = nodes[0].run(&unnamed_web().port(port)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Conflict);
+    nodes[0].remove(&first.name).await.unwrap();
+    assert_nothing_remains(&world).await;
+}
+
+#[tokio::test]
+async fn passes_no_mounts_ports_or_limits_to_a_runtime_that_would_ignore_them() {
+    let world = World::new(7);
+    let mut runtime = MockRuntime::new();
+    runtime.expect_name().return_const("old");
+    let capabilities = RuntimeCapabilities::all();
+    runtime.expect_capabilities().return_const(capabilities);
+    let cluster = builder(&world, "0.1").runtime(Arc::new(runtime));
+    let cluster = cluster.build().unwrap();
+    for spec in [
+        unnamed_web().mount("data:/data".parse().unwrap()),
+        unnamed_web().port("8080:80".parse().unwrap()),
+        unnamed_web().memory_bytes(1 << 30),
+        unnamed_web().millicpus(500),
+    ] {
+        let error = cluster.run(&spec).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    }
 }

@@ -55,7 +55,7 @@ fn passes_the_conformance_suite() {
         .await;
         report.assert_passed();
         let skipped: Vec<&str> = report.skipped().map(|check| check.name()).collect();
-        // The runtime has no images, and does not change the name servers of running containers.
+        // The runtime has no images, mounts, ports or limits, and does not change the name servers of running containers.
         let unsupported = [
             "changes_the_name_servers",
             "keeps_the_name_servers_of_the_spec",
@@ -68,6 +68,8 @@ fn passes_the_conformance_suite() {
             "applies_the_policy_never",
             "applies_the_pull_policy_of_a_container",
             "rejects_invalid_image_names",
+            "keeps_mounts_ports_and_limits",
+            "rejects_a_port_that_is_in_use",
         ];
         assert_eq!(skipped, unsupported);
     });

@@ -312,10 +312,20 @@ impl ContainerEngine {
         name: &ContainerName,
         now: SystemTime,
     ) -> Result<bool> {
-        let simulated = self.get(name)?;
-        if simulated.container.state == ContainerState::Running {
+        let container = &self.get(name)?.container;
+        if container.state == ContainerState::Running {
             return Ok(false);
         }
+        for port in container.spec.ports.clone() {
+            let others = self.containers.values().map(|other| &other.container);
+            let running = others.filter(|other| other.state == ContainerState::Running);
+            let mut used = running.flat_map(|other| &other.spec.ports);
+            if used.any(|used| used.conflicts_with(&port)) {
+                let message = format!("port {} of the host is in use", port.host_port());
+                return Err(Error::new(ErrorKind::Conflict, message));
+            }
+        }
+        let simulated = self.get(name)?;
         let spec = &simulated.container.spec;
         simulated.program = SimulatedProgram::parse(&spec.command, &spec.env)?;
         if simulated.container.namespace.is_none() {

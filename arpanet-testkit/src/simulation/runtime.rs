@@ -13,7 +13,7 @@ use super::state::{HostHandle, Simulation, WorldState};
 use super::underlay_state::HostIndex;
 use arpanet_core::runtime::{
     Container, ContainerSpec, ContainerState, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions,
-    Output, OutputStream, Pull, PullReporter, PullRequest, ResolverConfig, Runtime,
+    Mount, Output, OutputStream, Pull, PullReporter, PullRequest, ResolverConfig, Runtime,
     RuntimeCapabilities,
 };
 use arpanet_core::watch::Watch;
@@ -33,10 +33,12 @@ const CHANNEL_CAPACITY: usize = 64;
 /// - `exit CODE`, `print TEXT`, `print-both OUT ERR`, `lines COUNT` and `env NAME` print their output and exit.
 /// - `ignore-term` prints `ready` and runs until SIGKILL.
 /// - `cat` copies its input, and `servers` prints the name servers. Both work only with [`exec`](Runtime::exec).
-/// - Paths that start with `/nonexistent` cannot be started.
+/// - Paths that start with `/nonexistent` cannot be started or mounted.
 /// - `sh -c LINE` with [`exec`](Runtime::exec) succeeds, unless the container has a [fault](super::World::set_fault).
 ///   Health checks use this.
 /// - All other commands and all images run until they are stopped.
+///
+/// Mounts and limits have no effect. A published port carries no traffic, but only one running container of a host can have it.
 ///
 /// All hosts share a registry. It contains all images except those that start with `nonexistent`. Images that start
 /// with `private/` need the user `reader` and the password `secret`.
@@ -50,7 +52,10 @@ impl MemoryRuntime {
     pub(super) const fn new(handle: HostHandle) -> Self {
         Self {
             handle,
-            capabilities: RuntimeCapabilities::all(),
+            capabilities: RuntimeCapabilities::all()
+                .with_mounts()
+                .with_ports()
+                .with_limits(),
         }
     }
 
@@ -108,6 +113,12 @@ impl Runtime for MemoryRuntime {
 
     async fn create(&self, spec: &ContainerSpec) -> Result<Container> {
         let _busy = self.handle.track_operation();
+        self.capabilities.check(BACKEND, spec)?;
+        let mut sources = spec.mounts.iter().map(Mount::source);
+        if let Some(path) = sources.find(|source| source.starts_with("/nonexistent")) {
+            let message = format!("{path} does not exist on this host");
+            return Err(Error::new(ErrorKind::InvalidInput, message).backend(BACKEND));
+        }
         if spec.image.is_some() && !self.capabilities.images {
             let message = "this runtime does not support images";
             return Err(Error::new(ErrorKind::InvalidInput, message).backend(BACKEND));

@@ -11,7 +11,10 @@ use async_trait::async_trait;
 use crate::defective::{Defective, assert_detected};
 use crate::defective_runtime::{DEFECTS, RuntimeDefect};
 
-const ALL_FEATURES: RuntimeCapabilities = RuntimeCapabilities::all();
+const ALL_FEATURES: RuntimeCapabilities = RuntimeCapabilities::all()
+    .with_mounts()
+    .with_ports()
+    .with_limits();
 
 struct SimulatedRuntime {
     world: World,

@@ -1,6 +1,7 @@
 //! The conformance suite for [`Runtime`].
 
 mod execs;
+mod host_resources;
 mod images;
 mod labels;
 mod lifecycle;
@@ -131,6 +132,7 @@ const SUITE: &[&[ContractTest<Harness>]] = &[
     execs::TESTS,
     resolvers::TESTS,
     images::TESTS,
+    host_resources::TESTS,
 ];
 
 fn needs_crashes(harness: &Harness) -> Option<&'static str> {

@@ -10,6 +10,7 @@ pub const REVISION_HEADER: &str = "arpanet2-revision";
 
 /// Selects an entry.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KeyQuery {
     /// The key.
     pub key: String,
@@ -19,6 +20,7 @@ pub struct KeyQuery {
 
 /// Selects entries.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PrefixQuery {
     /// The prefix of their keys.
     #[serde(default)]
@@ -27,6 +29,7 @@ pub struct PrefixQuery {
 
 /// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum KvChange {
     /// All current entries. It replaces everything that was sent before.
@@ -43,6 +46,7 @@ pub enum KvChange {
 
 /// An entry, as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KvEntry {
     /// The key.
     pub key: String,
@@ -79,6 +83,7 @@ impl From<(&Key, &Entry)> for KvEntry {
 
 /// An event of a lock request. The client holds the lock until it closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum LockEvent {
     /// The client holds the lock, with this fencing token.

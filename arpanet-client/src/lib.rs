@@ -5,8 +5,10 @@ mod client;
 mod error_report;
 pub mod kv;
 pub mod stdio_frames;
+mod streams;
 mod types;
 
-pub use self::client::{JsonLines, NodeClient};
+pub use self::client::NodeClient;
 pub use self::error_report::ErrorReport;
+pub use self::streams::{JsonLines, ServerEvents};
 pub use self::types::*;

@@ -1,5 +1,6 @@
 //! Requests and responses of the API, as JSON. Field names are part of the interface.
 
+mod cluster_wide;
 mod renamed_keys;
 mod status_details;
 
@@ -16,6 +17,9 @@ use arpanet_core::why::TraceStep;
 use arpanet_core::{AppNet, InstanceId, NodeAddr, NodeName, ServiceName, Tag};
 use serde::{Deserialize, Serialize};
 
+pub use self::cluster_wide::{
+    ClusterContainerList, NodeContainer, NodeDetails, RecordValue, UnreachableNode,
+};
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
 
@@ -30,6 +34,7 @@ pub const UPGRADE_PROTOCOL: &str = "arpanet2-frames";
 
 /// A node and its view of the cluster.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Status {
     /// The node that responds.
     pub node: NodeSummary,
@@ -64,6 +69,7 @@ pub struct Status {
 
 /// The node that responds.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeSummary {
     /// Its address, A.B.
     pub address: NodeAddr,
@@ -75,6 +81,7 @@ pub struct NodeSummary {
 
 /// The backends of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StackInfo {
     /// `wireguard` or `weave`.
     pub overlay: String,
@@ -92,6 +99,7 @@ pub struct StackInfo {
 
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ListedNode {
     /// Its address, A.B.
     pub address: NodeAddr,
@@ -117,6 +125,7 @@ pub struct ListedNode {
 
 /// A service with its instances.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ListedService {
     /// Its name.
     pub name: ServiceName,
@@ -126,6 +135,7 @@ pub struct ListedService {
 
 /// An instance of a service.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ListedInstance {
     /// Its id, which is unique in the cluster.
     pub id: InstanceId,
@@ -143,6 +153,7 @@ pub struct ListedInstance {
 
 /// A service instance that an operator registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
     /// The service.
@@ -160,6 +171,7 @@ pub struct Registration {
 
 /// A system subnet in which a node can reject all packets to its own address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
 pub enum HideableSubnet {
@@ -180,6 +192,7 @@ impl fmt::Display for HideableSubnet {
 
 /// An application network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ListedNetwork {
     /// Its name, in the cluster or in Docker.
     pub name: String,
@@ -194,6 +207,7 @@ pub struct ListedNetwork {
 
 /// An application network with its id, settings and problems.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NetworkDetails {
     /// Its name and addresses.
@@ -230,6 +244,7 @@ impl From<NetworkStatus> for NetworkDetails {
 
 /// A network to create.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkRequest {
     /// Its name.
@@ -240,6 +255,7 @@ pub struct NetworkRequest {
 
 /// A container of the node. The values of its environment variables are empty.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ListedContainer {
     /// The container, with its current addresses.
     #[serde(flatten)]
@@ -255,6 +271,7 @@ pub struct ListedContainer {
 
 /// Selects a part of the logs of a container.
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LogQuery {
     /// Only this number of last lines.
     pub tail: Option<usize>,
@@ -267,6 +284,7 @@ pub struct LogQuery {
 
 /// An event of an image pull. The last one is `Done` or `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PullEvent {
     /// The progress of a layer.
@@ -286,6 +304,7 @@ pub struct NewPassword {
 
 /// The result of a rotation of the cluster key.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KeyRotation {
     /// The id of the new key.
     pub key_id: u32,
@@ -304,6 +323,7 @@ pub struct NodeRemoval {
 
 /// The two ends of a connection to diagnose.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WhyQuery {
     /// An address, a node, a service, or a container of the node.
     pub from: String,
@@ -313,6 +333,7 @@ pub struct WhyQuery {
 
 /// The path of a packet, step by step.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Diagnosis {
     /// The sender.
     pub from: Ipv4Addr,
@@ -326,6 +347,7 @@ pub struct Diagnosis {
 
 /// The way in which an agent ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Shutdown {
     /// Ends only the agent. The node remains a member and resumes with the next agent.

@@ -9,6 +9,7 @@ mod ipam_state;
 mod shared_records;
 mod token;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -287,6 +288,9 @@ pub struct Membership {
     /// The recovery that this node's operator has confirmed, until it is complete or a server returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoveryConfirmation>,
+    /// The node's labels, by key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
 }
 
 impl Membership {
@@ -309,6 +313,7 @@ impl Membership {
             password_verifier: None,
             shared_records: SharedRecords::default(),
             recovery: None,
+            labels: BTreeMap::new(),
         }
     }
 

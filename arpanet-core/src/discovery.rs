@@ -82,6 +82,7 @@ impl DiscoveryCapabilities {
 
 /// Whether an instance should receive traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -98,6 +99,7 @@ pub enum Health {
 
 /// An address that provides a service, or that has the [aliases](Self::aliases) of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[setters(generate = false)]
 #[non_exhaustive]
 pub struct Instance {
@@ -199,6 +201,7 @@ impl Selector {
 
 /// Whether a member is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -293,6 +296,7 @@ impl WriteResult {
 
 /// The number of instances of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ServiceSummary {
     /// The name.

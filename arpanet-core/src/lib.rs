@@ -22,6 +22,8 @@ pub mod random;
 mod renamed;
 pub mod roster;
 pub mod runtime;
+#[cfg(feature = "schema")]
+mod schema;
 pub mod transport;
 #[doc(hidden)]
 pub mod unstructured;

@@ -183,6 +183,7 @@ impl PeerStatus {
 
 /// A container's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub enum NetNamespace {
     /// A namespace file: `/proc/PID/ns/net` or a bind mount of it.

@@ -4,13 +4,20 @@
 //! key are merged, so that pending changes need no more memory than the set itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 
+use futures_util::Stream;
+use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use serde::{Deserialize, Serialize};
+use tokio_util::task::AbortOnDropHandle;
 
 /// A change that a watch reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[serde(bound(deserialize = "K: Deserialize<'de> + Ord, V: Deserialize<'de>"))]
 #[non_exhaustive]
 pub enum Change<K, V> {
     /// The complete set. It is always the first change, and can follow again after missed changes.
@@ -42,7 +49,7 @@ type Filter<K, V> = Box<dyn Fn(&K, &V) -> bool + Send + Sync>;
 struct Subscriber<K, V> {
     filter: Filter<K, V>,
     state: Mutex<Pending<K, V>>,
-    changed: Notify,
+    changed: AtomicWaker,
 }
 
 struct Pending<K, V> {
@@ -73,7 +80,7 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
             }
         }
         drop(state);
-        self.changed.notify_one();
+        self.changed.wake();
     }
 }
 
@@ -150,13 +157,24 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
             .for_each(|(key, value)| self.upsert(key, value));
     }
 
+    /// Applies a change of another watch.
+    pub(crate) fn apply(&self, change: Change<K, V>) {
+        match change {
+            Change::Snapshot(set) => self.replace(set),
+            Change::Upsert(key, value) => self.upsert(key, value),
+            Change::Removed(key) => self.remove(&key),
+            Change::Stale => self.set_stale(true),
+            Change::Fresh => self.set_stale(false),
+        }
+    }
+
     /// Sets whether the data source is unreachable.
     pub fn set_stale(&self, stale: bool) {
         let mut hub = self.inner.lock();
         if std::mem::replace(&mut hub.stale, stale) != stale {
             hub.for_each_subscriber(|reader| {
                 reader.state.lock().stale_changes.push_back(stale);
-                reader.changed.notify_one();
+                reader.changed.wake();
             });
         }
     }
@@ -166,7 +184,7 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
         let mut hub = self.inner.lock();
         hub.for_each_subscriber(|reader| {
             reader.state.lock().closed = true;
-            reader.changed.notify_one();
+            reader.changed.wake();
         });
         hub.subscribers.clear();
     }
@@ -210,13 +228,14 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
                 stale_changes: VecDeque::from_iter(hub.stale.then_some(true)),
                 closed: false,
             }),
-            changed: Notify::new(),
+            changed: AtomicWaker::new(),
         });
         hub.subscribers.retain(|reader| reader.strong_count() > 0);
         hub.subscribers.push(Arc::downgrade(&reader));
         Watch {
             subscriber: reader,
             hub: Arc::clone(&self.inner),
+            _source: None,
         }
     }
 }
@@ -228,42 +247,50 @@ impl<K, V> HubState<K, V> {
     }
 }
 
-/// Receives the changes of a set. Dropping the watch ends it.
+/// Receives the changes of a set, also as a [`Stream`]. Dropping the watch ends it.
 #[derive(derive_more::Debug)]
 #[debug("Watch")]
 pub struct Watch<K, V> {
     subscriber: Arc<Subscriber<K, V>>,
     hub: Arc<Mutex<HubState<K, V>>>,
+    _source: Option<AbortOnDropHandle<()>>,
+}
+
+impl<K: Ord + Clone, V: Clone> Stream for Watch<K, V> {
+    type Item = Change<K, V>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.subscriber.changed.register(context.waker());
+        self.try_next().map_or(Poll::Pending, Poll::Ready)
+    }
 }
 
 impl<K: Ord + Clone, V: Clone> Watch<K, V> {
+    /// Runs the task that updates the hub until this watch is dropped.
+    pub(crate) fn fed_by(mut self, source: impl Future<Output = ()> + Send + 'static) -> Self {
+        self._source = Some(AbortOnDropHandle::new(tokio::spawn(source)));
+        self
+    }
+
     /// Waits for the next change. The first one is a [`Change::Snapshot`]. Returns `None` after the hub was closed.
     ///
     /// No change is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Change<K, V>> {
-        loop {
-            if let Some(next) = self.try_next() {
-                return next;
-            }
-            self.subscriber.changed.notified().await;
-        }
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Waits until [`try_next`](Self::try_next) returns a result, without consuming it.
     pub async fn ready(&self) {
-        loop {
-            {
-                let state = self.subscriber.state.lock();
-                if state.snapshot_due
-                    || state.closed
-                    || !state.stale_changes.is_empty()
-                    || !state.changed.is_empty()
-                {
-                    return;
-                }
+        let poll = |context: &mut Context<'_>| {
+            self.subscriber.changed.register(context.waker());
+            let state = self.subscriber.state.lock();
+            let has_changes = !state.stale_changes.is_empty() || !state.changed.is_empty();
+            match state.snapshot_due || state.closed || has_changes {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
             }
-            self.subscriber.changed.notified().await;
-        }
+        };
+        std::future::poll_fn(poll).await;
     }
 
     /// Returns what [`next`](Self::next) would return now, or `None` if it would wait.

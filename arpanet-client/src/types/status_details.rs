@@ -9,6 +9,7 @@ use super::{ListedNode, Status};
 
 /// A [`Status`] with the outages of other nodes. The further fields are empty for agents of earlier versions.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct StatusDetails {
     /// The node, the members and the services.
@@ -25,6 +26,9 @@ pub struct StatusDetails {
     pub downtimes_s: BTreeMap<NodeAddr, u64>,
     /// The time since the agent's start, in seconds.
     pub uptime_s: Option<u64>,
+    /// The program that embeds the node, unless that is the agent of `arpanet2`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub embedded_in: Option<String>,
 }
 
 impl From<Status> for StatusDetails {
@@ -35,6 +39,7 @@ impl From<Status> for StatusDetails {
             disconnected_nodes: Vec::new(),
             downtimes_s: BTreeMap::new(),
             uptime_s: None,
+            embedded_in: None,
         }
     }
 }

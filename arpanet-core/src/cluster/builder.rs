@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast, watch};
 
 use super::lifecycle::MembershipWriter;
-use super::{Cluster, NodeInner, Subsystem};
+use super::{CallTransport, Cluster, NodeInner, Subsystem};
 use crate::admission::{Admission, DiscardingStore, MembershipStore};
 use crate::network::SubnetPool;
 use crate::{
@@ -41,6 +41,8 @@ pub struct ClusterBuilder {
     runtime: Option<Arc<dyn Runtime>>,
     /// Time that a start waits for the runtime's list of containers. Default: 10 s. Use zero if the runtime starts after the node.
     runtime_timeout: Option<Duration>,
+    /// Connects to other nodes. Without one, [`Cluster::on`] works only for this node.
+    transport: Option<Arc<dyn CallTransport>>,
     /// The key-value store.
     key_value: Option<Arc<dyn KeyValue>>,
     /// The prober for HTTP and TCP checks. Without one, containers with such checks receive no traffic.
@@ -117,6 +119,10 @@ impl ClusterBuilder {
                 membership: MembershipWriter::new(Arc::clone(&store), Arc::clone(&wake_reconciler)),
                 store,
                 subsystems: self.subsystems,
+                transport: self.transport,
+                unconfirmed_runs: Default::default(),
+                event_feed: Mutex::default(),
+                label_lock: tokio::sync::Mutex::default(),
                 applied_role: Default::default(),
                 lifecycle: tokio::sync::Mutex::default(),
                 view: Mutex::default(),

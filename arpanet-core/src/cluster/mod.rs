@@ -10,6 +10,8 @@
 //! | `ipam` | address ranges, assignment and reservations |
 //! | `networks` | named networks: their table, creation and isolation |
 //! | `health` | health checks of containers |
+//! | `remote` | calls to other nodes |
+//! | `state_events` | the state of the whole cluster as a stream |
 //!
 //! `lifecycle` uses `reconcile`, which uses `ipam`, `networks` and `health`. There are no imports in the other direction.
 //!
@@ -39,6 +41,7 @@
 mod app_records;
 mod attachments;
 mod builder;
+mod container_status;
 mod containers;
 mod drain;
 mod event;
@@ -51,12 +54,15 @@ mod local_containers;
 mod multimap;
 mod network_snapshot;
 mod networks;
+mod node_labels;
 mod node_view;
 mod privileges;
 mod reconcile;
 mod record;
 mod record_index;
 mod registrations;
+mod remote;
+mod state_events;
 mod status;
 mod subsystem;
 mod token_table;
@@ -69,9 +75,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast, watch};
 
 pub use self::builder::ClusterBuilder;
+pub use self::container_status::{ClusterContainers, ContainerStatus};
 pub use self::event::ClusterEvent;
 pub use self::lifecycle::{MembershipProblem, MembershipProblemKind, RemovalReport, RoleChange};
 pub use self::networks::NamedNetwork;
+pub use self::node_labels::{LabelChanges, NodeLabels, NodeResources, check_labels};
+pub use self::remote::{CallStream, CallTransport, NodeRuntime};
+pub use self::state_events::{EventId, StateChange, StateEvent, StateEvents};
 pub use self::status::{CatalogSnapshot, NodeStatus};
 #[cfg(feature = "mock")]
 pub use self::subsystem::MockSubsystem;
@@ -80,6 +90,8 @@ pub use self::subsystem::{Subsystem, SubsystemContext};
 use self::lifecycle::{AppliedRole, Lifecycle, MembershipWriter};
 use self::node_view::NodeView;
 use self::reconcile::{AppliedState, ContainerResolvers};
+use self::remote::UnconfirmedRuns;
+use self::state_events::EventFeed;
 use crate::admission::{Admission, MembershipStore};
 use crate::network::SubnetPool;
 use crate::{
@@ -98,6 +110,18 @@ pub use crate::renamed::cluster::*;
 #[derive(Debug, Clone)]
 pub struct Cluster {
     node: Arc<NodeInner>,
+}
+
+/// A reference to a [`Cluster`] that does not keep it running. The default refers to none.
+#[derive(Debug, Clone, Default)]
+pub struct WeakCluster(Weak<NodeInner>);
+
+impl WeakCluster {
+    /// Returns the node, unless its last clone has been dropped.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<Cluster> {
+        self.0.upgrade().map(|node| Cluster { node })
+    }
 }
 
 /// State shared by all clones of a [`Cluster`].
@@ -121,6 +145,11 @@ struct NodeInner {
     admission: Arc<dyn Admission>,
     store: Arc<dyn MembershipStore>,
     subsystems: Vec<Arc<dyn Subsystem>>,
+    transport: Option<Arc<dyn CallTransport>>,
+    unconfirmed_runs: UnconfirmedRuns,
+    event_feed: Mutex<Option<EventFeed>>,
+    /// Allows one change of this node's labels at a time.
+    label_lock: tokio::sync::Mutex<()>,
     lifecycle: tokio::sync::Mutex<Lifecycle>,
     membership: MembershipWriter,
     /// The lock allows one change of this node's role at a time.
@@ -195,7 +224,14 @@ impl Cluster {
         self.node.addr
     }
 
-    /// Subscribes to the node's events. A subscriber that is more than 256 events behind loses the oldest.
+    /// Returns a reference that does not keep the node running.
+    #[must_use]
+    pub fn downgrade(&self) -> WeakCluster {
+        WeakCluster(Arc::downgrade(&self.node))
+    }
+
+    /// Subscribes to the node's own events; [`state_events`](Self::state_events) has those of the whole cluster.
+    /// A subscriber that is more than 256 events behind loses the oldest.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<ClusterEvent> {
         self.node.events.subscribe()

@@ -47,6 +47,8 @@ pub(super) struct NodeView {
     pub(super) starting: BTreeSet<ContainerName>,
     /// Containers that could not be started, and must be removed.
     pub(super) failed_containers: BTreeSet<ContainerName>,
+    /// The ids of drained containers, by name.
+    pub(super) drained_containers: BTreeMap<ContainerName, String>,
     /// Manually registered instances.
     pub(super) registrations: BTreeMap<InstanceId, Instance>,
     /// Registrations that have not been applied yet.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::addr::PluginBlock;
 use crate::roster::RecoveryConfirmation;
+use crate::runtime::RuntimeCapabilities;
 use crate::{AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// Key of the overlay's announcement, in the overlay's own format.
@@ -82,6 +83,12 @@ pub(super) struct NodeRecord {
     /// Whether the node follows changes of roles while it runs.
     #[serde(default)]
     pub(super) has_role_changes: bool,
+    /// Whether the node accepts calls of other nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) serves_calls: bool,
+    /// The name and the features of its runtime, if it accepts calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) runtime: Option<(String, RuntimeCapabilities)>,
 }
 
 /// The stored state of a node's role. Nodes publish no such record while they have their first role and confirm no recovery.

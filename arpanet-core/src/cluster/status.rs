@@ -1,12 +1,12 @@
 //! The status of the cluster as seen by one node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
+use super::{Cluster, NodeLabels, NodeResources};
 use crate::admission::Membership;
 use crate::discovery::{Instance, MemberState, Selector};
 use crate::health::ContainerHealth;
@@ -41,6 +41,12 @@ pub struct NodeStatus {
     /// Whether the node is drained. Lookups do not return its instances.
     #[serde(default)]
     pub drained: bool,
+    /// The node's labels; see [`Cluster::update_labels`].
+    #[serde(default)]
+    pub labels: NodeLabels,
+    /// The capacity and use that the node has published last.
+    #[serde(default)]
+    pub resources: Option<NodeResources>,
 }
 
 /// All registered instances.
@@ -84,6 +90,8 @@ impl Cluster {
                     round_trip: responding.and_then(|peer| peer.round_trip),
                     path_mtu: peer.and_then(|peer| peer.path_mtu),
                     drained: view.is_drained(member.node),
+                    labels: view.labels(member.node),
+                    resources: view.resources(member.node),
                 }
             })
             .collect())
@@ -179,6 +187,19 @@ impl Cluster {
     #[must_use]
     pub fn lost_addresses(&self, container: &Container) -> Vec<Claim> {
         self.node.view().lost_addresses(self.node.addr, container)
+    }
+
+    /// Whether more than half of all nodes are alive, as seen by this one. Clients and stopped nodes count, and removed ones do not.
+    ///
+    /// After a partition has been detected, at most one side has a quorum. The detection takes seconds, and finds one node after the
+    /// other. So wait until a node's [`downtime`](Self::downtime) has passed a grace period before you replace its containers.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        let view = self.node.view();
+        let holders = view.roster.holders().map(|holder| holder.node);
+        let nodes: BTreeSet<NodeAddr> = holders.chain(view.members.keys().copied()).collect();
+        let alive = nodes.iter().filter(|node| view.is_alive(**node));
+        2 * alive.count() > nodes.len()
     }
 
     /// Returns the members that are not known to be down.

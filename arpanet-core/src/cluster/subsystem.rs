@@ -7,7 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::{broadcast, watch};
 
-use super::ClusterEvent;
+use super::{ClusterEvent, WeakCluster};
 use crate::admission::Membership;
 use crate::{AppNet, Discovery, NodeAddr, Result};
 
@@ -19,6 +19,8 @@ pub struct SubsystemContext {
     pub membership: Membership,
     /// The discovery layer.
     pub discovery: Arc<dyn Discovery>,
+    /// The node. A subsystem that keeps a [`Cluster`](super::Cluster) must drop it when it stops.
+    pub cluster: WeakCluster,
     pub(super) events: broadcast::Sender<ClusterEvent>,
     pub(super) foreign_subnets: watch::Receiver<BTreeSet<(NodeAddr, AppNet)>>,
 }

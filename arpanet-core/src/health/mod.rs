@@ -24,6 +24,7 @@ pub use crate::renamed::health::*;
 
 /// The health of a running container, combined from its checks and the container engine's health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "state", rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ContainerHealth {

@@ -43,6 +43,7 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 /// The settings of a network. They are the same on all nodes, and never change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct NetworkSettings {
@@ -51,6 +52,7 @@ pub struct NetworkSettings {
     pub internal: bool,
     /// The part of the subnet from which containers without a fixed address get theirs.
     #[serde(skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub ip_range: Option<Ipv4Net>,
     /// The address that engines show as the gateway. No container gets it.
     #[serde(skip_serializing_if = "is_default")]
@@ -124,6 +126,7 @@ pub struct NetworkStatus {
 
 /// A reason why a network does not work on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Constructor)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NetworkProblem {
     /// The cause.

@@ -139,6 +139,7 @@ fn parse_port(text: &str) -> Option<u16> {
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[setters(prefix = "with_", strip_option)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -228,6 +229,7 @@ impl Check {
 
 /// The result of the container engine's health check, such as Docker's HEALTHCHECK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum EngineHealth {

@@ -43,6 +43,7 @@ pub use crate::renamed::runtime::*;
 
 /// The state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ContainerState {
@@ -87,6 +88,7 @@ impl ResolverConfig {
 
 /// An existing container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[setters(generate = false)]
 #[non_exhaustive]
 pub struct Container {
@@ -218,6 +220,7 @@ impl LogOptions {
 
 /// A command to run in a running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ExecSpec {

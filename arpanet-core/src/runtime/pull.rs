@@ -2,11 +2,14 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use derive_more::Display;
 use derive_setters::Setters;
+use futures_util::Stream;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::AbortOnDropHandle;
@@ -23,6 +26,7 @@ use crate::{Error, ErrorKind, Result};
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -61,6 +65,7 @@ impl FromStr for PullPolicy {
 ///
 /// The serialized form contains the secrets, for passing them to another process.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RegistryCredentials {
@@ -99,6 +104,7 @@ impl fmt::Debug for RegistryCredentials {
 
 /// A request to pull an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[setters(generate = false)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -143,6 +149,7 @@ impl PullRequest {
 
 /// The progress of an image layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PullPhase {
@@ -172,6 +179,7 @@ impl PullPhase {
 
 /// The progress of a layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct PullProgress {
     /// The id that the container engine assigned to the layer.
@@ -206,6 +214,7 @@ impl PullProgress {
 
 /// The result of a pull.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct PulledImage {
     /// The requested image name.
@@ -227,7 +236,7 @@ impl PulledImage {
     }
 }
 
-/// A running pull: a stream of progress reports, followed by the result. Dropping it cancels the pull.
+/// A running pull: a [`Stream`] of progress reports, followed by the result. Dropping it cancels the pull.
 ///
 /// For slow readers, reports of the same layer are merged. They never delay the pull.
 ///
@@ -282,16 +291,7 @@ impl Pull {
     /// Waits for the next progress report. Returns `None` when the pull has ended. No report is lost if the future is
     /// dropped.
     pub async fn next(&mut self) -> Option<PullProgress> {
-        loop {
-            if let Some(progress) = self.unread.pop_front() {
-                return Some(progress);
-            }
-            match self.layers.next().await? {
-                Change::Snapshot(set) => self.unread.extend(set.into_values()),
-                Change::Upsert(_, progress) => return Some(progress),
-                _ => {}
-            }
-        }
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Waits for the result. The progress need not be read.
@@ -302,6 +302,22 @@ impl Pull {
         self.work.await.unwrap_or_else(|error| {
             Err(Error::new(ErrorKind::Internal, "the pull was aborted").with_source(error))
         })
+    }
+}
+
+impl Stream for Pull {
+    type Item = PullProgress;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while self.unread.is_empty() {
+            match ready!(Pin::new(&mut self.layers).poll_next(context)) {
+                Some(Change::Snapshot(set)) => self.unread.extend(set.into_values()),
+                Some(Change::Upsert(_, progress)) => self.unread.push_back(progress),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Poll::Ready(self.unread.pop_front())
     }
 }
 

@@ -19,6 +19,7 @@ const MIN_MILLICPUS: u32 = 10;
 
 /// Environment variables of a container. `Debug` output hides their values.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Environment(pub BTreeMap<String, String>);
 
@@ -30,6 +31,7 @@ impl fmt::Debug for Environment {
 
 /// When to restart a container after it ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum RestartPolicy {
@@ -92,6 +94,7 @@ impl FromStr for NetRequest {
 
 /// The service that a container provides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ServiceRequest {
     /// The name.
@@ -127,6 +130,7 @@ impl ServiceRequest {
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ContainerSpec {

@@ -30,6 +30,8 @@ impl World {
             .prober(Arc::new(host.prober()))
             .admission(Arc::new(host.admission()))
             .store(Arc::new(host.store()))
+            .transport(Arc::new(host.calls()))
+            .subsystem(Arc::new(host.calls()))
             .build();
         node.unwrap_or_else(|error| unreachable!("a host has all backends of a node: {error}"))
     }

@@ -193,6 +193,7 @@ fn end_agent(state: &mut WorldState, index: HostIndex, now: Instant) {
     let host = &mut state.hosts[index];
     host.process += 1;
     host.admission = None;
+    host.call_server = Default::default();
     host.overlay = None;
     host.engine.disconnect();
     host.discovery = None;

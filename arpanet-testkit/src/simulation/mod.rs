@@ -30,6 +30,7 @@
 //! ```
 
 mod admission;
+mod calls;
 mod clusters;
 mod containers;
 mod discovery;
@@ -53,6 +54,7 @@ mod underlay_state;
 mod world;
 
 pub use self::admission::{MemoryAdmission, MemoryStore};
+pub use self::calls::MemoryCalls;
 pub use self::discovery::MemoryDiscovery;
 pub use self::host_ref::{HostRef, PacketSource};
 pub use self::key_value::MemoryKeyValue;

@@ -18,6 +18,7 @@ use super::router::SimulatedRouter;
 use super::underlay_state::{HostIndex, UnderlayState};
 use arpanet_core::addr::UNDERLAY_PORT;
 use arpanet_core::admission::{Membership, Password};
+use arpanet_core::cluster::WeakCluster;
 use arpanet_core::random::SeededRng;
 use arpanet_core::roster::NodePublicKey;
 use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
@@ -55,6 +56,8 @@ pub(super) struct SimulatedHost {
     /// On disk: the stored membership.
     pub(super) saved_membership: Option<Membership>,
     pub(super) admission: Option<AdmissionProcess>,
+    /// The node that accepts calls of others.
+    pub(super) call_server: WeakCluster,
     pub(super) discovery: Option<DiscoveryProcess>,
     pub(super) overlay: Option<OverlayProcess>,
     /// Kernel state, which remains when the agent ends.
@@ -145,6 +148,7 @@ impl WorldState {
             password: None,
             saved_membership: None,
             admission: None,
+            call_server: WeakCluster::default(),
             discovery: None,
             overlay: None,
             router: SimulatedRouter::new(index),

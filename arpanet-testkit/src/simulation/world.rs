@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::admission::{MemoryAdmission, MemoryStore};
+use super::calls::MemoryCalls;
 use super::discovery::MemoryDiscovery;
 use super::host_ref::HostRef;
 use super::key_value::MemoryKeyValue;
@@ -77,6 +78,12 @@ impl WorldHost {
     #[must_use]
     pub fn key_value(&self) -> MemoryKeyValue {
         self.world.key_value(self)
+    }
+
+    /// Returns the host's transport for calls between nodes.
+    #[must_use]
+    pub fn calls(&self) -> MemoryCalls {
+        MemoryCalls::new(self.world.handle(self))
     }
 
     /// Returns the host's disk.

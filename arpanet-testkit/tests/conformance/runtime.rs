@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use arpanet_core::Runtime;
 use arpanet_core::runtime::RuntimeCapabilities;
+use arpanet_core::{Cluster, Runtime};
 use arpanet_testkit::conformance::{self, RuntimeHarness, SuiteReport, TestProgram};
 use arpanet_testkit::simulation::World;
 use async_trait::async_trait;
@@ -111,4 +111,47 @@ async fn skips_and_reports_unsupported_features() {
 #[tokio::test(start_paused = true)]
 async fn detects_every_defect() {
     assert_detected(DEFECTS, |defect| report(ALL_FEATURES, Some(defect))).await;
+}
+
+/// The runtime of node 0.1, as node 0.2 calls it.
+struct RemoteRuntime {
+    local: SimulatedRuntime,
+    nodes: Vec<Cluster>,
+}
+
+#[async_trait]
+impl RuntimeHarness for RemoteRuntime {
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        Arc::new(self.nodes[1].on(self.nodes[0].local_node()))
+    }
+
+    fn image(&self) -> Option<String> {
+        self.local.image()
+    }
+
+    fn remote_image(&self) -> Option<String> {
+        self.local.remote_image()
+    }
+
+    fn unknown_image(&self) -> Option<String> {
+        self.local.unknown_image()
+    }
+
+    fn command(&self, program: TestProgram<'_>) -> Vec<String> {
+        self.local.command(program)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_runtime_of_another_node_passes() {
+    let report = conformance::runtime(|| async {
+        let (world, nodes) = World::with_clusters(2).await;
+        let local = SimulatedRuntime {
+            world,
+            capabilities: ALL_FEATURES,
+            defect: None,
+        };
+        RemoteRuntime { local, nodes }
+    });
+    report.await.assert_passed();
 }

@@ -11,6 +11,7 @@ const REJOIN_HINT: &str = "arpanet2 rejoin joins the cluster again, and keeps th
 
 /// The kind of a [`MembershipProblem`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum MembershipProblemKind {
@@ -34,6 +35,7 @@ impl MembershipProblemKind {
 
 /// A problem of this node's membership, or of the servers of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct MembershipProblem {
     /// The kind of the problem.

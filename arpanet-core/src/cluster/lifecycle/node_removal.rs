@@ -13,6 +13,7 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The effects of [`Cluster::forget`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct RemovalReport {

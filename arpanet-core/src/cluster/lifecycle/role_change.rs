@@ -20,6 +20,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The role of a node after a call that changes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RoleChange {
     /// The node's address.
@@ -81,7 +82,7 @@ impl NodeView {
 }
 
 impl NodeInner {
-    pub(super) fn current_membership(&self) -> Result<Arc<Membership>> {
+    pub(crate) fn current_membership(&self) -> Result<Arc<Membership>> {
         self.membership.current().ok_or_else(|| {
             let message = format!("node {} is not in a cluster", self.addr);
             Error::new(ErrorKind::Unavailable, message)

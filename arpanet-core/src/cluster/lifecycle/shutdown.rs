@@ -106,6 +106,7 @@ impl NodeInner {
     pub(crate) async fn clear_state(&self) {
         *self.applied.lock().await = AppliedState::default();
         self.resolvers.clear();
+        self.event_feed.lock().take();
         *self.view() = NodeView::default();
         self.connected_peers.send_replace(Default::default());
         self.foreign_subnets.send_replace(Default::default());

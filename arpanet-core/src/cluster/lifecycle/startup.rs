@@ -129,6 +129,9 @@ impl NodeInner {
             plugins: Some(plugins),
             has_network_table: true,
             has_role_changes: true,
+            serves_calls: self.transport.is_some(),
+            runtime: (self.transport.as_ref().and(self.runtime.as_ref()))
+                .map(|runtime| (runtime.name().to_owned(), runtime.capabilities())),
         })?;
         self.discovery
             .publish(record::NODE_KEY, value)
@@ -312,6 +315,11 @@ async fn run_startup_steps<'a>(
             .publish(record::ANNOUNCEMENT_KEY, announcement.0)
             .await
             .step_context("publish the overlay's announcement")?;
+        if !membership.labels.is_empty() {
+            node.publish_labels(&membership.labels)
+                .await
+                .step_context("publish the node's labels")?;
+        }
     }
 
     rollback.push(RollbackStep::ClearState);
@@ -344,6 +352,10 @@ async fn run_startup_steps<'a>(
         let context = SubsystemContext {
             membership: membership.clone(),
             discovery: Arc::clone(&node.discovery),
+            cluster: Cluster {
+                node: Arc::clone(node),
+            }
+            .downgrade(),
             events: node.events.clone(),
             foreign_subnets: node.foreign_subnets.subscribe(),
         };

@@ -31,6 +31,7 @@ const MAX_NETWORK_BYTES: usize = 12 * 1024;
 
 /// A named application network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NamedNetwork {
     /// The name, which is a DNS label.

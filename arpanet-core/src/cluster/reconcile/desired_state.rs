@@ -102,7 +102,8 @@ struct InstanceHealth {
 
 impl InstanceHealth {
     fn of(view: &NodeView, local_node: NodeAddr, container: &Container) -> Self {
-        if view.is_drained(local_node) || container.health == Some(EngineHealth::Paused) {
+        let is_drained = view.is_drained(local_node) || view.is_container_drained(container);
+        if is_drained || container.health == Some(EngineHealth::Paused) {
             return Self {
                 service: Health::Critical,
                 aliases: Health::Critical,

@@ -1,34 +1,27 @@
 //! The client of the API.
 
-use std::fmt;
+mod containers;
+mod store;
+
 use std::io;
-use std::marker::PhantomData;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use arpanet_core::cluster::{MembershipProblem, NamedNetwork, RemovalReport, RoleChange};
-use arpanet_core::kv::Key;
-use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, NetRequest, PullRequest};
-use arpanet_core::{
-    AppAddr, ContainerName, Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName,
+use arpanet_core::admission::{CreatedToken, TokenRequest, TokenStatus};
+use arpanet_core::cluster::{
+    EventId, LabelChanges, MembershipProblem, NamedNetwork, NodeLabels, RemovalReport, RoleChange,
 };
+use arpanet_core::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 use arpanet_util::http::client_builder;
-use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
-use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, header};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, Lines};
-use tokio_util::io::StreamReader;
 
-use crate::kv::{KeyQuery, KvChange, LockEvent, REVISION_HEADER};
 use crate::{
-    Diagnosis, EXEC_HEADER, ErrorReport, HideableSubnet, KeyRotation, ListedContainer,
-    ListedNetwork, ListedNode, ListedService, LogQuery, NetworkDetails, NetworkRequest,
-    NewPassword, NodeRemoval, PullEvent, Registration, Shutdown, Status, StatusDetails,
-    UPGRADE_PROTOCOL, WhyQuery,
+    Diagnosis, ErrorReport, HideableSubnet, KeyRotation, ListedNetwork, ListedNode, ListedService,
+    NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeRemoval, Registration,
+    ServerEvents, Shutdown, Status, StatusDetails, WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,10 +31,12 @@ const VERSION_HINT: &str = "do the agent and this program have the same version?
 ///
 /// All requests fail with [`ErrorKind::Unavailable`] if no agent is running, and with [`ErrorKind::PermissionDenied`] for users
 /// other than root. Errors of the node keep their kind, causes and hint.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NodeClient {
     http: Client,
     socket: PathBuf,
+    /// The node for containers and images, if it is not the agent's.
+    node: Option<NodeAddr>,
 }
 
 impl NodeClient {
@@ -55,7 +50,11 @@ impl NodeClient {
         let http = http.map_err(|source| {
             Error::new(ErrorKind::Internal, "could not create an HTTP client").with_source(source)
         })?;
-        Ok(Self { http, socket })
+        Ok(Self {
+            http,
+            socket,
+            node: None,
+        })
     }
 
     /// Whether an agent responds within 2 seconds.
@@ -91,6 +90,51 @@ impl NodeClient {
     /// Lists the nodes.
     pub async fn nodes(&self) -> Result<Vec<ListedNode>> {
         self.get("/v1/nodes").await
+    }
+
+    /// Lists the nodes with their labels and resources.
+    pub async fn node_details(&self) -> Result<Vec<NodeDetails>> {
+        self.get("/v1/nodes").await
+    }
+
+    /// Sets and removes labels of a node; see [`Cluster::update_labels`](arpanet_core::Cluster::update_labels).
+    pub async fn update_labels(
+        &self,
+        node: NodeAddr,
+        changes: &LabelChanges,
+    ) -> Result<NodeLabels> {
+        let request = self.request(Method::PATCH, &format!("/v1/nodes/{node}/labels"));
+        self.json(request.json(changes)).await
+    }
+
+    /// Whether more than half of all nodes are alive; see [`Cluster::has_quorum`](arpanet_core::Cluster::has_quorum).
+    pub async fn has_quorum(&self) -> Result<bool> {
+        self.get("/v1/quorum").await
+    }
+
+    /// Returns the changes of the whole cluster after an event. Without one, they start now, or `with_state` after the current state.
+    pub async fn events(&self, with_state: bool, after: Option<&EventId>) -> Result<ServerEvents> {
+        let mut request = self.request(Method::GET, &format!("/v1/events?state={with_state}"));
+        if let Some(id) = after {
+            request = request.header("last-event-id", id.to_string());
+        }
+        self.send(request).await.map(ServerEvents::server_sent)
+    }
+
+    /// Creates a join token; see [`Cluster::create_token`](arpanet_core::Cluster::create_token).
+    pub async fn create_token(&self, request: &TokenRequest) -> Result<CreatedToken> {
+        self.post("/v1/tokens", request).await
+    }
+
+    /// Lists the join tokens, without their secrets.
+    pub async fn tokens(&self) -> Result<Vec<TokenStatus>> {
+        self.get("/v1/tokens").await
+    }
+
+    /// Revokes a join token. A second call does nothing.
+    pub async fn revoke_token(&self, id_or_token: &str) -> Result<()> {
+        self.delete(&format!("/v1/tokens/{}", encode_segment(id_or_token)))
+            .await
     }
 
     /// Looks for unreachable nodes at this underlay address. Fails with [`ErrorKind::Timeout`] if none responds within 10 seconds.
@@ -225,138 +269,8 @@ impl NodeClient {
 
     /// Removes a network with any name, such as one that Docker has created, from all nodes. A second call does nothing.
     pub async fn remove_network_named(&self, name: &str) -> Result<()> {
-        let encoded: String = name.bytes().map(|byte| format!("%{byte:02x}")).collect();
-        self.delete(&format!("/v1/networks/{encoded}")).await
-    }
-}
-
-/// Containers and images of the node.
-impl NodeClient {
-    /// Lists the containers.
-    pub async fn containers(&self) -> Result<Vec<ListedContainer>> {
-        self.get("/v1/containers").await
-    }
-
-    /// Starts a container. Its image must be present.
-    pub async fn run(&self, spec: &ContainerSpec) -> Result<Container> {
-        self.post("/v1/containers", spec).await
-    }
-
-    /// Stops a container and returns its exit code.
-    pub async fn stop(&self, name: &ContainerName) -> Result<i32> {
-        self.post(&format!("/v1/containers/{name}/stop"), &()).await
-    }
-
-    /// Removes a container. A running one is killed.
-    pub async fn remove(&self, name: &ContainerName) -> Result<()> {
-        self.delete(&format!("/v1/containers/{name}")).await
-    }
-
-    /// Adds an address to a running container.
-    pub async fn attach(&self, name: &ContainerName, net: &NetRequest) -> Result<AppAddr> {
-        self.post(&format!("/v1/containers/{name}/addresses"), net)
+        self.delete(&format!("/v1/networks/{}", encode_segment(name)))
             .await
-    }
-
-    /// Removes an address from a running container.
-    pub async fn detach(&self, name: &ContainerName, ip: Ipv4Addr) -> Result<()> {
-        self.delete(&format!("/v1/containers/{name}/addresses/{ip}"))
-            .await
-    }
-
-    /// Reads the logs of a container, as [`stdio_frames`](crate::stdio_frames).
-    pub async fn logs(
-        &self,
-        name: &ContainerName,
-        query: &LogQuery,
-    ) -> Result<impl AsyncRead + Send + Unpin + use<>> {
-        let path = format!("/v1/containers/{name}/logs");
-        let response = self.send(self.request(Method::GET, &path).query(query));
-        let body = response.await?.bytes_stream().map_err(io::Error::other);
-        Ok(StreamReader::new(Box::pin(body)))
-    }
-
-    /// Runs a command in a container. Both directions consist of [`stdio_frames`](crate::stdio_frames). Dropping the connection
-    /// ends the command.
-    pub async fn exec(
-        &self,
-        name: &ContainerName,
-        spec: &ExecSpec,
-    ) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
-        let spec = serde_json::to_string(spec).map_err(|source| {
-            Error::new(ErrorKind::InvalidInput, "the command cannot be sent").with_source(source)
-        })?;
-        let request = self
-            .request(Method::POST, &format!("/v1/containers/{name}/exec"))
-            .header(header::CONNECTION, "upgrade")
-            .header(header::UPGRADE, UPGRADE_PROTOCOL)
-            .header(EXEC_HEADER, spec);
-        let response = self.send(request).await?;
-        response.upgrade().await.map_err(|source| {
-            let message = "the agent did not upgrade the connection";
-            Error::new(ErrorKind::Unavailable, message).with_source(source)
-        })
-    }
-
-    /// Pulls an image. Dropping the events cancels the pull.
-    pub async fn pull(&self, request: &PullRequest) -> Result<JsonLines<PullEvent>> {
-        let request = self.request(Method::POST, "/v1/images/pull").json(request);
-        self.send(request).await.map(JsonLines::new)
-    }
-}
-
-/// The key-value store. It exists in clusters with Consul; in others, requests fail with [`ErrorKind::Unsupported`].
-impl NodeClient {
-    fn kv_request(&self, method: Method, key: &Key, expect: Option<u64>) -> RequestBuilder {
-        let key = key.to_string();
-        self.request(method, "/v1/kv/entry")
-            .query(&KeyQuery { key, expect })
-    }
-
-    /// Returns a value and its revision.
-    pub async fn kv_get(&self, key: &Key) -> Result<(Bytes, u64)> {
-        let response = self.send(self.kv_request(Method::GET, key, None)).await?;
-        let revision = response.headers().get(REVISION_HEADER);
-        let revision = revision
-            .and_then(|revision| revision.to_str().ok()?.parse().ok())
-            .unwrap_or_default();
-        let value = response.bytes().await.map_err(connection_lost)?;
-        Ok((value, revision))
-    }
-
-    /// Stores a value and returns its revision.
-    ///
-    /// If `expect` is given and the current revision is another one, it fails with [`ErrorKind::Conflict`]. Revision 0 stands for
-    /// a key that does not exist.
-    pub async fn kv_put(&self, key: &Key, value: Vec<u8>, expect: Option<u64>) -> Result<u64> {
-        let request = self.kv_request(Method::PUT, key, expect);
-        self.json(request.body(value)).await
-    }
-
-    /// Deletes a value. Does nothing if the key does not exist.
-    pub async fn kv_delete(&self, key: &Key) -> Result<()> {
-        let request = self.kv_request(Method::DELETE, key, None);
-        self.send(request).await.map(drop)
-    }
-
-    /// Lists the keys that start with a prefix.
-    pub async fn kv_list(&self, prefix: &str) -> Result<Vec<String>> {
-        let request = self.request(Method::GET, "/v1/kv");
-        self.json(request.query(&[("prefix", prefix)])).await
-    }
-
-    /// Watches the entries whose keys start with a prefix.
-    pub async fn kv_watch(&self, prefix: &str) -> Result<JsonLines<KvChange>> {
-        let request = self.request(Method::GET, "/v1/kv/watch");
-        let request = request.query(&[("prefix", prefix)]);
-        self.send(request).await.map(JsonLines::new)
-    }
-
-    /// Requests a lock. Dropping the events releases it.
-    pub async fn kv_lock(&self, key: &Key) -> Result<JsonLines<LockEvent>> {
-        let request = self.request(Method::POST, "/v1/kv/lock");
-        let request = request.query(&[("key", key.as_str())]);
-        self.send(request).await.map(JsonLines::new)
     }
 }
 
@@ -405,39 +319,8 @@ impl NodeClient {
     }
 }
 
-type Body = StreamReader<BoxStream<'static, std::io::Result<Bytes>>, Bytes>;
-
-/// A stream of events from the node. Dropping it cancels the operation that sends them.
-pub struct JsonLines<T> {
-    lines: Lines<Body>,
-    _event: PhantomData<fn() -> T>,
-}
-
-impl<T> fmt::Debug for JsonLines<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JsonLines").finish_non_exhaustive()
-    }
-}
-
-impl<T: DeserializeOwned> JsonLines<T> {
-    fn new(response: Response) -> Self {
-        let body = response.bytes_stream().map_err(std::io::Error::other);
-        Self {
-            lines: StreamReader::new(body.boxed()).lines(),
-            _event: PhantomData,
-        }
-    }
-
-    /// Waits for the next event. Returns `None` at the end.
-    ///
-    /// # Errors
-    /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the connection is lost, and
-    /// [`Incompatible`](arpanet_core::ErrorKind::Incompatible) for an unknown event.
-    pub async fn next(&mut self) -> Result<Option<T>> {
-        let line = self.lines.next_line().await.map_err(connection_lost)?;
-        let event = line.map(|line| serde_json::from_str(&line));
-        event.transpose().map_err(unreadable_response)
-    }
+fn encode_segment(text: &str) -> String {
+    text.bytes().map(|byte| format!("%{byte:02x}")).collect()
 }
 
 /// Explains why the socket cannot be opened, by the I/O error at the root of the chain.
@@ -478,7 +361,7 @@ pub(crate) fn connection_lost(source: impl std::error::Error + Send + Sync + 'st
     Error::new(ErrorKind::Unavailable, message).with_source(source)
 }
 
-fn unreadable_response(source: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(crate) fn unreadable_response(source: impl std::error::Error + Send + Sync + 'static) -> Error {
     let message = "the agent sent a response that cannot be read";
     Error::new(ErrorKind::Incompatible, message)
         .with_hint(VERSION_HINT)

@@ -1,0 +1,120 @@
+//! Lists that cover all nodes.
+
+use arpanet_core::NodeAddr;
+use arpanet_core::cluster::{
+    ClusterContainers, ContainerStatus, NodeLabels, NodeResources, NodeStatus,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{ListedContainer, ListedNode};
+use crate::ErrorReport;
+
+/// A node with its labels and resources. Both are empty for agents of earlier versions.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// Its address and state.
+    #[serde(flatten)]
+    pub listed: ListedNode,
+    /// Its labels, by key.
+    #[serde(default)]
+    pub labels: NodeLabels,
+    /// The capacity and use that it has published last.
+    pub resources: Option<NodeResources>,
+}
+
+impl From<NodeStatus> for NodeDetails {
+    fn from(node: NodeStatus) -> Self {
+        let listed = ListedNode {
+            address: node.address,
+            name: node.name,
+            role: node.role,
+            state: node.state,
+            drained: node.drained,
+            version: node.version,
+            endpoint: node.endpoint,
+            path_mtu: node.path_mtu,
+            // Rounded to microseconds.
+            rtt_ms: node
+                .round_trip
+                .map(|rtt| (rtt.as_secs_f64() * 1e6).round() / 1e3),
+        };
+        Self {
+            listed,
+            labels: node.labels,
+            resources: node.resources,
+        }
+    }
+}
+
+/// The containers of all nodes.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ClusterContainerList {
+    /// The containers, sorted by node and name.
+    pub containers: Vec<NodeContainer>,
+    /// The nodes whose containers are missing.
+    pub unreachable: Vec<UnreachableNode>,
+}
+
+/// A container with its node. The values of its environment variables are empty.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct NodeContainer {
+    /// Its node.
+    pub node: NodeAddr,
+    /// The container.
+    #[serde(flatten)]
+    pub listed: ListedContainer,
+}
+
+/// A node that has not listed its containers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct UnreachableNode {
+    /// Its address.
+    pub node: NodeAddr,
+    /// The reason.
+    pub error: ErrorReport,
+}
+
+impl From<ContainerStatus> for ListedContainer {
+    fn from(status: ContainerStatus) -> Self {
+        Self {
+            container: status.container,
+            combined_health: status.health,
+            privileged_addresses: status.privileged_addresses,
+        }
+    }
+}
+
+impl From<ClusterContainers> for ClusterContainerList {
+    fn from(all: ClusterContainers) -> Self {
+        let containers = all.containers.into_iter().map(|status| NodeContainer {
+            node: status.node,
+            listed: status.into(),
+        });
+        let unreachable = all.unreachable.iter().map(|(node, error)| UnreachableNode {
+            node: *node,
+            error: error.into(),
+        });
+        Self {
+            containers: containers.collect(),
+            unreachable: unreachable.collect(),
+        }
+    }
+}
+
+/// The new value of a record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RecordValue {
+    /// A text of at most 8 KiB.
+    pub value: String,
+}

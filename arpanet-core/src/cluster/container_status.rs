@@ -1,0 +1,194 @@
+//! Containers with their health and current addresses, on this node and on all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::Cluster;
+use super::node_view::NodeView;
+use super::remote::Request;
+use crate::health::ContainerHealth;
+use crate::runtime::{Container, ContainerState, NetRequest};
+use crate::watch::{Change, Watch, WatchHub};
+use crate::{ContainerName, Error, NodeAddr, Result};
+
+const DRAINED_REASON: &str = "drained";
+
+/// Time for which a list waits for the connection to a node that is not known to be down yet.
+const LIST_CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Pause after an update of a watch. Its cost grows with the state, so changes in this time are handled together.
+pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A container with what its node knows about it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ContainerStatus {
+    /// The container's node.
+    pub node: NodeAddr,
+    /// The container with its current addresses. The values of its environment variables are empty, because they can be secrets.
+    pub container: Container,
+    /// The result of its checks, or `None` if it has none or does not run. A drained container is failing with the reason `drained`.
+    pub health: Option<ContainerHealth>,
+    /// See [`Cluster::privileged_addresses`].
+    pub privileged_addresses: Vec<Ipv4Addr>,
+}
+
+/// The containers of all nodes.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ClusterContainers {
+    /// The containers, sorted by node and name.
+    pub containers: Vec<ContainerStatus>,
+    /// The nodes whose containers are missing, with the reason.
+    pub unreachable: BTreeMap<NodeAddr, Error>,
+}
+
+impl NodeView {
+    pub(super) fn is_container_drained(&self, container: &Container) -> bool {
+        self.drained_containers.get(&container.name) == Some(&container.id)
+    }
+
+    /// Returns the health, or that a container which would receive traffic is drained.
+    fn reported_health(&self, node: NodeAddr, container: &Container) -> Option<ContainerHealth> {
+        let known = self.containers.get(&container.name);
+        let health = known.and_then(|known| self.health(known));
+        let has_service = container.spec.service.is_some();
+        let has_traffic = health
+            .as_ref()
+            .map_or(has_service, ContainerHealth::is_passing);
+        let is_drained =
+            (has_traffic && self.is_drained(node)) || self.is_container_drained(container);
+        if is_drained && container.state == ContainerState::Running {
+            let why = DRAINED_REASON.to_owned();
+            return Some(ContainerHealth::Failing { why });
+        }
+        health
+    }
+}
+
+impl Cluster {
+    /// Returns the containers of this node, sorted by name. A node without a runtime has none.
+    ///
+    /// # Errors
+    /// Those of [`Runtime::list`](crate::Runtime::list).
+    pub async fn containers(&self) -> Result<Vec<ContainerStatus>> {
+        let Some(runtime) = &self.node.runtime else {
+            return Ok(Vec::new());
+        };
+        let containers = runtime.list().await?.into_iter();
+        Ok(containers.map(|one| self.status_of(one)).collect())
+    }
+
+    /// Asks all nodes for their containers. A node that is down delays the result by less than a second.
+    ///
+    /// # Errors
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) while this node is not in a cluster. Errors of single nodes are in the result.
+    pub async fn all_containers(&self) -> Result<ClusterContainers> {
+        let members = self.node.discovery.members().await?;
+        let mut nodes: BTreeSet<NodeAddr> = members.iter().map(|member| member.node).collect();
+        // A stopped node is only in the roster, and its containers can still run.
+        nodes.extend(self.node.view().roster.holders().map(|holder| holder.node));
+        let lists = nodes.into_iter().map(|node| async move {
+            let runtime = self.on(node);
+            let list = runtime.call_within::<Vec<_>>(Request::Statuses, LIST_CONNECT_TIMEOUT);
+            (node, list.await)
+        });
+        let mut all = ClusterContainers::default();
+        for (node, list) in join_all(lists).await {
+            match list {
+                Ok(mut containers) => all.containers.append(&mut containers),
+                Err(error) => drop(all.unreachable.insert(node, error)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Removes the instances of a container of this node from lookups, so that it can be stopped without a failed request.
+    ///
+    /// Returns when the other nodes have the change. It lasts until the container is removed or this node restarts. A second call does
+    /// nothing.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown container, and those of discovery. The node then retries in the background.
+    pub async fn drain_container(&self, name: &ContainerName) -> Result<()> {
+        let Container { name, id, .. } = self.runtime()?.inspect(name).await?;
+        {
+            let view = &mut *self.node.view();
+            view.drained_containers
+                .retain(|name, _| view.containers.contains_key(name));
+            view.drained_containers.insert(name.clone(), id);
+            view.containers.changed.insert(name.clone());
+        }
+        let mut report = self.node.reconcile().await;
+        self.node.wake_reconciler.notify_one();
+        report.container_errors.remove(&name).map_or(Ok(()), Err)
+    }
+
+    pub(super) fn status_of(&self, mut container: Container) -> ContainerStatus {
+        let node = self.local_node();
+        let health = self.node.view().reported_health(node, &container);
+        let lost = self.lost_addresses(&container);
+        container.problems.extend(lost.iter().map(|winner| {
+            let (name, node) = (&winner.container, winner.node);
+            format!("lost its address to {name} on node {node}")
+        }));
+        let address_problems = self.address_problems(&container);
+        container.problems.extend(address_problems);
+        // The spec has the addresses of the start, without later changes.
+        container.spec.nets = Self::container_addresses(&container)
+            .into_iter()
+            .filter(|addr| lost.iter().all(|winner| winner.addr.ip() != addr.ip()))
+            .map(NetRequest::Addr)
+            .collect();
+        container.spec.env.0.values_mut().for_each(String::clear);
+        ContainerStatus {
+            node,
+            health,
+            privileged_addresses: self.privileged_addresses(&container),
+            container,
+        }
+    }
+
+    fn statuses_of(
+        &self,
+        containers: &BTreeMap<ContainerName, Container>,
+    ) -> BTreeMap<ContainerName, ContainerStatus> {
+        let statuses = containers.values().map(|one| self.status_of(one.clone()));
+        let by_name = statuses.map(|status| (status.container.name.clone(), status));
+        by_name.collect()
+    }
+
+    /// Watches the result of [`containers`](Self::containers).
+    pub(super) async fn watch_containers(&self) -> Result<Watch<ContainerName, ContainerStatus>> {
+        let (hub, mut containers) = (WatchHub::new(), BTreeMap::new());
+        let mut reconciled = self.node.reconcile_count.subscribe();
+        let mut changes = self.runtime()?.watch().await?;
+        if let Some(Change::Snapshot(first)) = changes.next().await {
+            containers = first;
+        }
+        hub.replace(self.statuses_of(&containers));
+        let cluster = self.downgrade();
+        Ok(hub.watch().fed_by(async move {
+            loop {
+                let is_open = tokio::select! {
+                    change = changes.next() => change.map(|change| change.apply_to(&mut containers)),
+                    // Health and addresses change in reconciliations.
+                    changed = reconciled.changed() => changed.ok(),
+                };
+                while let Some(Some(change)) = changes.try_next() {
+                    change.apply_to(&mut containers);
+                }
+                match is_open.and(cluster.upgrade()) {
+                    Some(cluster) => hub.replace(cluster.statuses_of(&containers)),
+                    None => return hub.close(),
+                }
+                sleep(UPDATE_INTERVAL).await;
+            }
+        }))
+    }
+}

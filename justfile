@@ -51,6 +51,10 @@ cli-reference:
     ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-cli --lib reference_matches_the_help
     ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-node --lib reference_matches_the_template
 
+# Updates docs/reference/openapi.json and http-api.md from the routes.
+api-reference:
+    ARPANET_UPDATE_DOCS=1 cargo test -p arpanet-node --lib reference_matches_the_routes
+
 # Draws the output of the demo for the README. Needs root.
 demo-picture:
     cargo build --release --bin arpanet2

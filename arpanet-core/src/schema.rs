@@ -9,7 +9,7 @@ use crate::admission::PasswordVerifier;
 use crate::cluster::EventId;
 use crate::network::NetworkId;
 use crate::roster::NodeRef;
-use crate::runtime::{NetRequest, Probe};
+use crate::runtime::{Mount, NetRequest, Probe, PublishedPort};
 use crate::{
     AppAddr, AppNet, ContainerName, ExactName, HostName, InstanceId, NodeAddr, NodeName,
     ServiceName, Tag,
@@ -51,6 +51,8 @@ inline_schemas! {
     NetworkId: { "type": "string" },
     EventId: { "type": "string" },
     Probe: { "type": "string", "examples": ["http:/health", "tcp:5432", "cmd:pg_isready"] },
+    Mount: { "type": "string", "examples": ["data:/var/lib/data", "/etc/web:/etc/nginx:ro"] },
+    PublishedPort: { "type": "string", "examples": ["8080:80", "127.0.0.1:53:53/udp"] },
     PluginBlock: { "type": "integer", "minimum": 241, "maximum": 252 },
     PasswordVerifier: { "type": "array", "items": { "type": "integer", "minimum": 0, "maximum": 255 } },
 }

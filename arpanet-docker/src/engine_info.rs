@@ -1,6 +1,7 @@
 //! Version, settings and networks of an engine.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use arpanet_core::Result;
 use bollard::models::{LocalNodeState, Network, SystemInfo};
@@ -48,6 +49,16 @@ pub struct EngineNetwork {
     /// The options of the network's driver.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
+}
+
+/// Returns the directory with the images and containers of an engine, if it reports one.
+///
+/// # Errors
+/// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond.
+pub async fn data_root(config: &DockerConfig) -> Result<Option<PathBuf>> {
+    let client = EngineClient::new(config.socket.clone());
+    let info: SystemInfo = client.get_json("/info").await?;
+    Ok(info.docker_root_dir.map(PathBuf::from))
 }
 
 impl EngineInfo {

@@ -31,10 +31,11 @@ mod timestamp;
 #[cfg(any(test, fuzzing))]
 pub use self::api::fuzzing;
 pub use self::api::{
-    ApiCertificates, ClientCertificate, ContainerDns, DockerApi, DockerApiConfig, ServerTls,
+    ApiCertificates, ClientCertificate, ClientTls, ContainerDns, DockerApi, DockerApiConfig,
+    ServerTls,
 };
 pub use self::config::DockerConfig;
-pub use self::engine_info::{EngineInfo, EngineNetwork};
+pub use self::engine_info::{EngineInfo, EngineNetwork, data_root};
 pub use self::engine_process::{EngineProcess, local_path};
 pub use self::engine_settings::{CONFIG_BACKUP_EXTENSION, EngineSettings};
 pub use self::runtime::DockerRuntime;

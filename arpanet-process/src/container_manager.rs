@@ -55,15 +55,13 @@ pub(crate) struct ContainerManager {
     containers: Mutex<BTreeMap<ContainerName, Arc<ManagedContainer>>>,
     pub(crate) container_locks: KeyedMutex,
     hub: ContainerHub,
-    _lock: Flock<File>,
+    /// `None` after [`close`](Self::close).
+    lock: Mutex<Option<Flock<File>>>,
 }
 
 impl Drop for ContainerManager {
     fn drop(&mut self) {
-        for container in self.containers().values() {
-            container.set_status_watcher(None);
-        }
-        self.hub.close();
+        self.close();
     }
 }
 
@@ -85,7 +83,7 @@ impl ContainerManager {
             containers: Mutex::new(containers),
             container_locks: KeyedMutex::default(),
             hub,
-            _lock: lock,
+            lock: Mutex::new(Some(lock)),
         });
         let adoptions: Vec<_> = manager
             .list()
@@ -96,6 +94,19 @@ impl ContainerManager {
             let _ = adoption.await;
         }
         Ok(manager)
+    }
+
+    /// Leaves the containers and the state directory to the next manager.
+    pub(crate) fn close(&self) {
+        for container in std::mem::take(&mut *self.containers()).values() {
+            container.set_status_watcher(None);
+        }
+        self.hub.close();
+        self.directory_lock().take();
+    }
+
+    fn directory_lock(&self) -> MutexGuard<'_, Option<Flock<File>>> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn containers(&self) -> MutexGuard<'_, BTreeMap<ContainerName, Arc<ManagedContainer>>> {
@@ -124,6 +135,10 @@ impl ContainerManager {
         name: ContainerName,
         spec: ContainerSpec,
     ) -> Result<Container> {
+        if self.directory_lock().is_none() {
+            let message = "the runtime has been closed".to_owned();
+            return Err(backend_error(ErrorKind::Unavailable, message));
+        }
         let existing = self.containers().get(&name).cloned();
         if let Some(existing) = existing {
             if existing.spec_file.spec != spec {

@@ -42,6 +42,13 @@ impl ProcessRuntime {
             .map_err(|error| error.operation("open the process runtime"))?;
         Ok(Self { manager })
     }
+
+    /// Unlocks the state directory and ends all watches, as dropping the last clone does. A second call does nothing.
+    ///
+    /// The containers continue. Afterwards, this runtime has none, and cannot create any.
+    pub fn close(&self) {
+        self.manager.close();
+    }
 }
 
 /// See [`KeyedMutex::run_exclusive`](arpanet_util::keyed_mutex::KeyedMutex::run_exclusive).

@@ -213,6 +213,7 @@ fn store_membership(context: &CommandContext, readmission: Readmission) -> Resul
     let _lock = agent_lock::acquire(&paths)?;
     let mut state = read_state(context)?;
     let previous = std::mem::replace(&mut state.membership, readmission.membership);
+    state.membership.labels = previous.labels;
     // The cluster has reclaimed the node's ranges. Its containers keep their addresses by their claims.
     let ipam = &mut state.membership.ipam;
     *ipam = previous.ipam;

@@ -126,6 +126,7 @@ impl TokenVerifier {
 
 /// The limits of a new token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TokenRequest {
@@ -164,6 +165,7 @@ impl TokenRequest {
 
 /// A new token. The cluster does not store its text, so it cannot be shown again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct CreatedToken {
     /// The secret text, which a joining node uses as its password.
@@ -175,6 +177,7 @@ pub struct CreatedToken {
 
 /// Whether a token admits nodes, or why it does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display(rename_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -191,6 +194,7 @@ pub enum TokenState {
 
 /// A token of the cluster, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct TokenStatus {
     /// Identifies the token.

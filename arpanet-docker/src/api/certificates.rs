@@ -1,5 +1,6 @@
 //! Certificates for the Docker API of a node and its clients.
 
+use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -8,9 +9,12 @@ use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_util::http::tls_provider;
 use rcgen::{Certificate, ExtendedKeyUsagePurpose, KeyPair, PKCS_ECDSA_P256_SHA256};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 use zeroize::Zeroizing;
 
 use super::certificate_authority::CertificateAuthority;
@@ -37,6 +41,38 @@ pub struct ApiCertificates {
 /// TLS settings of a Docker API: its certificate, and the accepted client certificates.
 #[derive(Debug, Clone)]
 pub struct ServerTls(pub(super) Arc<ServerConfig>);
+
+impl ServerTls {
+    /// Performs the handshake with a client.
+    ///
+    /// # Errors
+    /// If the connection fails, or the client has no certificate of the cluster.
+    pub async fn accept(
+        self,
+        stream: TcpStream,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send> {
+        TlsAcceptor::from(self.0).accept(stream).await
+    }
+}
+
+/// TLS settings for connections to the nodes of a cluster.
+#[derive(Debug, Clone)]
+pub struct ClientTls(Arc<ClientConfig>);
+
+impl ClientTls {
+    /// Performs the handshake with a node.
+    ///
+    /// # Errors
+    /// If the connection fails, or the server has no certificate of the cluster for this node.
+    pub async fn connect(
+        self,
+        node: NodeAddr,
+        stream: TcpStream,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send> {
+        let name = ServerName::from(std::net::IpAddr::from(node.docker()));
+        TlsConnector::from(self.0).connect(name, stream).await
+    }
+}
 
 /// Files for a Docker client in PEM, for its options `--tlscacert` and `--tlscert`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,27 +134,34 @@ impl ApiCertificates {
     /// # Errors
     /// [`Internal`](ErrorKind::Internal) if signing fails.
     pub fn server(&self, expires: SystemTime) -> Result<ServerTls> {
-        let key = new_key()?;
-        let chain = self.chain(ExtendedKeyUsagePurpose::ServerAuth, &key, expires)?;
-        let chain: Vec<CertificateDer<'static>> = chain.into_iter().map(Into::into).collect();
+        let (chain, key) = self.new_identity(ExtendedKeyUsagePurpose::ServerAuth, expires)?;
         let provider = tls_provider();
-        let mut roots = RootCertStore::empty();
-        for authority in self.accepted_authorities() {
-            roots
-                .add(authority.der().clone())
-                .map_err(certificate_error)?;
-        }
         let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+            WebPkiClientVerifier::builder_with_provider(self.roots()?, Arc::clone(&provider))
                 .build()
                 .map_err(certificate_error)?;
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(certificate_error)?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()))
+            .with_single_cert(chain, key)
             .map_err(certificate_error)?;
         Ok(ServerTls(Arc::new(config)))
+    }
+
+    /// Creates settings for a client that accepts only nodes of this cluster. Each call generates a new private key.
+    ///
+    /// # Errors
+    /// [`Internal`](ErrorKind::Internal) if signing fails.
+    pub fn client_tls(&self, expires: SystemTime) -> Result<ClientTls> {
+        let (chain, key) = self.new_identity(ExtendedKeyUsagePurpose::ClientAuth, expires)?;
+        let config = ClientConfig::builder_with_provider(tls_provider())
+            .with_safe_default_protocol_versions()
+            .map_err(certificate_error)?
+            .with_root_certificates(self.roots()?)
+            .with_client_auth_cert(chain, key)
+            .map_err(certificate_error)?;
+        Ok(ClientTls(Arc::new(config)))
     }
 
     /// Issues a certificate for a client with this private key in PEM.
@@ -146,6 +189,32 @@ impl ApiCertificates {
     /// [`Internal`](ErrorKind::Internal) if the system has no randomness.
     pub fn client_key() -> Result<Zeroizing<String>> {
         Ok(Zeroizing::new(new_key()?.serialize_pem()))
+    }
+
+    fn new_identity(
+        &self,
+        purpose: ExtendedKeyUsagePurpose,
+        expires: SystemTime,
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+        let key = new_key()?;
+        let chain = self
+            .chain(purpose, &key, expires)?
+            .into_iter()
+            .map(Into::into);
+        Ok((
+            chain.collect(),
+            PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+        ))
+    }
+
+    fn roots(&self) -> Result<Arc<RootCertStore>> {
+        let mut roots = RootCertStore::empty();
+        for authority in self.accepted_authorities() {
+            roots
+                .add(authority.der().clone())
+                .map_err(certificate_error)?;
+        }
+        Ok(Arc::new(roots))
     }
 
     fn accepted_authorities(&self) -> impl Iterator<Item = &Certificate> {

@@ -19,6 +19,6 @@ mod policy;
 mod requests;
 mod server;
 
-pub use certificates::{ApiCertificates, ClientCertificate, ServerTls};
+pub use certificates::{ApiCertificates, ClientCertificate, ClientTls, ServerTls};
 pub use config::{ContainerDns, DockerApiConfig};
 pub use server::DockerApi;

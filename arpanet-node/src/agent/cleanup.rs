@@ -6,9 +6,9 @@ use crate::HostConfig;
 use crate::agent::descriptor_store::holder;
 use crate::backends::consul;
 use crate::backends::overlay;
+use crate::backends::runtime;
 use crate::dns;
 use crate::docker::network_driver;
-use crate::node::parts;
 
 /// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: open sockets, Docker networks, Consul, DNS
 /// settings of host and containers, links, routes and rules. State files remain, [migrated](crate::state::migration) if necessary.
@@ -21,9 +21,8 @@ pub async fn clean_up(config: &HostConfig) -> Result<()> {
     crate::state::migration::migrate(&config.paths()).await?;
     drop(holder::take_descriptors(&config.paths()));
     network_driver::remove_driver(config).await?;
-    arpanet_consul::agent::stop_process(&config.paths().consul_dir()).await?;
-    consul::container::remove_container(config).await?;
-    parts::restore_container_resolvers(config).await?;
+    consul::remove(config).await?;
+    runtime::restore_container_resolvers(config.docker_config()).await?;
     overlay::undo_host_changes(config).await?;
     dns::host::remove_entry()
 }

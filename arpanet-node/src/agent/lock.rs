@@ -12,9 +12,11 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::process::ProcessIdentity;
 use nix::fcntl::{Flock, FlockArg};
+use parking_lot::Mutex;
 use rustix::fs::inotify;
 
 use crate::state::files::{create_dir, file_error};
@@ -27,6 +29,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+static ENDED_AGENT: Mutex<Option<AgentLock>> = Mutex::new(None);
 
 /// Dropping it releases the lock.
 #[derive(Debug)]
@@ -72,6 +76,7 @@ fn try_lock(path: &Path, kind: FlockArg) -> Result<Option<Flock<File>>> {
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if an agent is running, with its process id.
 pub fn acquire(paths: &Paths) -> Result<AgentLock> {
+    ENDED_AGENT.lock().take();
     let started_at = Instant::now();
     loop {
         create_dir(paths.run_dir(), 0o700)?;
@@ -107,6 +112,20 @@ pub fn acquire(paths: &Paths) -> Result<AgentLock> {
             return Err(Error::new(ErrorKind::AlreadyExists, message)
                 .with_hint("arpanet2 status shows its state, and arpanet2 stop ends it"));
         }
+    }
+}
+
+/// Same as [`acquire`], on a thread for blocking calls.
+pub(crate) async fn acquire_in_background(paths: &Paths) -> Result<AgentLock> {
+    let paths = paths.clone();
+    run_blocking(move || acquire(&paths)).await
+}
+
+impl AgentLock {
+    /// Keeps the lock until this process exits or acquires it again. A process that waits for it expects that the agent has released
+    /// everything.
+    pub(super) fn keep_until_exit(self) {
+        *ENDED_AGENT.lock() = Some(self);
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod cleanup;
 pub(crate) mod descriptor_store;
+pub(crate) mod helper;
 pub mod lock;
 pub(crate) mod run;
 pub mod start_protocol;

@@ -1,8 +1,15 @@
 //! The backends of a node, as flags and `config.toml` name them.
 
+#[cfg(feature = "weave")]
 use arpanet_weave::RouterPassword;
 use arpanet_wireguard::TunnelKind;
 use serde::{Deserialize, Serialize};
+
+/// The stored password of a weave network. Without the feature `weave`, it is only retained.
+#[cfg(not(feature = "weave"))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("RouterPassword(secret)")]
+pub struct RouterPassword(String);
 
 /// The settings with which a node booted or joined. [Edits of the configuration](crate::config::edits) change some of them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

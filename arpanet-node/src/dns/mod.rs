@@ -9,12 +9,14 @@
 //!
 //! All sockets stay open during a restart ([`descriptor_store`](crate::agent::descriptor_store)).
 
+mod anonymous_access;
 mod bridge;
 pub(crate) mod bridge_filter;
 mod clients;
 pub(crate) mod host;
 pub(crate) mod resolv_conf;
 pub(crate) mod sandbox;
+mod settings;
 mod sockets;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,7 +27,7 @@ use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::{Error, ErrorKind, Result, Runtime};
-use arpanet_dns::{DnsConfig, DnsServer};
+use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -33,14 +35,14 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::anonymous_access::AnonymousAccess;
+pub(crate) use self::settings::DnsSettings;
 pub(crate) use self::sockets::{HeldSockets, open_sockets};
-use crate::HostConfig;
 use crate::agent::descriptor_store::DescriptorStore;
-use crate::backends::consul::AnonymousAccess;
 use crate::backends::overlay::RouterHost;
 use crate::config::settings::DnsKind;
 use crate::dns::bridge::BridgeDns;
-use crate::dns::host::{HostDns, HostDnsSettings, remove_entry};
+use crate::dns::host::{HostDns, remove_entry};
 use crate::dns::resolv_conf::DNS_PORT;
 use crate::dns::sandbox::SandboxDns;
 
@@ -54,8 +56,7 @@ const INHERITED_SOCKET_TIMEOUT: Duration = Duration::from_secs(2);
 /// Serves DNS on 169.254.1.1 for containers, and on 10.253.A.B for hosts.
 #[derive(Debug)]
 pub(crate) struct ClusterDns {
-    config: DnsConfig,
-    host_config: HostConfig,
+    settings: DnsSettings,
     resolv_conf_writes: SerialExecutor,
     router: Arc<dyn RouterHost>,
     runtime: Arc<dyn Runtime>,
@@ -71,18 +72,14 @@ pub(crate) struct ClusterDns {
 }
 
 impl ClusterDns {
-    /// Starts nothing. `has_acls` adds a check after the start whether Consul's ACLs allow DNS queries.
+    /// Starts nothing.
     pub(crate) fn new(
-        config: DnsConfig,
-        host_config: &HostConfig,
+        settings: DnsSettings,
         router: Arc<dyn RouterHost>,
         runtime: Arc<dyn Runtime>,
         descriptors: DescriptorStore,
-        has_acls: bool,
     ) -> Self {
         Self {
-            config,
-            host_config: host_config.clone(),
             resolv_conf_writes: SerialExecutor::default(),
             router,
             runtime,
@@ -93,7 +90,8 @@ impl ClusterDns {
             sandboxes: Mutex::new(None),
             bridge_address: watch::Sender::default(),
             tasks: Mutex::default(),
-            anonymous_access: has_acls.then(AnonymousAccess::default),
+            anonymous_access: settings.has_acls.then(AnonymousAccess::default),
+            settings,
         }
     }
 
@@ -130,7 +128,7 @@ impl ClusterDns {
     }
 
     pub(crate) const fn kind(&self) -> DnsKind {
-        match self.config.forward_zone {
+        match self.settings.server.forward_zone {
             None => DnsKind::Watch,
             Some(_) => DnsKind::Consul,
         }
@@ -150,7 +148,7 @@ impl Subsystem for ClusterDns {
         let router = self.router.router_namespace().await?;
         let node = context.membership.local_node.node;
         let discovery = Arc::clone(&context.discovery);
-        let server = DnsServer::start(self.config.clone(), discovery, Vec::new()).await?;
+        let server = DnsServer::start(self.settings.server.clone(), discovery, Vec::new()).await?;
         if self.descriptors.has_inherited() {
             server.pause().await;
         }
@@ -169,7 +167,7 @@ impl Subsystem for ClusterDns {
             Arc::clone(&server),
             context.clone(),
             self.descriptors.clone(),
-            self.host_config.docker_config().socket,
+            self.settings.engine_socket.clone(),
         ));
         *self.sandboxes.lock() = Some(Arc::clone(&sandboxes));
         let (clients_loaded, first_clients) = oneshot::channel();
@@ -177,8 +175,8 @@ impl Subsystem for ClusterDns {
             Arc::clone(&self.runtime),
             Arc::clone(&server),
             sandboxes,
-            self.host_config.docker_config().socket,
-            self.host_config.upstreams.is_none(),
+            self.settings.engine_socket.clone(),
+            self.settings.uses_host_resolvers,
             clients_loaded,
         );
         let mut tasks = self.tasks.lock();
@@ -198,11 +196,11 @@ impl Subsystem for ClusterDns {
         let (file_changes, changed_files) = watch::channel(());
         tasks.spawn(resolv_conf::follow(
             Arc::clone(&server),
-            self.host_config.upstreams.is_none(),
+            self.settings.uses_host_resolvers,
             file_changes,
         ));
         let writes = self.resolv_conf_writes.clone();
-        match HostDnsSettings::new(&self.host_config, node) {
+        match self.settings.host.clone() {
             Some(settings) => {
                 let server = Arc::clone(&server);
                 tasks.spawn(
@@ -221,7 +219,7 @@ impl Subsystem for ClusterDns {
         tasks.spawn(bridge.run());
         tasks.spawn(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
-            let domain = self.config.domain.clone();
+            let domain = self.settings.server.domain.clone();
             tasks.spawn(anonymous_access.watch(server, domain, context.clone()));
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! The Docker API of the node at 10.254.A.B, in the router namespace. Only hosts and privileged containers can reach it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT, ROUTER_ADDRESS};
 use arpanet_core::blocking::run_blocking;
@@ -28,7 +28,6 @@ pub(crate) struct DockerApiSubsystem {
     plaintext: bool,
     router: Arc<dyn RouterHost>,
     bridge_address: watch::Receiver<Option<Ipv4Addr>>,
-    cluster: Arc<OnceLock<Cluster>>,
     running: Mutex<Option<RunningDockerApis>>,
 }
 
@@ -51,22 +50,13 @@ impl DockerApiSubsystem {
         bridge_address: watch::Receiver<Option<Ipv4Addr>>,
         certificates: Arc<DockerCertificates>,
         plaintext: bool,
-        cluster: Arc<OnceLock<Cluster>>,
     ) -> Self {
         let dns = ContainerDns::default()
             .overlay_servers([ROUTER_ADDRESS])
             .search_domains([format!("service.{domain}")]);
         let names = [format!("docker.service.{domain}")];
         Self {
-            cluster: Arc::clone(&cluster),
-            config: DockerApiConfig::new(engine)
-                .dns(dns)
-                .dns_names(names)
-                .also_allow(move |ip| {
-                    cluster
-                        .get()
-                        .is_some_and(|cluster| cluster.is_flat_address(ip))
-                }),
+            config: DockerApiConfig::new(engine).dns(dns).dns_names(names),
             certificates,
             plaintext,
             router,
@@ -97,14 +87,17 @@ impl Subsystem for DockerApiSubsystem {
             return Ok(());
         }
         let node = context.membership.local_node.node;
+        let cluster = context.cluster.clone();
+        let is_flat = move |ip| cluster.upgrade().is_some_and(|it| it.is_flat_address(ip));
+        let config = self.config.clone().also_allow(is_flat);
         let mut apis = vec![DockerApi::serve_tls(
             self.listen(node, DOCKER_TLS_PORT).await?,
-            self.config.clone(),
+            config.clone(),
             self.certificates.server()?,
         )?];
         if self.plaintext {
             let listener = self.listen(node, DOCKER_API_PORT).await?;
-            apis.push(DockerApi::serve(listener, self.config.clone())?);
+            apis.push(DockerApi::serve(listener, config)?);
         }
         let apis: Arc<[DockerApi]> = apis.into();
         let dns = self.config.dns.clone();
@@ -134,7 +127,7 @@ impl Subsystem for DockerApiSubsystem {
         );
         context.discovery.register(instance.clone()).await?;
         if let (Some(running), Some(cluster)) =
-            (self.running.lock().as_mut(), self.cluster.get().cloned())
+            (self.running.lock().as_mut(), context.cluster.upgrade())
         {
             running.tasks.spawn(async move {
                 if let Err(error) = report_engine_health(&cluster, instance).await {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use arpanet_core::admission::{ClusterKey, ClusterKeys};
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_docker::{ApiCertificates, ServerTls};
+use arpanet_docker::{ApiCertificates, ClientTls, ServerTls};
 use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::input::{self, MAX_SECRET_BYTES};
 use async_trait::async_trait;
@@ -35,6 +35,7 @@ pub(crate) struct DockerCertificates {
     files: DockerClientFiles,
     names: Vec<String>,
     server: Mutex<Option<watch::Receiver<ServerTls>>>,
+    client: Mutex<Option<watch::Receiver<ClientTls>>>,
     renewal: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -46,6 +47,7 @@ impl DockerCertificates {
             // `localhost` is for clients that connect through an SSH tunnel.
             names: vec![format!("docker.service.{domain}"), "localhost".to_owned()],
             server: Mutex::default(),
+            client: Mutex::default(),
             renewal: Mutex::default(),
         }
     }
@@ -58,6 +60,19 @@ impl DockerCertificates {
         let message = "the Docker API has no certificate yet";
         let server = self.server.lock().clone();
         server.ok_or_else(|| Error::new(ErrorKind::Unavailable, message))
+    }
+
+    /// The current certificates for calls to other nodes.
+    ///
+    /// # Errors
+    /// Same as [`server`](Self::server).
+    pub(crate) fn client(&self) -> Result<ClientTls> {
+        let client = self
+            .client
+            .lock()
+            .as_ref()
+            .map(|client| client.borrow().clone());
+        client.ok_or_else(|| Error::new(ErrorKind::Unavailable, "this node is still starting"))
     }
 }
 
@@ -86,7 +101,10 @@ impl Subsystem for DockerCertificates {
         let certificates =
             ApiCertificates::new(membership.cluster, &key, membership.local_node.node, names)?;
         let (server, receiver) = watch::channel(certificates.server(expiry())?);
+        let (client, client_receiver) = watch::channel(certificates.client_tls(expiry())?);
+        *self.client.lock() = Some(client_receiver);
         let renewal = Renewal {
+            client,
             client_key: client_key(&self.files, &certificates)?,
             files: self.files.clone(),
             certificates,
@@ -136,6 +154,7 @@ struct Renewal {
     client_key: Zeroizing<String>,
     certificates: ApiCertificates,
     server: watch::Sender<ServerTls>,
+    client: watch::Sender<ClientTls>,
     key: ClusterKey,
     /// When certificates of the former authority expire.
     former_accepted_until: Option<Instant>,
@@ -174,11 +193,8 @@ impl Renewal {
             if self.former_accepted_until.take_if(has_passed).is_some() {
                 self.certificates.drop_previous();
             }
-            let result = match renewed.and_then(|()| self.certificates.server(expiry())) {
-                Ok(server) => {
-                    self.server.send_replace(server);
-                    self.write().await
-                }
+            let result = match renewed.and_then(|()| self.issue()) {
+                Ok(()) => self.write().await,
                 Err(error) => Err(error),
             };
             is_written = result.is_ok();
@@ -186,6 +202,14 @@ impl Renewal {
                 tracing::warn!(%error, "could not renew the certificates of the Docker API; retrying");
             }
         }
+    }
+
+    fn issue(&self) -> Result<()> {
+        self.server
+            .send_replace(self.certificates.server(expiry())?);
+        self.client
+            .send_replace(self.certificates.client_tls(expiry())?);
+        Ok(())
     }
 
     fn rotate(&mut self, key: ClusterKey) -> Result<()> {

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
@@ -24,10 +24,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::descriptor_store::holder;
+use crate::agent::helper::HelperProgram;
 use crate::config::HostConfig;
 use crate::dns::ClusterDns;
 use crate::dns::sandbox;
-use crate::host;
 use crate::host::network::HostNetworkSubsystem;
 use crate::state::paths::Paths;
 
@@ -112,7 +112,7 @@ pub(crate) struct NetworkDriverSubsystem {
     engine_socket: PathBuf,
     dns: Arc<ClusterDns>,
     host_network: Arc<HostNetworkSubsystem>,
-    cluster: Arc<OnceLock<Cluster>>,
+    helper: HelperProgram,
     running: Mutex<Option<RunningNetworkDriver>>,
 }
 
@@ -130,16 +130,16 @@ impl NetworkDriverSubsystem {
     pub(crate) fn new(
         paths: &Paths,
         engine_socket: PathBuf,
+        helper: HelperProgram,
         dns: Arc<ClusterDns>,
         host_network: Arc<HostNetworkSubsystem>,
-        cluster: Arc<OnceLock<Cluster>>,
     ) -> Self {
         Self {
             paths: paths.clone(),
             engine_socket,
             dns,
             host_network,
-            cluster,
+            helper,
             running: Mutex::default(),
         }
     }
@@ -168,15 +168,14 @@ impl Subsystem for NetworkDriverSubsystem {
         "Docker's network driver"
     }
 
-    async fn start(&self, _: &SubsystemContext) -> Result<()> {
+    async fn start(&self, context: &SubsystemContext) -> Result<()> {
         if self.running.lock().is_some() {
             return Ok(());
         }
-        ensure_proxy(&self.paths).await?;
-        let cluster = self
+        ensure_proxy(&self.paths, &self.helper).await?;
+        let cluster = context
             .cluster
-            .get()
-            .cloned()
+            .upgrade()
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
         let file = self.paths.engine_networks_file();
         let sync = Arc::new(EngineSync::open(cluster.clone(), &self.engine_socket, file).await?);
@@ -203,7 +202,10 @@ impl Subsystem for NetworkDriverSubsystem {
             _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,
-            _proxy_watch: AbortOnDropHandle::new(tokio::spawn(watch_proxy(self.paths.clone()))),
+            _proxy_watch: AbortOnDropHandle::new(tokio::spawn(watch_proxy(
+                self.paths.clone(),
+                self.helper.clone(),
+            ))),
         });
         Ok(())
     }
@@ -265,9 +267,9 @@ pub(crate) async fn remove_driver(config: &HostConfig) -> Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::Unavailable`] if it does not start within 5 seconds.
-pub(crate) async fn ensure_proxy(paths: &Paths) -> Result<()> {
+pub(crate) async fn ensure_proxy(paths: &Paths, helper: &HelperProgram) -> Result<()> {
     let socket = Path::new(driver::PLUGIN_SOCKET);
-    let version = format!("{} {}", driver::PROXY_VERSION, host::build_id());
+    let version = format!("{} {}", driver::PROXY_VERSION, helper.build_id());
     let is_running = || async { driver::proxy_version(socket).await.as_ref() == Some(&version) };
     if is_running().await {
         return Ok(());
@@ -276,7 +278,7 @@ pub(crate) async fn ensure_proxy(paths: &Paths) -> Result<()> {
         let message = format!("could not start the plugin proxy at {}", socket.display());
         Error::new(ErrorKind::Unavailable, message)
     };
-    let mut proxy = Command::new(host::current_program()?)
+    let mut proxy = Command::new(helper.path()?)
         .arg("plugin-proxy")
         .arg(socket)
         .arg(paths.driver_socket())
@@ -300,10 +302,10 @@ pub(crate) async fn ensure_proxy(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-async fn watch_proxy(paths: Paths) {
+async fn watch_proxy(paths: Paths, helper: HelperProgram) {
     loop {
         sleep(PROXY_CHECK_INTERVAL).await;
-        if let Err(error) = ensure_proxy(&paths).await {
+        if let Err(error) = ensure_proxy(&paths, &helper).await {
             tracing::warn!(%error, "Docker cannot use the network driver");
         }
     }

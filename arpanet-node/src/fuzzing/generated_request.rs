@@ -24,12 +24,21 @@ const METHODS: [&Method; 5] = [
 ];
 
 /// All paths except for `why`, which sends packets. `{}` stands for a generated name.
-const PATHS: [&str; 32] = [
+const PATHS: [&str; 41] = [
     "/v1/ping",
     "/v1/status",
     "/v1/nodes",
     "/v1/nodes/{}",
     "/v1/nodes/{}/drain",
+    "/v1/nodes/{}/labels",
+    "/v1/nodes/{}/containers",
+    "/v1/nodes/{}/containers/{}",
+    "/v1/nodes/{}/containers/{}/logs",
+    "/v1/cluster/containers",
+    "/v1/containers/{}/drain",
+    "/v1/records?key={}",
+    "/v1/tokens",
+    "/v1/tokens/{}",
     "/v1/key",
     "/v1/password",
     "/v1/services",
@@ -170,6 +179,7 @@ fn draw_body(input: &mut Unstructured<'_>) -> Vec<u8> {
         }
         9 => json!(input.choose(&["detach", "leave", "reset"])),
         10 => json!(input.number()),
+        _ if input.bool() => json!({ "value": draw_name(input) }),
         _ => Value::Null,
     };
     value.to_string().into_bytes()

@@ -4,19 +4,16 @@ use std::sync::Arc;
 
 use arpanet_core::admission::{Password, Seed};
 use arpanet_core::roster::Role;
-use arpanet_core::{Cluster, Discovery, Error, ErrorKind, KeyValue, NodeAddr, Overlay, Runtime};
-use arpanet_dns::DnsConfig;
-use arpanet_netlink::Namespace;
+use arpanet_core::{Cluster, Discovery, KeyValue, NodeAddr, Overlay, Runtime};
 use arpanet_testkit::simulation::World;
-use async_trait::async_trait;
 use axum::Router;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::api;
-use crate::backends::overlay::RouterHost;
-use crate::dns::ClusterDns;
+use crate::backends::overlay::NoRouter;
+use crate::dns::{ClusterDns, DnsSettings};
 use crate::host::network::HostNetworkSubsystem;
 use crate::node::parts::NodeParts;
 use crate::state::operator::OperatorState;
@@ -29,20 +26,6 @@ pub(super) struct SimulatedNode {
     store: Arc<dyn KeyValue>,
     _second_node: Cluster,
     _directory: TempDir,
-}
-
-/// A simulated node has no network namespace.
-#[derive(Debug)]
-struct NoRouter;
-
-#[async_trait]
-impl RouterHost for NoRouter {
-    async fn router_namespace(&self) -> Result<Namespace, Error> {
-        Err(Error::new(
-            ErrorKind::Unavailable,
-            "a simulated node has no router",
-        ))
-    }
 }
 
 impl SimulatedNode {
@@ -61,6 +44,7 @@ impl SimulatedNode {
             .key_value(Arc::clone(&store))
             .admission(Arc::new(host.admission()))
             .store(Arc::new(host.store()))
+            .transport(Arc::new(host.calls()))
             .build()
             .unwrap();
         let password = Password::new("Apples").unwrap();
@@ -78,25 +62,20 @@ impl SimulatedNode {
             .unwrap();
         let paths = Paths::new(directory.path().into(), directory.path().into());
         let dns = ClusterDns::new(
-            DnsConfig::default(),
-            &crate::HostConfig::default(),
+            DnsSettings::default(),
             Arc::new(NoRouter),
             Arc::new(host.runtime()),
             DescriptorStore::default(),
-            false,
         );
         let state = NodeParts {
             cluster,
             descriptors: DescriptorStore::default(),
             dns: Arc::new(dns),
-            host_network: Arc::new(HostNetworkSubsystem::new(
-                Arc::new(NoRouter),
-                Arc::default(),
-                false,
-            )),
+            host_network: Arc::new(HostNetworkSubsystem::new(Arc::new(NoRouter), false)),
             operator_state: Arc::new(OperatorState::open(&paths).unwrap()),
-            wireguard: None,
-            weave: None,
+            overlay: Default::default(),
+            process_runtime: None,
+            is_embedded: false,
             consul: None,
             peer_search: None,
             docker_networks: None,
@@ -123,7 +102,7 @@ impl SimulatedNode {
         let cluster = &self.state.cluster;
         let nodes = cluster.nodes().await.unwrap().into_iter();
         let nodes: Vec<_> = nodes
-            .map(|node| (node.address, node.state, node.drained))
+            .map(|node| (node.address, node.state, node.drained, node.labels))
             .collect();
         let containers = cluster.runtime().unwrap().list().await.unwrap().into_iter();
         let containers: Vec<_> = containers
@@ -146,9 +125,9 @@ impl SimulatedNode {
         }
         let key = cluster.membership().await.unwrap().key.id;
         let operator_state = self.state.operator_state.snapshot();
-        let networks = cluster.networks();
+        let (networks, records) = (cluster.networks(), cluster.records(""));
         format!(
-            "{nodes:?} {containers:?} {instances:?} {entries:?} {key} {operator_state:?} {networks:?}"
+            "{nodes:?} {containers:?} {instances:?} {entries:?} {key} {operator_state:?} {networks:?} {records:?}"
         )
     }
 }

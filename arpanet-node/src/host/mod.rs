@@ -1,14 +1,12 @@
 //! DNS servers, addresses, programs and ports of this host.
 
 pub(crate) mod network;
+pub(crate) mod resources;
 pub(crate) mod underlay_addresses;
 
-use std::fs::Metadata;
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use arpanet_consul::agent::find_program;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{TransportProtocol, process_using_port};
 use arpanet_util::dual_stack;
@@ -39,12 +37,6 @@ pub fn current_program() -> Result<PathBuf> {
         let message = "could not find the path of this program";
         Error::new(ErrorKind::Internal, message).with_source(source)
     })
-}
-
-/// Identifies the build of this program by the size and modification time of its file.
-pub(crate) fn build_id() -> String {
-    let id = |file: Metadata| format!("{}.{}-{}", file.mtime(), file.mtime_nsec(), file.len());
-    std::fs::metadata("/proc/self/exe").map_or(String::new(), id)
 }
 
 /// Finds the program consul: the configured one, or the one in `PATH`.
@@ -83,7 +75,9 @@ pub fn find_weaver(configured: Option<&Path>) -> Result<Option<PathBuf>> {
 /// Finds a program in `PATH`.
 #[must_use]
 pub fn find_in_path(name: &str) -> Option<PathBuf> {
-    find_program(name, &std::env::var_os("PATH")?)
+    let search_path = std::env::var_os("PATH")?;
+    let mut candidates = std::env::split_paths(&search_path).map(|directory| directory.join(name));
+    candidates.find(|program| program.is_file())
 }
 
 /// Fails if a process uses the port.

@@ -1,9 +1,9 @@
 //! Keeps the overlay out of the way of the host's own network, and rejects hosts that conflict with their new cluster.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::cluster::{Subsystem, SubsystemContext, WeakCluster};
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -31,13 +31,18 @@ pub(crate) struct HostNetworkSubsystem {
 #[derive(Debug, Clone)]
 struct Sources {
     router: Arc<dyn RouterHost>,
-    cluster: Arc<OnceLock<Cluster>>,
+    /// Set by the start.
+    cluster: Arc<Mutex<WeakCluster>>,
 }
 
 impl Sources {
+    fn cluster(&self) -> Option<Cluster> {
+        self.cluster.lock().upgrade()
+    }
+
     /// Applies the current values.
     async fn refresh(&self) -> Result<()> {
-        let Some(cluster) = self.cluster.get() else {
+        let Some(cluster) = self.cluster() else {
             return Ok(());
         };
         let (networks, resolvers) = (cluster.network_subnets(), host::host_resolvers());
@@ -52,13 +57,12 @@ impl Sources {
 
 impl HostNetworkSubsystem {
     /// Starts nothing.
-    pub(crate) fn new(
-        router: Arc<dyn RouterHost>,
-        cluster: Arc<OnceLock<Cluster>>,
-        is_new: bool,
-    ) -> Self {
+    pub(crate) fn new(router: Arc<dyn RouterHost>, is_new: bool) -> Self {
         Self {
-            sources: Sources { router, cluster },
+            sources: Sources {
+                router,
+                cluster: Arc::default(),
+            },
             is_new,
             task: Mutex::default(),
         }
@@ -77,9 +81,9 @@ impl HostNetworkSubsystem {
 
     /// Fails if the host conflicts with a network, flat address or plugin subnet of the cluster.
     async fn reject_conflicts(&self) -> Result<()> {
-        if let Some(cluster) = self.sources.cluster.get() {
+        if let Some(cluster) = self.sources.cluster() {
             // A conflict in records that arrive later is reported like any other conflict of a running node.
-            let _ = timeout(RECORDS_TIMEOUT, wait_for_records(cluster)).await;
+            let _ = timeout(RECORDS_TIMEOUT, wait_for_records(&cluster)).await;
         }
         let mut problems = self.problems().await?.into_iter();
         problems
@@ -102,7 +106,8 @@ impl Subsystem for HostNetworkSubsystem {
         "the host's routes to the cluster"
     }
 
-    async fn start(&self, _: &SubsystemContext) -> Result<()> {
+    async fn start(&self, context: &SubsystemContext) -> Result<()> {
+        *self.sources.cluster.lock() = context.cluster.clone();
         if self.is_new {
             self.reject_conflicts().await?;
         }

@@ -1,45 +1,55 @@
 //! Creates a node from its backends: overlay, discovery, runtime, DNS and their subsystems.
 
-use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_consul::ConsulAgent;
-use arpanet_core::addr::CONSUL_DNS_PORT;
-use arpanet_core::{Cluster, Discovery, ErrorKind, Result, Runtime};
-use arpanet_dns::DnsConfig;
+use arpanet_client::Shutdown;
+use arpanet_core::cluster::{ClusterBuilder, Subsystem};
+use arpanet_core::{Cluster, DatagramTransport, Discovery, Overlay, Prober, Result, Runtime};
 use arpanet_docker::DockerRuntime;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
-use arpanet_join::{JoinAdmission, JoinConfig};
-use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
+use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity};
+use arpanet_process::ProcessRuntime;
 use arpanet_util::dual_stack;
-use arpanet_weave::WeaveOverlay;
-use arpanet_wireguard::WireGuardOverlay;
 
+use super::calls::CallPort;
+use super::settings::ResolvedSettings;
 use crate::agent::descriptor_store::DescriptorStore;
-use crate::agent::start_protocol::NodeSpec;
-use crate::agent::systemd;
 use crate::backends::address_families::FamilyTable;
 use crate::backends::cluster_detection::detection_time;
-use crate::backends::consul::{ConsulBackend, ConsulInstallation, consul_image};
-use crate::backends::overlay::OverlayParts;
+use crate::backends::consul::{ConsulSetup, ConsulSubsystem};
+use crate::backends::overlay::{OverlayParts, OverlayStatus};
 use crate::backends::peer_search::PeerSearch;
-use crate::config::networks::NetworkConfig;
-use crate::config::settings::{DiscoveryKind, DnsKind, NodeSettings, OverlayKind, RuntimeKind};
-use crate::config::{DEFAULT_CONFIG_FILE, HostConfig};
+use crate::config::settings::OverlayKind;
 use crate::dns::ClusterDns;
 use crate::docker::api::DockerApiSubsystem;
 use crate::docker::certificates::DockerCertificates;
-use crate::docker::network_driver::{NetworkDriverSubsystem, ensure_proxy};
-use crate::host;
+use crate::docker::network_driver::NetworkDriverSubsystem;
 use crate::host::network::HostNetworkSubsystem;
+use crate::host::resources::ResourceReporter;
 use crate::state::json_files::{MembershipFile, NodeState, load_or_create_identity};
 use crate::state::operator::OperatorState;
 
 /// An engine that takes longer to respond is considered to be starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A node, and the parts of it that the API uses.
+/// The layers that an embedding program supplies.
+#[derive(Debug, Default)]
+pub(crate) struct CustomLayers {
+    pub(super) overlay: Option<Arc<dyn Overlay>>,
+    pub(super) discovery: Option<Arc<dyn Discovery>>,
+    pub(super) runtime: Option<Arc<dyn Runtime>>,
+    pub(super) prober: Option<Arc<dyn Prober>>,
+    pub(super) subsystems: Vec<Arc<dyn Subsystem>>,
+}
+
+impl CustomLayers {
+    pub(super) const fn has_router(&self) -> bool {
+        self.overlay.is_none()
+    }
+}
+
+/// A node, and the parts of it that the API and its shutdown use.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeParts {
     pub(crate) cluster: Cluster,
@@ -47,193 +57,118 @@ pub(crate) struct NodeParts {
     pub(crate) dns: Arc<ClusterDns>,
     pub(crate) host_network: Arc<HostNetworkSubsystem>,
     pub(crate) operator_state: Arc<OperatorState>,
-    /// `None` in simulations.
+    /// `None` without gossip.
     pub(crate) peer_search: Option<Arc<PeerSearch>>,
-    /// `None` with weave.
-    pub(crate) wireguard: Option<Arc<WireGuardOverlay>>,
-    pub(crate) weave: Option<Arc<WeaveOverlay>>,
-    pub(crate) consul: Option<Arc<ConsulAgent>>,
+    pub(crate) overlay: OverlayStatus,
+    pub(crate) consul: Option<Arc<ConsulSubsystem>>,
     /// `None` without a Docker engine.
     pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
+    pub(crate) process_runtime: Option<ProcessRuntime>,
+    pub(crate) is_embedded: bool,
 }
 
 impl NodeParts {
-    /// Creates the node without starting it. Hosts that are not members yet have no `state`. Only these fail without the Docker engine, and download
-    /// images.
+    /// Creates the node without starting it. Hosts that are not members yet have no `state`.
     ///
     /// # Errors
-    /// [`Corrupt`](ErrorKind::Corrupt) for a damaged state file, and the errors of the backends.
-    pub(crate) async fn build(
-        config: &HostConfig,
-        networks: &NetworkConfig,
-        node: &NodeSpec,
+    /// [`Corrupt`](arpanet_core::ErrorKind::Corrupt) for a damaged state file, and the errors of the backends.
+    pub(super) async fn build(
+        settings: ResolvedSettings,
+        layers: &CustomLayers,
+        descriptors: DescriptorStore,
         state: Option<&NodeState>,
     ) -> Result<Self> {
-        let is_new = state.is_none();
-        let (paths, settings) = (config.paths(), &node.settings);
-        let descriptors = DescriptorStore::open(&paths);
-        if is_new {
-            descriptors.close_inherited();
-        }
-        let operator_state = Arc::new(OperatorState::open(&paths)?);
-        let identity = load_or_create_identity(&paths)?;
-        let mut is_engine_starting = false;
-        if settings.runtime == RuntimeKind::Docker && !is_new {
-            // A starting engine needs the driver, and responds only afterwards. So the node must not wait for its containers.
-            ensure_proxy(&paths).await?;
-            is_engine_starting = !engine_responds(config).await?;
-        }
-        if !is_engine_starting && runs_containers_at_start(config, settings)? {
-            // systemd starts no container before this service is ready; see docker-scope.conf.
-            systemd::notify_ready();
-        }
-        let overlay = OverlayParts::build(config, settings, &descriptors, is_engine_starting)?;
-        let gossip = GossipDiscovery::new(
-            GossipConfig::default()
-                .advertise(node.advertise)
-                .with_fixed_key(settings.requires_fixed_key()),
-            identity.secret(),
-            Arc::clone(&overlay.datagrams),
-        )?
-        .with_state_file(paths.gossip_file());
-        let gossip = Arc::new(gossip);
-        let peer_search = Arc::new(PeerSearch::open(
-            &paths,
-            node,
-            Arc::clone(&gossip),
-            overlay.datagrams,
-        )?);
-        let listen = match settings.overlay {
-            OverlayKind::Wireguard => dual_stack::any_address(settings.port),
-            // Weave has no IPv6.
-            OverlayKind::Weave => ([0, 0, 0, 0], settings.port).into(),
-        };
-        let join = JoinConfig::default()
-            .listen(listen)
-            .udp_port(settings.port)
-            .cluster_detection_time(detection_time(&paths));
-        let password_hash = state.and_then(|state| state.verifier.clone());
-        let admission = JoinAdmission::new(join, identity).with_password_hash(password_hash);
-        let admission = Arc::new(admission);
-        let runtime = open_runtime(config, settings.runtime, is_new).await?;
-
-        let dns_config = dns_config(config, node);
-        let domain = dns_config.domain.clone();
-        let has_acls = settings.dns == DnsKind::Consul && config.consul_token_file.is_some();
-        let dns = ClusterDns::new(
-            dns_config,
-            config,
-            overlay.router.clone(),
-            runtime.clone(),
-            descriptors.clone(),
-            has_acls,
-        );
-        let dns = Arc::new(dns);
-        let certificates = Arc::new(DockerCertificates::new(&paths, &domain));
-
-        // Subsystems are created before the cluster that they use.
-        let built_cluster = Arc::new(OnceLock::new());
-        let host_network = Arc::new(HostNetworkSubsystem::new(
-            Arc::clone(&overlay.router),
-            Arc::clone(&built_cluster),
-            is_new,
-        ));
-        let docker_networks = match settings.runtime {
-            RuntimeKind::Process => None,
-            RuntimeKind::Docker => {
-                let engine = config.docker_config().socket;
-                Some(Arc::new(NetworkDriverSubsystem::new(
-                    &paths,
-                    engine,
-                    Arc::clone(&dns),
-                    Arc::clone(&host_network),
-                    Arc::clone(&built_cluster),
-                )))
+        let (paths, is_new) = (&settings.paths, settings.is_new);
+        let operator_state = Arc::new(OperatorState::open(paths)?);
+        let identity = load_or_create_identity(paths)?;
+        let is_engine_starting = prepare_engine(&settings).await?;
+        let overlay = OverlayParts::build(&settings.overlay, &descriptors, is_engine_starting)?;
+        let (members, peer_search) = match &layers.discovery {
+            Some(discovery) => (Arc::clone(discovery), None),
+            None => {
+                let (gossip, search) = open_gossip(&settings, &identity, overlay.datagrams)?;
+                (gossip, Some(search))
             }
         };
-        let gossip: Arc<dyn Discovery> = gossip;
-        let consul = match settings.discovery {
-            DiscoveryKind::Gossip => None,
-            DiscoveryKind::Consul => {
-                let installation = ConsulInstallation::from_config(config, settings.runtime)?;
-                if is_new {
-                    installation.prepare().await?;
-                }
-                let gossip = Arc::clone(&gossip);
-                let mut consul = ConsulBackend::new(config, installation, &domain, gossip, is_new)?;
-                if is_engine_starting {
-                    consul.discovery = consul.discovery.resume_timeout(Duration::ZERO);
-                }
-                Some(consul)
-            }
-        };
-
-        let consul_agent = consul
-            .as_ref()
-            .map(|consul| Arc::clone(&consul.subsystem.agent));
-        let mut cluster = Cluster::builder()
-            .node(node.address)
-            .name(node.name.clone())
-            .version(env!("CARGO_PKG_VERSION"))
-            .domain(domain.clone())
+        let (runtime, process_runtime) = settings.runtime.open(is_new).await?;
+        let mut cluster = cluster_builder(&settings, identity, state, is_engine_starting)
             .overlay(overlay.overlay)
-            .runtime(runtime)
-            .prober(overlay.prober)
-            .subnet_pool(networks.subnet_pool.clone())
-            .rng_seed(rand::random())
-            .store(Arc::new(MembershipFile::new(
-                &paths,
-                settings,
-                Arc::clone(&admission),
-                state,
-            )))
-            .admission(admission)
-            .subsystem(Arc::clone(&host_network) as _);
-        cluster = match consul {
-            None => cluster.discovery(gossip),
-            Some(consul) => cluster
-                .discovery(Arc::new(consul.discovery))
-                .key_value(consul.key_value)
-                .subsystem(Arc::new(consul.subsystem)),
-        };
-        // Hosts without a Docker engine need certificates too, for their Docker clients.
-        cluster = cluster
-            .subsystem(Arc::clone(&dns) as _)
-            .subsystem(Arc::clone(&certificates) as _);
-        if let Some(endpoint) = node.advertise {
-            cluster = cluster.advertise(endpoint);
+            .discovery(Arc::clone(&members))
+            .runtime(Arc::clone(&runtime));
+        if let Some(prober) = layers.prober.clone().or(overlay.prober) {
+            cluster = cluster.prober(prober);
         }
-        if let Some(docker_networks) = &docker_networks {
-            let docker_api = DockerApiSubsystem::new(
-                &config.docker_config(),
-                &domain,
-                overlay.router,
+
+        let router = overlay.router;
+        let host_network = Arc::new(HostNetworkSubsystem::new(Arc::clone(&router), is_new));
+        cluster = cluster.subsystem(Arc::clone(&host_network) as _);
+        let mut consul = None;
+        if let Some(setup) = &settings.consul {
+            let subsystem;
+            (cluster, subsystem) = setup
+                .add_to(cluster, members, is_new, is_engine_starting)
+                .await?;
+            consul = Some(subsystem);
+        }
+        let dns = settings.dns.clone();
+        let dns = Arc::new(ClusterDns::new(
+            dns,
+            Arc::clone(&router),
+            runtime,
+            descriptors.clone(),
+        ));
+        if layers.has_router() {
+            cluster = cluster.subsystem(Arc::clone(&dns) as _);
+        }
+        // Hosts without a Docker engine need certificates too, for calls and for their Docker clients.
+        let certificates = Arc::new(DockerCertificates::new(paths, settings.dns.domain()));
+        let call_router = layers.has_router().then(|| Arc::clone(&router));
+        let calls = Arc::new(CallPort::new(call_router, Arc::clone(&certificates)));
+        cluster = cluster
+            .transport(Arc::clone(&calls) as _)
+            .subsystem(Arc::clone(&certificates) as _)
+            .subsystem(calls);
+        let mut docker_networks = None;
+        if let Some(docker) = &settings.docker {
+            let driver = Arc::new(NetworkDriverSubsystem::new(
+                paths,
+                docker.engine.socket.clone(),
+                docker.helper.clone(),
+                Arc::clone(&dns),
+                Arc::clone(&host_network),
+            ));
+            let api = DockerApiSubsystem::new(
+                &docker.engine,
+                settings.dns.domain(),
+                router,
                 dns.bridge_address(),
                 certificates,
-                config.docker_api_plaintext.unwrap_or(true),
-                Arc::clone(&built_cluster),
+                docker.has_plaintext_api,
             );
             cluster = cluster
-                .subsystem(Arc::clone(docker_networks) as _)
-                .subsystem(Arc::new(docker_api));
+                .subsystem(Arc::clone(&driver) as _)
+                .subsystem(Arc::new(api));
+            docker_networks = Some(driver);
         }
-        if is_engine_starting && systemd::is_service() {
-            // systemd starts Docker only after this service is ready.
-            cluster = cluster.runtime_timeout(Duration::ZERO);
-        }
-        let cluster = cluster.subsystem(Arc::clone(&peer_search) as _).build()?;
-        built_cluster.get_or_init(|| cluster.clone());
+        let resources = ResourceReporter::new(paths.state_dir(), settings.runtime.engine());
+        let others = peer_search
+            .iter()
+            .map(|search| Arc::clone(search) as Arc<dyn Subsystem>);
+        let others = others
+            .chain([Arc::new(resources) as _])
+            .chain(layers.subsystems.clone());
         Ok(Self {
-            cluster,
+            cluster: others.fold(cluster, ClusterBuilder::subsystem).build()?,
             descriptors,
             dns,
             host_network,
             operator_state,
-            peer_search: Some(peer_search),
-            wireguard: overlay.wireguard,
-            weave: overlay.weave,
-            consul: consul_agent,
+            peer_search,
+            overlay: overlay.status,
+            consul,
             docker_networks,
+            process_runtime,
+            is_embedded: settings.service_manager.is_none(),
         })
     }
 
@@ -242,83 +177,108 @@ impl NodeParts {
         let families = self.peer_search.as_ref()?.families.as_ref()?;
         families.table().await.ok()
     }
-}
 
-/// Whether weave or Consul run as containers.
-fn runs_containers_at_start(config: &HostConfig, settings: &NodeSettings) -> Result<bool> {
-    let needs_weave_image = settings.overlay == OverlayKind::Weave
-        && host::find_weaver(config.weaver.as_deref())?.is_none();
-    let needs_consul_image =
-        settings.discovery == DiscoveryKind::Consul && consul_image(config).is_some();
-    Ok(needs_weave_image || needs_consul_image)
-}
-
-async fn engine_responds(config: &HostConfig) -> Result<bool> {
-    if systemd::is_service() && !systemd::is_active(systemd::DOCKER_UNIT) {
-        return Ok(false);
-    }
-    let engine = DockerRuntime::open(config.docker_config())?;
-    Ok(matches!(
-        tokio::time::timeout(ENGINE_TIMEOUT, engine.version()).await,
-        Ok(Ok(_))
-    ))
-}
-
-fn dns_config(config: &HostConfig, node: &NodeSpec) -> DnsConfig {
-    let upstreams = config.upstreams.clone().unwrap_or_default();
-    let mut dns = DnsConfig::default().upstreams(upstreams);
-    if let Some(domain) = &config.domain {
-        dns = dns.domain(domain);
-    }
-    match node.settings.dns {
-        DnsKind::Watch => dns,
-        DnsKind::Consul => dns.forward_zone((node.address.discovery(), CONSUL_DNS_PORT).into()),
-    }
-}
-
-async fn open_runtime(
-    config: &HostConfig,
-    kind: RuntimeKind,
-    is_new: bool,
-) -> Result<Arc<dyn Runtime>> {
-    let paths = config.paths();
-    match kind {
-        RuntimeKind::Process => {
-            let shim = ShimCommand::new(host::current_program()?).arg("shim");
-            let hidden = [paths.state_dir(), paths.run_dir()].into_iter();
-            let hidden = hidden.chain(Path::new(DEFAULT_CONFIG_FILE).parent());
-            let config = ProcessConfig::new(paths.containers_dir(), shim);
-            let config = hidden.fold(config, ProcessConfig::hide);
-            Ok(Arc::new(ProcessRuntime::open(config).await?))
+    pub(super) async fn shut_down(&self, shutdown: Shutdown) -> Result<()> {
+        match shutdown {
+            Shutdown::Detach => self.descriptors.keep(),
+            Shutdown::Leave | Shutdown::Reset => self.descriptors.close(),
         }
-        RuntimeKind::Docker => {
-            let docker = config.docker_config().labels(paths.labels_file());
-            let runtime = DockerRuntime::open(docker)?;
-            // A member resumes also without the engine.
-            if is_new {
-                let version = runtime.version().await.map_err(|error| {
-                    error.with_hint(
-                        "start the engine or wait until it has started, or use --runtime process",
-                    )
-                })?;
-                tracing::info!(%version, "found the Docker engine");
-            }
-            Ok(Arc::new(runtime))
+        let result = match shutdown {
+            Shutdown::Detach => self.cluster.stop().await,
+            Shutdown::Leave => self.cluster.leave().await,
+            Shutdown::Reset => self.cluster.decommission().await,
+        };
+        let restored = match (shutdown, &self.docker_networks) {
+            (Shutdown::Leave, Some(networks)) => networks.restore_docker_dns().await,
+            _ => Ok(()),
+        };
+        self.release();
+        result.and(restored)
+    }
+
+    /// Frees what the next node of this host needs, even if the program keeps a clone of the stopped cluster.
+    pub(super) fn release(&self) {
+        self.descriptors.release();
+        self.overlay.release();
+        if let Some(runtime) = &self.process_runtime {
+            runtime.close();
         }
     }
 }
 
-/// Restores the original DNS settings of running Docker containers. Does nothing if the engine is not running.
-///
-/// # Errors
-/// If the `resolv.conf` of a container cannot be written.
-pub(crate) async fn restore_container_resolvers(config: &HostConfig) -> Result<()> {
-    let docker = config.docker_config();
-    if !docker.socket.exists() {
-        return Ok(());
+/// Returns whether the engine of a member is still starting. It may need the driver to respond, so the node must not wait for it.
+async fn prepare_engine(settings: &ResolvedSettings) -> Result<bool> {
+    let manager = settings.service_manager;
+    if let Some(engine) = settings.runtime.engine().filter(|_| !settings.is_new) {
+        if manager.is_some_and(|it| it.starts_engine_after_node() && !it.has_started_engine()) {
+            return Ok(true);
+        }
+        let mut engine = engine.clone();
+        engine.labels = None;
+        let engine = DockerRuntime::open(engine)?;
+        let version = tokio::time::timeout(ENGINE_TIMEOUT, engine.version()).await;
+        if !matches!(version, Ok(Ok(_))) {
+            return Ok(true);
+        }
     }
-    match DockerRuntime::open(docker)?.restore_resolvers().await {
-        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(()),
-        result => result,
+    let consul = settings.consul.as_ref();
+    if settings.overlay.needs_container() || consul.is_some_and(ConsulSetup::needs_container) {
+        manager.inspect(|manager| manager.allow_containers());
     }
+    Ok(false)
+}
+
+fn open_gossip(
+    settings: &ResolvedSettings,
+    identity: &NodeIdentity,
+    datagrams: Arc<dyn DatagramTransport>,
+) -> Result<(Arc<dyn Discovery>, Arc<PeerSearch>)> {
+    let (paths, node) = (&settings.paths, &settings.node);
+    let config = GossipConfig::default()
+        .advertise(node.advertise)
+        .with_fixed_key(node.settings.requires_fixed_key());
+    let gossip = GossipDiscovery::new(config, identity.secret(), Arc::clone(&datagrams))?;
+    let gossip = Arc::new(gossip.with_state_file(paths.gossip_file()));
+    let peer_search = PeerSearch::open(paths, node, Arc::clone(&gossip), datagrams)?;
+    Ok((gossip, Arc::new(peer_search)))
+}
+
+/// Returns a builder with the node's own settings, its admission and its store.
+fn cluster_builder(
+    settings: &ResolvedSettings,
+    identity: NodeIdentity,
+    state: Option<&NodeState>,
+    is_engine_starting: bool,
+) -> ClusterBuilder {
+    let (paths, node) = (&settings.paths, &settings.node);
+    let port = node.settings.port;
+    let listen = match node.settings.overlay {
+        OverlayKind::Wireguard => dual_stack::any_address(port),
+        // Weave has no IPv6.
+        OverlayKind::Weave => ([0, 0, 0, 0], port).into(),
+    };
+    let join = JoinConfig::default()
+        .listen(listen)
+        .udp_port(port)
+        .cluster_detection_time(detection_time(paths));
+    let password_hash = state.and_then(|state| state.verifier.clone());
+    let admission = Arc::new(JoinAdmission::new(join, identity).with_password_hash(password_hash));
+    let store = MembershipFile::new(paths, &node.settings, Arc::clone(&admission), state);
+    let mut cluster = Cluster::builder()
+        .node(node.address)
+        .name(node.name.clone())
+        .version(env!("CARGO_PKG_VERSION"))
+        .domain(settings.dns.domain())
+        .subnet_pool(settings.subnet_pool.clone())
+        .rng_seed(rand::random())
+        .store(Arc::new(store))
+        .admission(admission);
+    if let Some(endpoint) = node.advertise {
+        cluster = cluster.advertise(endpoint);
+    }
+    let manager = settings.service_manager;
+    if is_engine_starting && manager.is_some_and(|manager| manager.starts_engine_after_node()) {
+        cluster = cluster.runtime_timeout(Duration::ZERO);
+    }
+    cluster
 }

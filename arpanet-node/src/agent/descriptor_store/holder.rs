@@ -16,9 +16,9 @@ use nix::sys::signal::Signal;
 use socket2::{SockRef, Socket};
 
 use super::{Descriptors, channel};
+use crate::agent::helper::HelperProgram;
 use crate::agent::lock::HolderLock;
 use crate::dns;
-use crate::host;
 use crate::state::paths::Paths;
 
 /// The first argument of `plugin-proxy` that selects the holder. Programs that embed the agent already implement that command.
@@ -39,11 +39,12 @@ impl Holder {
     /// Starts the process without waiting for it. Calls `on_kill` if a signal ends it.
     pub(super) fn start(
         paths: &Paths,
+        helper: &HelperProgram,
         on_kill: impl FnOnce(Signal) + Send + 'static,
     ) -> io::Result<Self> {
         let (channel, holders_end) = channel::pair()?;
         let listener = channel::listen(&paths.holder_socket())?;
-        let mut child = Command::new(host::current_program().map_err(io::Error::other)?)
+        let mut child = Command::new(helper.path().map_err(io::Error::other)?)
             .args(["plugin-proxy", ARGUMENT])
             .args([paths.state_dir(), paths.run_dir()])
             .stdin(OwnedFd::from(holders_end))

@@ -18,6 +18,7 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 
 use self::holder::Holder;
+use super::helper::HelperProgram;
 use crate::state::paths::Paths;
 
 type Descriptors = BTreeMap<String, OwnedFd>;
@@ -30,8 +31,8 @@ pub(crate) struct DescriptorStore(Arc<Mutex<StoreState>>);
 
 #[derive(Debug, Default)]
 struct StoreState {
-    /// `None` after the store was closed.
-    paths: Option<Paths>,
+    /// `None` without a helper program, and after the store was closed.
+    launch: Option<(Paths, HelperProgram)>,
     inherited: Descriptors,
     held: Descriptors,
     /// Runs while `held` is not empty.
@@ -48,9 +49,9 @@ pub(crate) struct HeldDescriptor {
 
 impl DescriptorStore {
     /// Takes the descriptors of the previous agent, and ends its holder. The caller must hold the agent lock.
-    pub(crate) fn open(paths: &Paths) -> Self {
+    pub(crate) fn open(paths: &Paths, helper: Option<HelperProgram>) -> Self {
         Self(Arc::new(Mutex::new(StoreState {
-            paths: Some(paths.clone()),
+            launch: helper.map(|helper| (paths.clone(), helper)),
             inherited: holder::take_descriptors(paths),
             ..StoreState::default()
         })))
@@ -91,7 +92,7 @@ impl DescriptorStore {
 
     fn insert(&self, name: &str, descriptor: BorrowedFd<'_>) -> io::Result<()> {
         let mut state = self.0.lock();
-        if state.paths.is_none() {
+        if state.launch.is_none() {
             return Ok(());
         }
         let copy = descriptor.try_clone_to_owned()?;
@@ -104,11 +105,11 @@ impl DescriptorStore {
 
     /// Starts a holder with all held descriptors, and another one if it is killed.
     fn start_holder(&self, state: &mut StoreState) -> io::Result<()> {
-        let Some(paths) = &state.paths else {
+        let Some((paths, helper)) = &state.launch else {
             return Ok(());
         };
         let store = self.clone();
-        let holder = Holder::start(paths, move |signal: Signal| {
+        let holder = Holder::start(paths, helper, move |signal: Signal| {
             tracing::warn!(%signal, "the holder of the agent's sockets was killed");
             let mut state = store.0.lock();
             if state.holder.take().is_some()
@@ -131,6 +132,16 @@ impl DescriptorStore {
     pub(crate) fn is_kept(&self) -> bool {
         let state = self.0.lock();
         state.is_kept && state.holder.as_ref().is_some_and(Holder::is_running)
+    }
+
+    /// Ends this agent's use of the store. If it is [kept](Self::keep), the holder starts to wait for the next agent.
+    pub(crate) fn release(&self) {
+        let mut state = self.0.lock();
+        if state.is_kept {
+            *state = StoreState::default();
+        }
+        drop(state);
+        self.close();
     }
 
     /// Closes all copies, and waits for the end of the holder. Afterwards, the store holds nothing. A second call does nothing.

@@ -4,26 +4,34 @@ use std::net::Ipv4Addr;
 
 use arpanet_client::HideableSubnet;
 use arpanet_core::runtime::NetRequest;
-use arpanet_core::{AppAddr, Cluster, ContainerName, Error, ErrorKind};
+use arpanet_core::{AppAddr, Cluster, ContainerName, Error, ErrorKind, Runtime};
 use axum::Json;
 use axum::extract::{Path, State};
+use serde::Deserialize;
 
+use super::target::{ContainerPath, Target};
 use crate::api::error::ApiResult;
 use crate::node::parts::NodeParts;
 
+#[derive(Deserialize)]
+pub(crate) struct AddressPath {
+    name: ContainerName,
+    ip: Ipv4Addr,
+}
+
 pub(crate) async fn attach(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ContainerName>,
+    Target(node): Target,
+    Path(path): Path<ContainerPath>,
     Json(net): Json<NetRequest>,
 ) -> ApiResult<AppAddr> {
-    Ok(Json(cluster.attach(&name, net).await?))
+    Ok(Json(node.attach(&path.name, net).await?))
 }
 
 pub(crate) async fn detach(
-    State(cluster): State<Cluster>,
-    Path((name, ip)): Path<(ContainerName, Ipv4Addr)>,
+    Target(node): Target,
+    Path(AddressPath { name, ip }): Path<AddressPath>,
 ) -> ApiResult<()> {
-    let container = cluster.runtime()?.inspect(&name).await?;
+    let container = node.inspect(&name).await?;
     let mut addresses = Cluster::container_addresses(&container).into_iter();
     if !addresses.any(|addr| addr.ip() == ip) {
         let message = format!("the container {name} does not have the address {ip}");
@@ -31,7 +39,7 @@ pub(crate) async fn detach(
             .with_hint("arpanet2 ps lists the addresses of all containers")
             .into());
     }
-    cluster.detach(&name, ip).await?;
+    node.detach(&name, ip).await?;
     Ok(Json(()))
 }
 

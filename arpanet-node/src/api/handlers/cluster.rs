@@ -1,7 +1,7 @@
 //! Nodes of the cluster, and the end of the agent.
 
-use arpanet_client::{ErrorReport, ListedNode, Shutdown};
-use arpanet_core::cluster::{NodeStatus, RemovalReport};
+use arpanet_client::{ErrorReport, NodeDetails, Shutdown};
+use arpanet_core::cluster::{LabelChanges, NodeLabels, RemovalReport};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
 use axum::extract::{Path, State};
@@ -11,26 +11,22 @@ use tokio::sync::mpsc;
 use crate::api::error::ApiResult;
 use crate::node::parts::NodeParts;
 
-fn to_listed_node(node: NodeStatus) -> ListedNode {
-    ListedNode {
-        address: node.address,
-        name: node.name,
-        role: node.role,
-        state: node.state,
-        drained: node.drained,
-        version: node.version,
-        endpoint: node.endpoint,
-        path_mtu: node.path_mtu,
-        // Rounded to microseconds.
-        rtt_ms: node
-            .round_trip
-            .map(|rtt| (rtt.as_secs_f64() * 1e6).round() / 1e3),
-    }
+pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<NodeDetails>> {
+    let nodes = cluster.nodes().await?;
+    Ok(Json(nodes.into_iter().map(NodeDetails::from).collect()))
 }
 
-pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedNode>> {
-    let nodes = cluster.nodes().await?;
-    Ok(Json(nodes.into_iter().map(to_listed_node).collect()))
+pub(crate) async fn has_quorum(State(cluster): State<Cluster>) -> Json<bool> {
+    Json(cluster.has_quorum())
+}
+
+pub(crate) async fn update_labels(
+    State(cluster): State<Cluster>,
+    Path(node): Path<NodeRef>,
+    Json(changes): Json<LabelChanges>,
+) -> ApiResult<NodeLabels> {
+    let node = node_address(&cluster, &node).await?;
+    Ok(Json(cluster.update_labels(node, &changes).await?))
 }
 
 /// Returns the address of the node in a path.

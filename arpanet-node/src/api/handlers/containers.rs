@@ -1,93 +1,68 @@
-//! Containers of the node, their logs, and commands in them.
+//! Containers of any node, their logs, and commands in them.
 
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
-use arpanet_client::{DRAINED_REASON, EXEC_HEADER, ListedContainer, LogQuery, UPGRADE_PROTOCOL};
-use arpanet_core::health::ContainerHealth;
+use arpanet_client::{ClusterContainerList, EXEC_HEADER, ListedContainer, LogQuery};
 use arpanet_core::runtime::{
-    Container, ContainerSpec, ContainerState, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions,
-    NetRequest, Output, OutputStream,
+    Container, ContainerSpec, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions, Output,
+    OutputStream,
 };
-use arpanet_core::{Cluster, ContainerName, Error, ErrorKind};
+use arpanet_core::{Cluster, Error, ErrorKind, Runtime};
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Query, Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::extract::{FromRequest, Path, Query, Request, State};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::TryStreamExt;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
+use super::target::{ContainerPath, Target};
 use crate::api::error::{ApiError, ApiResult};
+use crate::api::openapi::{Description, Input};
+use crate::api::responses::{Frames, Upgrade};
 
-pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedContainer>> {
-    let mut containers = cluster.runtime()?.list().await?;
-    let mut health = cluster.health();
-    let is_drained = cluster.is_drained(cluster.local_node());
-    for container in &mut containers {
-        let has_service =
-            container.state == ContainerState::Running && container.spec.service.is_some();
-        let checked = health.get(&container.name);
-        if is_drained && checked.map_or(has_service, ContainerHealth::is_passing) {
-            let why = DRAINED_REASON.to_owned();
-            health.insert(container.name.clone(), ContainerHealth::Failing { why });
-        }
-        let lost = cluster.lost_addresses(container);
-        container.problems.extend(lost.iter().map(|winner| {
-            format!(
-                "lost its address to {} on node {}",
-                winner.container, winner.node
-            )
-        }));
-        let address_problems = cluster.address_problems(container);
-        container.problems.extend(address_problems);
-        // The specification has the addresses of the start, without later changes.
-        container.spec.nets = Cluster::container_addresses(container)
-            .into_iter()
-            .filter(|addr| lost.iter().all(|winner| winner.addr.ip() != addr.ip()))
-            .map(NetRequest::Addr)
-            .collect();
-        // Values of environment variables can be secrets.
-        container.spec.env.0.values_mut().for_each(String::clear);
-    }
-    let containers = containers.into_iter().map(|container| ListedContainer {
-        combined_health: health.remove(&container.name),
-        privileged_addresses: cluster.privileged_addresses(&container),
-        container,
-    });
-    Ok(Json(containers.collect()))
+pub(crate) async fn list_all(State(cluster): State<Cluster>) -> ApiResult<ClusterContainerList> {
+    Ok(Json(cluster.all_containers().await?.into()))
+}
+
+pub(crate) async fn list(Target(node): Target) -> ApiResult<Vec<ListedContainer>> {
+    let containers = node.containers().await?.into_iter();
+    Ok(Json(containers.map(ListedContainer::from).collect()))
+}
+
+pub(crate) async fn inspect(
+    Target(node): Target,
+    Path(path): Path<ContainerPath>,
+) -> ApiResult<ListedContainer> {
+    Ok(Json(node.container(&path.name).await?.into()))
 }
 
 pub(crate) async fn run(
-    State(cluster): State<Cluster>,
+    Target(node): Target,
     Json(spec): Json<ContainerSpec>,
 ) -> ApiResult<Container> {
-    Ok(Json(cluster.run(&spec).await?))
+    Ok(Json(node.run(&spec).await?))
 }
 
-pub(crate) async fn remove(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ContainerName>,
-) -> ApiResult<()> {
-    let inspected = cluster.runtime()?.inspect(&name).await;
+pub(crate) async fn remove(Target(node): Target, Path(path): Path<ContainerPath>) -> ApiResult<()> {
     // Other errors mean that its settings are unreadable. Such a container can still be removed.
-    if let Err(error) = inspected
-        && error.kind() == ErrorKind::NotFound
+    if let Err(error) = node.inspect(&path.name).await
+        && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable)
     {
         return Err(error.into());
     }
-    cluster.remove(&name).await?;
-    Ok(Json(()))
+    Ok(Json(node.remove(&path.name).await?))
 }
 
-pub(crate) async fn stop(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ContainerName>,
-) -> ApiResult<i32> {
-    Ok(Json(cluster.stop_container(&name).await?))
+pub(crate) async fn stop(Target(node): Target, Path(path): Path<ContainerPath>) -> ApiResult<i32> {
+    Ok(Json(node.stop(&path.name).await?))
+}
+
+pub(crate) async fn drain(Target(node): Target, Path(path): Path<ContainerPath>) -> ApiResult<()> {
+    Ok(Json(node.drain_container(&path.name).await?))
 }
 
 fn encode_output(output: &Output) -> Bytes {
@@ -99,41 +74,60 @@ fn encode_output(output: &Output) -> Bytes {
 }
 
 pub(crate) async fn logs(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ContainerName>,
+    Target(node): Target,
+    Path(path): Path<ContainerPath>,
     Query(query): Query<LogQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<Frames, ApiError> {
     let mut options = LogOptions::all();
     options.tail = query.tail;
     options.follow = query.follow;
     options.since = query
         .since
         .and_then(|seconds| SystemTime::now().checked_sub(Duration::from_secs(seconds)));
-    let output = cluster.runtime()?.logs(&name, options).await?;
-    let frames = stream::unfold(output, async |mut output| {
-        let chunk = output.recv().await?;
-        Some((Ok::<_, Infallible>(encode_output(&chunk)), output))
-    });
-    Ok(Body::from_stream(Box::pin(frames)).into_response())
+    let output = node.log_stream(&path.name, options).await?;
+    // An error aborts the response, so that the client can tell it from the end of the output.
+    Ok(Frames(Body::from_stream(
+        output.map_ok(|chunk| encode_output(&chunk)),
+    )))
+}
+
+/// A command, and the connection that will carry its frames.
+pub(crate) struct ExecRequest(ExecSpec, OnUpgrade);
+
+impl<S: Sync> FromRequest<S> for ExecRequest {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        let header = request.headers().get(EXEC_HEADER);
+        let spec = header.and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+        let spec = spec.ok_or_else(|| {
+            let message = format!("the header {EXEC_HEADER} is missing or invalid");
+            Error::new(ErrorKind::InvalidInput, message)
+        })?;
+        Ok(Self(spec, hyper::upgrade::on(request)))
+    }
+}
+
+impl Input for ExecRequest {
+    fn describe(description: &mut Description<'_>) {
+        // OpenAPI allows JSON in a header, but generators of clients do not.
+        description.schemas.subschema_for::<ExecSpec>();
+        description.add_parameter(json!({
+            "name": EXEC_HEADER,
+            "in": "header",
+            "description": "An `ExecSpec` as JSON.",
+            "required": true,
+            "schema": { "type": "string" },
+        }));
+    }
 }
 
 pub(crate) async fn exec(
-    State(cluster): State<Cluster>,
-    Path(name): Path<ContainerName>,
-    mut request: Request,
-) -> Result<Response, ApiError> {
-    let spec: ExecSpec = request
-        .headers()
-        .get(EXEC_HEADER)
-        .and_then(|value| serde_json::from_slice(value.as_bytes()).ok())
-        .ok_or_else(|| {
-            Error::new(
-                ErrorKind::InvalidInput,
-                format!("the header {EXEC_HEADER} is missing or invalid"),
-            )
-        })?;
-    let exec = cluster.runtime()?.exec(&name, &spec).await?;
-    let upgrade = hyper::upgrade::on(&mut request);
+    Target(node): Target,
+    Path(path): Path<ContainerPath>,
+    ExecRequest(spec, upgrade): ExecRequest,
+) -> Result<Upgrade, ApiError> {
+    let exec = node.exec(&path.name, &spec).await?;
     tokio::spawn(async move {
         match upgrade.await {
             Ok(stream) => {
@@ -144,11 +138,7 @@ pub(crate) async fn exec(
             Err(error) => tracing::debug!(%error, "a client disconnected before its command ran"),
         }
     });
-    let headers = [
-        (header::CONNECTION, "upgrade"),
-        (header::UPGRADE, UPGRADE_PROTOCOL),
-    ];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    Ok(Upgrade)
 }
 
 /// Relays both directions until the command ends or the client disconnects.

@@ -1,28 +1,25 @@
 //! Image pulls.
 
 use arpanet_client::{ErrorReport, PullEvent};
-use arpanet_core::Cluster;
+use arpanet_core::Runtime;
 use arpanet_core::runtime::{Pull, PullRequest};
 use axum::Json;
-use axum::body::Body;
-use axum::extract::State;
-use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 
-use super::json_lines;
+use super::target::Target;
 use crate::api::error::ApiError;
+use crate::api::responses::JsonLines;
 
 pub(crate) async fn pull(
-    State(cluster): State<Cluster>,
+    Target(node): Target,
     Json(request): Json<PullRequest>,
-) -> Result<Response, ApiError> {
-    let pull = cluster.runtime()?.pull(&request).await?;
-    Ok(stream_events(pull).into_response())
+) -> Result<JsonLines<PullEvent>, ApiError> {
+    Ok(stream_events(node.pull(&request).await?))
 }
 
 /// Dropping the body cancels the pull.
-fn stream_events(pull: Pull) -> Body {
-    json_lines(stream::unfold(Some(pull), async |pull| {
+fn stream_events(pull: Pull) -> JsonLines<PullEvent> {
+    JsonLines::new(stream::unfold(Some(pull), async |pull| {
         let mut pull = pull?;
         if let Some(progress) = pull.next().await {
             return Some((PullEvent::Layer(progress), Some(pull)));

@@ -16,10 +16,12 @@ pub(crate) async fn rotate(State(cluster): State<Cluster>) -> ApiResult<KeyRotat
     Ok(Json(key_rotation(&cluster, written).await?))
 }
 
-/// A [`NewPassword`](arpanet_client::NewPassword), or the password itself, which clients of the first release send.
-#[derive(Deserialize)]
+/// A new password, as exactly one of these fields.
+#[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct PasswordRequest {
+    /// Its hash, which `arpanet2 passwd` sends so that the agent never has the password.
     verifier: Option<PasswordVerifier>,
+    /// The password itself.
     password: Option<String>,
 }
 

@@ -3,21 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_client::kv::{KeyQuery, KvChange, KvEntry, LockEvent, PrefixQuery, REVISION_HEADER};
+use arpanet_client::kv::{KeyQuery, KvChange, KvEntry, LockEvent, PrefixQuery};
 use arpanet_core::kv::{Key, Revision, SessionId};
 use arpanet_core::watch::Change;
 use arpanet_core::{Cluster, Error, ErrorKind, KeyValue, Result};
-use axum::extract::{DefaultBodyLimit, Query, State};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::Json;
+use axum::extract::{Query, State};
 use bytes::Bytes;
 use futures_util::stream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::json_lines;
 use crate::api::error::{ApiError, ApiResult};
+use crate::api::responses::{JsonLines, StoredValue};
 
 /// Time until the lock of a failed agent expires.
 const SESSION_TTL: Duration = Duration::from_secs(15);
@@ -27,25 +25,13 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time that a client has to stop its work after the loss of a lock is reported. `arpanet2 kv lock` needs 2 s.
 const STOP_TIME: Duration = Duration::from_secs(5);
 
-/// Limit for requests. The store can have a lower limit for values.
-const MAX_VALUE_BYTES: usize = 1024 * 1024;
-
-pub(crate) fn router() -> Router<Cluster> {
-    Router::new()
-        .route("/", get(list))
-        .route("/entry", get(read).put(write).delete(remove))
-        .route("/watch", get(watch))
-        .route("/lock", post(lock))
-        .layer(DefaultBodyLimit::max(MAX_VALUE_BYTES))
-}
-
 fn store(cluster: &Cluster) -> Result<&Arc<dyn KeyValue>> {
     cluster.key_value().map_err(|error| {
         error.with_hint("it exists in clusters that were created with --discovery consul")
     })
 }
 
-async fn list(
+pub(crate) async fn list(
     State(cluster): State<Cluster>,
     Query(query): Query<PrefixQuery>,
 ) -> ApiResult<Vec<String>> {
@@ -53,17 +39,16 @@ async fn list(
     Ok(Json(keys.iter().map(Key::to_string).collect()))
 }
 
-async fn read(
+pub(crate) async fn read(
     State(cluster): State<Cluster>,
     Query(query): Query<KeyQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<StoredValue, ApiError> {
     let key = query.key.parse()?;
     let entry = store(&cluster)?.get(&key).await?.ok_or_else(|| {
         let message = format!("the key {key} does not exist");
         Error::new(ErrorKind::NotFound, message)
     })?;
-    let revision = entry.revision.0.to_string();
-    Ok(([(REVISION_HEADER, revision)], entry.value).into_response())
+    Ok(StoredValue(entry.value, entry.revision.0))
 }
 
 /// Waits for the end of an election with a read. Writes are never retried, because a repeated one could overwrite a later one.
@@ -71,7 +56,7 @@ async fn wait_for_leader(store: &dyn KeyValue, key: &Key) -> Result<()> {
     store.get(key).await.map(drop)
 }
 
-async fn write(
+pub(crate) async fn write(
     State(cluster): State<Cluster>,
     Query(query): Query<KeyQuery>,
     value: Bytes,
@@ -88,16 +73,19 @@ async fn write(
     Ok(Json(revision.0))
 }
 
-async fn remove(State(cluster): State<Cluster>, Query(query): Query<KeyQuery>) -> ApiResult<()> {
+pub(crate) async fn remove(
+    State(cluster): State<Cluster>,
+    Query(query): Query<KeyQuery>,
+) -> ApiResult<()> {
     let (store, key) = (store(&cluster)?, query.key.parse()?);
     wait_for_leader(&**store, &key).await?;
     Ok(Json(store.delete(&key).await?))
 }
 
-async fn watch(
+pub(crate) async fn watch(
     State(cluster): State<Cluster>,
     Query(query): Query<PrefixQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<JsonLines<KvChange>, ApiError> {
     let watch = store(&cluster)?.watch(&query.prefix).await?;
     let changes = stream::unfold(watch, async |mut watch| {
         let change = match watch.next().await? {
@@ -111,13 +99,13 @@ async fn watch(
         };
         Some((change, watch))
     });
-    Ok(json_lines(changes).into_response())
+    Ok(JsonLines::new(changes))
 }
 
-async fn lock(
+pub(crate) async fn lock(
     State(cluster): State<Cluster>,
     Query(query): Query<KeyQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<JsonLines<LockEvent>, ApiError> {
     let key: Key = query.key.parse()?;
     let store = Arc::clone(store(&cluster)?);
     let opened_at = Instant::now();
@@ -125,7 +113,7 @@ async fn lock(
     let (events, mut receiver) = mpsc::channel(1);
     tokio::spawn(hold_lock(store, key, session, opened_at, events));
     let events = stream::poll_fn(move |context| receiver.poll_recv(context));
-    Ok(json_lines(events).into_response())
+    Ok(JsonLines::new(events))
 }
 
 /// Acquires a lock and holds it until the client disconnects, which closes the channel.

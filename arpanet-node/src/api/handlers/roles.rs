@@ -26,9 +26,10 @@ pub(crate) async fn demote(
     Ok(Json(cluster.demote(node).await?))
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RecoveryQuery {
+    /// Whether to continue without the confirmations of nodes that are down.
     #[serde(default)]
     ignore_down: bool,
 }

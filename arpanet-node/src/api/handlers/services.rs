@@ -55,8 +55,9 @@ pub(crate) async fn summarize(State(cluster): State<Cluster>) -> ApiResult<Vec<S
     Ok(Json(cluster.discovery().services().await?))
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct ResolveQuery {
+    /// A service, or a full name such as `web.service.consul`.
     name: String,
 }
 

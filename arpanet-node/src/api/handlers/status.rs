@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use arpanet_client::{ErrorReport, ListedNode, NodeSummary, StackInfo, Status, StatusDetails};
-use arpanet_consul::agent::AgentState;
+use arpanet_client::{
+    ErrorReport, ListedNode, NodeDetails, NodeSummary, StackInfo, Status, StatusDetails,
+};
 use arpanet_core::discovery::MemberState;
 use arpanet_core::overlay::PeerState;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
@@ -14,7 +15,6 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::error::ApiResult;
-use crate::api::handlers::cluster::list_nodes;
 use crate::api::handlers::services::to_listed_services;
 use crate::node::parts::NodeParts;
 
@@ -23,10 +23,6 @@ const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a reply of a node whose last pings were lost.
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-const STOPPED_CONSUL_ADVICE: &str =
-    "Consul does not run on this host; see arpanet2 doctor and the log";
-const NO_LEADER_ADVICE: &str = "Consul needs a majority of its servers: start those that are stopped, and remove those that are lost with arpanet2 forget NODE";
-
 pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDetails> {
     let cluster = &state.cluster;
     let membership = cluster
@@ -34,23 +30,12 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDeta
         .await
         .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
     let catalog = cluster.catalog().await?;
-    let Json(nodes) = list_nodes(State(cluster.clone())).await?;
+    let nodes = cluster.nodes().await?.into_iter();
+    let nodes = Vec::from_iter(nodes.map(|node| NodeDetails::from(node).listed));
     let mut advice = super::roles::advice(cluster).await;
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
-        let is_running = matches!(*consul.state().borrow(), AgentState::Running { .. });
-        advice.extend(match (is_running, catalog.is_stale) {
-            (false, _) => Some(STOPPED_CONSUL_ADVICE.to_owned()),
-            (true, true) => Some(NO_LEADER_ADVICE.to_owned()),
-            (true, false) => consul_advice(servers),
-        });
-        if let Ok(Ok(voters)) = timeout(BACKEND_TIMEOUT, consul.voters()).await
-            && voters < servers
-        {
-            advice.push(format!(
-                "only {voters} of {servers} servers vote in Consul; a server gets its vote within half a minute after its Consul has started"
-            ));
-        }
+        advice.extend(consul.advice(servers, catalog.is_stale).await);
     }
     advice.extend(state.dns.advice());
     let families = state.family_table().await;
@@ -61,17 +46,13 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDeta
     for problem in problems {
         advice.push(format!("{problem}; {}", problem.hint().unwrap_or_default()));
     }
-    let mut connections = Vec::new();
-    if let Some(weave) = &state.weave {
-        match timeout(BACKEND_TIMEOUT, weave.transport().connections()).await {
-            Ok(Ok(lines)) => connections = lines,
-            _ => advice.push(
-                "the weave router does not respond; see arpanet2 doctor and the log".to_owned(),
-            ),
-        }
-    }
-    let wireguard = state.wireguard.as_ref();
-    let tunnel = wireguard.and_then(|overlay| overlay.transport().tunnel_kind());
+    let connections = timeout(BACKEND_TIMEOUT, state.overlay.weave_connections()).await;
+    let connections = connections.ok().and_then(Result::ok).unwrap_or_else(|| {
+        advice
+            .push("the weave router does not respond; see arpanet2 doctor and the log".to_owned());
+        Vec::new()
+    });
+    let tunnel = state.overlay.tunnel_kind();
     let status = Status {
         node: NodeSummary {
             address: membership.local_node.node,
@@ -102,14 +83,21 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDeta
         advice,
         connections,
     };
-    Ok(Json(add_details(cluster, status).await?))
+    let mut details = add_details(cluster, status).await?;
+    if state.is_embedded {
+        details.embedded_in = Some(crate::host::current_program()?.display().to_string());
+    }
+    Ok(Json(details))
 }
 
 async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails> {
     let mut details = StatusDetails::from(status);
     let members = &details.status.nodes;
     // After `arpanet2 stop`, a node is only in the roster.
-    let roster = cluster.discovery().roster().await?;
+    let roster = match cluster.discovery().roster().await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Default::default(),
+        roster => roster?,
+    };
     let stopped = roster
         .holders()
         .filter(|holder| members.iter().all(|node| node.address != holder.node));
@@ -156,34 +144,4 @@ pub(crate) async fn list_host_problems(
 ) -> ApiResult<Vec<ErrorReport>> {
     let problems = state.host_network.problems().await?;
     Ok(Json(problems.iter().map(ErrorReport::from).collect()))
-}
-
-/// Recommends a number of Consul servers. Consul needs a majority of them.
-fn consul_advice(servers: usize) -> Option<String> {
-    match servers {
-        0..=2 => Some(
-            "Consul stops if one of its servers fails: three or five are recommended".to_owned(),
-        ),
-        _ if servers.is_multiple_of(2) => Some(format!(
-            "{servers} servers tolerate no more failures than {}: an odd number is recommended",
-            servers - 1
-        )),
-        8.. => Some(format!(
-            "{servers} servers have to agree on each change: three or five are recommended, and clients for the rest"
-        )),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recommends_an_odd_number_of_three_to_seven_servers() {
-        let advised = (1..=9).filter(|servers| consul_advice(*servers).is_some());
-        assert_eq!(advised.collect::<Vec<_>>(), [1, 2, 4, 6, 8, 9]);
-        assert!(consul_advice(1).is_some_and(|advice| advice.contains("if one of its servers")));
-        assert!(consul_advice(4).is_some_and(|advice| advice.contains("no more failures than 3")));
-    }
 }

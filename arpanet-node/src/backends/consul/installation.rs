@@ -109,11 +109,11 @@ impl ConsulInstallation {
     }
 
     /// Returns a function that starts Consul in the network namespace of the router.
-    pub(super) fn spawner(self, router: &Path) -> SpawnFn {
+    pub(super) fn spawner(&self, router: &Path) -> SpawnFn {
         let router = router.to_owned();
         match self {
             Self::Program(_) => super::spawn_in_router(router),
-            Self::Container(container) => container.spawner(router),
+            Self::Container(container) => Arc::clone(container).spawner(router),
         }
     }
 }

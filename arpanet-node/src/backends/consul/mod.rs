@@ -1,9 +1,9 @@
 //! Consul as a backend of the node. Its agent listens on 10.253.A.B, in the network namespace of the router.
 //!
-//! [`ConsulBackend`] contains everything that the node uses. [`ConsulInstallation`] decides between a program and a container.
+//! [`ConsulSetup`] adds it to a node. [`ConsulInstallation`] decides between a program and a container.
 //! After a partition or a rotation of the cluster key, [`rejoin`] and [`key_rotation`] connect the agents again.
 
-mod anonymous_access;
+mod advice;
 pub mod container;
 mod installation;
 mod key_rotation;
@@ -15,26 +15,27 @@ pub(crate) mod snapshot;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arpanet_consul::agent::{ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
 use arpanet_core::addr::CONSUL_HTTP_PORT;
-use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::cluster::{ClusterBuilder, Subsystem, SubsystemContext};
 use arpanet_core::discovery::LayeredDiscovery;
-use arpanet_core::{Discovery, Error, ErrorKind, KeyValue, Result};
+use arpanet_core::{Discovery, Error, ErrorKind, Result};
 use arpanet_netlink::{Namespace, TransportProtocol, process_using_port};
 use async_trait::async_trait;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 
-pub(crate) use self::anonymous_access::AnonymousAccess;
-pub(crate) use self::installation::ConsulInstallation;
+use self::installation::ConsulInstallation;
 pub use self::installation::consul_image;
 use self::key_rotation::ConsulKeyRotation;
 use self::rejoin::rejoin_servers;
 use crate::backends::consul::port_forward::{AllowedUsers, forward_port};
 use crate::backends::consul::settings::ConsulSettings;
 use crate::config::HostConfig;
+use crate::config::settings::RuntimeKind;
 use crate::dns::resolv_conf::ResolvConf;
 
 /// Consul's port for requests to servers.
@@ -45,32 +46,23 @@ const SERF_PORT: u16 = 8301;
 const HTTPS_PORT: u16 = 8501;
 /// Services that are watched by a blocking query each. The node's Consul accepts 4,096 connections.
 const WATCH_CONNECTIONS: u32 = 512;
-/// Consul can end a session before its TTL, when its node fails. The holder of a lock stops within 12 s, see `handlers/kv.rs`.
+/// Consul can end a session before its TTL, when its node fails. The holder of a lock stops within 12 s, see `api/handlers/kv.rs`.
 const LOCK_DELAY_MS: u32 = 15_000;
 
-/// The parts of a node with Consul.
+/// The settings of Consul on this host.
 #[derive(Debug)]
-pub(crate) struct ConsulBackend {
-    pub(crate) discovery: LayeredDiscovery,
-    pub(crate) key_value: Arc<dyn KeyValue>,
-    pub(crate) subsystem: ConsulSubsystem,
+pub(crate) struct ConsulSetup {
+    installation: ConsulInstallation,
+    client: ConsulConfig,
+    agent: ConsulAgentConfig,
+    users: AllowedUsers,
+    router_namespace: PathBuf,
 }
 
-impl ConsulBackend {
-    /// Creates a discovery with services from Consul and members from `members`. Starts nothing.
-    ///
-    /// # Errors
-    /// [`Conflict`](ErrorKind::Conflict) if the host is new and already runs Consul.
-    pub(crate) fn new(
-        config: &HostConfig,
-        installation: ConsulInstallation,
-        domain: &str,
-        members: Arc<dyn Discovery>,
-        is_new: bool,
-    ) -> Result<Self> {
-        if is_new {
-            require_free_consul_port()?;
-        }
+impl ConsulSetup {
+    /// Finds the program or the image, and reads the token.
+    pub(crate) fn new(config: &HostConfig, runtime: RuntimeKind, domain: &str) -> Result<Self> {
+        let installation = ConsulInstallation::from_config(config, runtime)?;
         let paths = config.paths();
         let socket = installation.socket(config);
         let settings = ConsulSettings::from_config(config)?;
@@ -88,7 +80,6 @@ impl ConsulBackend {
         if let Some(datacenter) = settings.datacenter {
             agent = agent.datacenter(datacenter);
         }
-        let has_tls = settings.tls.is_some();
         client.token.clone_from(&settings.token);
         agent.token = settings.token;
         agent.tls = settings.tls;
@@ -97,20 +88,61 @@ impl ConsulBackend {
             true => AllowedUsers::All,
             false => AllowedUsers::Root,
         };
-        let agent = ConsulAgent::new(agent, installation.spawner(&paths.router_namespace()))?;
-        let agent = Arc::new(agent);
-        let consul = ManagedConsul::new(Arc::clone(&agent), ConsulDiscovery::new(client.clone())?);
         Ok(Self {
-            discovery: LayeredDiscovery::new(members, Arc::new(consul)),
-            key_value: Arc::new(ConsulKeyValue::new(client)?),
-            subsystem: ConsulSubsystem {
-                agent,
-                users,
-                has_tls,
-                tasks: Mutex::default(),
-            },
+            installation,
+            client,
+            agent,
+            users,
+            router_namespace: paths.router_namespace(),
         })
     }
+
+    /// Whether the start runs a container.
+    pub(crate) const fn needs_container(&self) -> bool {
+        matches!(self.installation, ConsulInstallation::Container(_))
+    }
+
+    /// Gives a node a discovery with services from Consul and members from `members`. Starts nothing. A new node pulls the image.
+    ///
+    /// # Errors
+    /// [`Conflict`](ErrorKind::Conflict) if the host is new and already runs Consul.
+    pub(crate) async fn add_to(
+        &self,
+        cluster: ClusterBuilder,
+        members: Arc<dyn Discovery>,
+        is_new: bool,
+        is_engine_starting: bool,
+    ) -> Result<(ClusterBuilder, Arc<ConsulSubsystem>)> {
+        if is_new {
+            self.installation.prepare().await?;
+            require_free_consul_port()?;
+        }
+        let spawner = self.installation.spawner(&self.router_namespace);
+        let agent = Arc::new(ConsulAgent::new(self.agent.clone(), spawner)?);
+        let services = ConsulDiscovery::new(self.client.clone())?;
+        let services = ManagedConsul::new(Arc::clone(&agent), services);
+        let mut discovery = LayeredDiscovery::new(members, Arc::new(services));
+        if is_engine_starting {
+            discovery = discovery.resume_timeout(Duration::ZERO);
+        }
+        let subsystem = Arc::new(ConsulSubsystem {
+            agent,
+            users: self.users,
+            has_tls: self.agent.tls.is_some(),
+            tasks: Mutex::default(),
+        });
+        let cluster = cluster
+            .discovery(Arc::new(discovery))
+            .key_value(Arc::new(ConsulKeyValue::new(self.client.clone())?))
+            .subsystem(Arc::clone(&subsystem) as _);
+        Ok((cluster, subsystem))
+    }
+}
+
+/// Ends the Consul of an earlier agent, and removes its container.
+pub(crate) async fn remove(config: &HostConfig) -> Result<()> {
+    arpanet_consul::agent::stop_process(&config.paths().consul_dir()).await?;
+    container::remove_container(config).await
 }
 
 fn require_free_consul_port() -> Result<()> {
@@ -135,7 +167,7 @@ fn spawn_in_router(router: PathBuf) -> SpawnFn {
 /// Forwards Consul's ports on the loopback interface to its agent, and keeps the agent connected to the other ones.
 #[derive(Debug)]
 pub(crate) struct ConsulSubsystem {
-    pub(crate) agent: Arc<ConsulAgent>,
+    agent: Arc<ConsulAgent>,
     users: AllowedUsers,
     has_tls: bool,
     tasks: Mutex<JoinSet<()>>,

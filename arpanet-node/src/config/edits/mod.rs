@@ -8,9 +8,11 @@ mod setting;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use arpanet_core::{Error, Result};
+use arpanet_core::{Error, NodeAddr, Result};
 
 use self::setting::Setting;
+pub(crate) use self::setting::parse_endpoint;
+use super::settings::NodeSettings;
 use crate::HostConfig;
 use crate::agent::start_protocol::NodeSpec;
 use crate::state::json_files::{NodeState, read_json, write_json};
@@ -99,6 +101,31 @@ pub(crate) async fn apply_edits(
 /// Records the settings of a new node that do not come from the configuration.
 pub(crate) fn record_flags(config: &HostConfig, node: &NodeSpec) {
     write_flags(config, &find_flags(config, node));
+}
+
+/// Returns a new node with the configured settings. Its default name is `node-A-B`.
+pub(crate) fn new_node(config: &HostConfig, address: NodeAddr) -> Result<NodeSpec> {
+    let node = NodeSpec {
+        address,
+        name: format!("node-{address}").replace('.', "-").parse()?,
+        advertise: None,
+        settings: NodeSettings {
+            port: 0,
+            advertised_name: None,
+            runtime: config.runtime_kind(),
+            discovery: Default::default(),
+            dns: Default::default(),
+            overlay: Default::default(),
+            tunnel: Default::default(),
+            weave_password: None,
+        },
+    };
+    Setting::ALL.into_iter().try_fold(node, |node, setting| {
+        let context = format!("the setting {} is not valid", setting.key());
+        setting
+            .configure(config, node)
+            .map_err(|error| error.context(context))
+    })
 }
 
 fn stored_node(state: &NodeState) -> NodeSpec {

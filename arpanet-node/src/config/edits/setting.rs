@@ -235,7 +235,7 @@ pub(super) fn follow_port(node: &mut NodeSpec, old_port: u16) -> bool {
 }
 
 /// Converts `HOST[:PORT]` to `HOST:PORT`. Does not resolve names, because DNS can be unavailable at a start.
-fn parse_endpoint(text: &str, default_port: u16) -> Result<String> {
+pub(crate) fn parse_endpoint(text: &str, default_port: u16) -> Result<String> {
     let endpoint = match text.parse::<Ipv6Addr>() {
         Ok(ip) => format!("[{ip}]:{default_port}"),
         Err(_) if text.ends_with(']') || !text.contains(':') => format!("{text}:{default_port}"),

@@ -17,6 +17,7 @@ use arpanet_util::state_format::{self, NEWER_FORMAT_HINT};
 
 use crate::HostConfig;
 use crate::Paths;
+#[cfg(feature = "consul")]
 use crate::backends::consul::snapshot;
 use crate::config::settings::DiscoveryKind;
 use crate::state::files::{create_dir, file_error, if_exists, remove_dir, remove_file};
@@ -198,6 +199,7 @@ impl Backup {
     ///
     /// # Errors
     /// Those of [`arpanet_consul::save_snapshot`].
+    #[cfg(feature = "consul")]
     pub async fn add_consul_snapshot(&mut self, config: &HostConfig) -> Result<()> {
         let snapshot = snapshot::save(config).await?;
         self.files.insert(CONSUL.to_owned(), snapshot.into());
@@ -208,6 +210,7 @@ impl Backup {
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) without a snapshot, and those of [`arpanet_consul::restore_snapshot`].
+    #[cfg(feature = "consul")]
     pub async fn restore_consul_snapshot(&self, config: &HostConfig) -> Result<()> {
         let snapshot = self.files.get(CONSUL).ok_or_else(|| {
             Error::new(ErrorKind::NotFound, "the backup has no data of Consul")

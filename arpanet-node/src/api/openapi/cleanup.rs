@@ -1,0 +1,81 @@
+//! Rewrites the output of `schemars` into the forms that generators of clients understand.
+
+use itertools::Itertools;
+use serde_json::{Map, Value, json};
+
+/// Rewrites all schemas in a document, and sorts the keys of all objects.
+pub(super) fn clean_up(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(clean_up),
+        Value::Object(object) => {
+            object.values_mut().for_each(clean_up);
+            merge_constants(object);
+            if let Some(Value::String(text)) = object.get_mut("description") {
+                *text = without_rustdoc(text);
+            }
+            // A map whose keys have a pattern.
+            if let Some(Value::Object(patterns)) = object.remove("patternProperties") {
+                object.extend(
+                    patterns
+                        .into_values()
+                        .map(|it| ("additionalProperties".into(), it)),
+                );
+            }
+            object.retain(|key, value| match key.as_str() {
+                "default" => value.is_boolean() || value.is_number(),
+                "format" => !value.as_str().is_some_and(|name| name.starts_with("uint")),
+                _ => true,
+            });
+            object.sort_keys();
+        }
+        _ => {}
+    }
+}
+
+/// Replaces the alternatives that are single strings by one `enum`, and lists their meanings in its description.
+fn merge_constants(schema: &mut Map<String, Value>) {
+    let Some(Value::Array(alternatives)) = schema.get_mut("oneOf") else {
+        return;
+    };
+    let constants: Vec<Value> = alternatives
+        .extract_if(.., |it| it["const"].is_string())
+        .collect();
+    if constants.is_empty() {
+        return;
+    }
+    let names = Vec::from_iter(constants.iter().map(|constant| &constant["const"]));
+    if alternatives.is_empty() {
+        schema.remove("oneOf");
+        schema.extend([
+            ("type".into(), "string".into()),
+            ("enum".into(), json!(names)),
+        ]);
+    } else {
+        alternatives.insert(0, json!({ "type": "string", "enum": names }));
+    }
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let meaning = |it: &Value| format!("- `{}`: {}", text(&it["const"]), text(&it["description"]));
+    let description = schema.entry("description").or_insert(Value::Null);
+    let list = constants.iter().map(meaning).join("\n");
+    *description = format!("{}\n\n{list}", without_rustdoc(&text(description))).into();
+}
+
+/// Removes Rust examples and the targets of links to Rust items. The introduction, which has headings, stays unchanged.
+fn without_rustdoc(text: &str) -> String {
+    if text.contains("\n## ") {
+        return text.to_owned();
+    }
+    let prose = text.split("```").next().unwrap_or_default().trim_end();
+    let mut parts = prose.split('[');
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_once(']') {
+            Some((name, rest)) if rest.starts_with('(') => {
+                plain.extend([name, rest.split_once(')').unwrap_or_default().1]);
+            }
+            Some((name, rest)) if name.starts_with('`') => plain.extend([name, rest]),
+            _ => plain.extend(["[", part]),
+        }
+    }
+    plain
+}

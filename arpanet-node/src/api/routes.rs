@@ -1,0 +1,149 @@
+//! All operations of the API, each with its method, path, id and summary.
+
+use arpanet_core::Cluster;
+use axum::Json;
+use axum::extract::{DefaultBodyLimit, FromRef};
+use axum::http::Method;
+
+use super::handlers::{
+    addresses, cluster, containers, events, images, keys, kv, networks, records, roles, services,
+    status, tokens, why,
+};
+use super::metrics;
+use super::openapi::{self, Routes};
+use crate::node::parts::NodeParts;
+
+const GET: Method = Method::GET;
+const POST: Method = Method::POST;
+const PUT: Method = Method::PUT;
+const PATCH: Method = Method::PATCH;
+const DELETE: Method = Method::DELETE;
+
+/// Limit for requests to the key-value store, which can have a lower limit for values.
+const MAX_VALUE_BYTES: usize = 1024 * 1024;
+
+pub(super) fn all() -> Routes<NodeParts> {
+    let sections = [
+        cluster(),
+        containers(),
+        images(),
+        services(),
+        networks(),
+        records(),
+        tokens(),
+        key_value(),
+        first_release(),
+    ];
+    sections.into_iter().fold(agent(), Routes::merge)
+}
+
+#[rustfmt::skip]
+fn agent() -> Routes<NodeParts> {
+    Routes::new("agent")
+        .add(GET, "/v1/ping", "ping", async || Json(()), "Checks whether the agent responds")
+        .add(GET, "/v1/openapi.json", "read_openapi", async || Json(openapi::document(&all())), "Returns this description")
+        .add(GET, "/v1/status", "read_status", status::read, "Returns the node, its backends, all nodes and all services")
+        .add(GET, "/v1/host-problems", "list_host_problems", status::list_host_problems, "Lists conflicts of the host with the cluster, and problems of its routing")
+        .add(GET, "/v1/membership-problems", "list_membership_problems", roles::list_problems, "Lists what is wrong with this node's membership, or with its servers")
+        .add(GET, "/v1/family-mismatch", "read_family_mismatch", cluster::family_mismatch, "Describes the members that have no address family in common with this node")
+        .add(GET, "/v1/why", "diagnose", why::diagnose_path, "Traces the path between two endpoints")
+        .add(POST, "/v1/peers", "find_peer", cluster::find_peer, "Looks for unreachable nodes at an underlay address, IP:PORT, for up to 10 s")
+        .add(POST, "/v1/system-subnets/{subnet}", "expose", addresses::expose, "Accepts packets to the node's address in a system subnet again")
+        .add(DELETE, "/v1/system-subnets/{subnet}", "hide", addresses::hide, "Rejects packets to the node's address in a system subnet, also after restarts")
+        .add(POST, "/v1/shutdown", "shut_down", cluster::shut_down, "Ends the agent; the response arrives before it has ended")
+        .add(GET, "/metrics", "read_metrics", metrics::render, "Returns metrics in the text format of Prometheus")
+}
+
+#[rustfmt::skip]
+fn cluster() -> Routes<NodeParts> {
+    Routes::new("cluster")
+        .add(GET, "/v1/events", "watch_events", events::watch, "Streams the changes of the whole cluster")
+        .add(GET, "/v1/quorum", "has_quorum", cluster::has_quorum, "Returns whether more than half of all nodes are alive")
+        .add(GET, "/v1/nodes", "list_nodes", cluster::list_nodes, "Lists the members with their labels and resources")
+        .add(DELETE, "/v1/nodes/{node}", "remove_node", cluster::remove_node, "Removes a lost node, and rotates the cluster key if possible")
+        .add(PATCH, "/v1/nodes/{node}/labels", "update_labels", cluster::update_labels, "Sets labels of a running node, removes those that are null, and returns all")
+        .add(POST, "/v1/nodes/{node}/drain", "drain_node", cluster::drain, "Removes the services of a node from DNS")
+        .add(DELETE, "/v1/nodes/{node}/drain", "undrain_node", cluster::undrain, "Returns the services of a node to DNS")
+        .add(POST, "/v1/nodes/{node}/promote", "promote", roles::promote, "Makes a client a server")
+        .add(POST, "/v1/nodes/{node}/demote", "demote", roles::demote, "Makes a server a client")
+        .add(POST, "/v1/nodes/{node}/recover", "confirm_recovery", roles::recover, "Confirms that this client replaces the lost servers")
+        .add(POST, "/v1/key", "rotate_key", keys::rotate, "Rotates the cluster key")
+        .add(POST, "/v1/password", "change_password", keys::change_password, "Changes the password, and rotates the cluster key")
+}
+
+#[rustfmt::skip]
+fn containers() -> Routes<NodeParts> {
+    Routes::new("containers")
+        .add(GET, "/v1/cluster/containers", "list_cluster_containers", containers::list_all, "Lists the containers of all nodes, and the nodes that do not respond")
+        .add_for_any_node(GET, "/containers", "list_containers", containers::list, "Lists the containers, without the values of environment variables")
+        .add_for_any_node(POST, "/containers", "run_container", containers::run, "Starts a container, or returns the running one with this name and spec")
+        .add_for_any_node(GET, "/containers/{name}", "inspect_container", containers::inspect, "Returns a container, without the values of environment variables")
+        .add_for_any_node(DELETE, "/containers/{name}", "remove_container", containers::remove, "Removes a container, and kills it if it is running")
+        .add_for_any_node(POST, "/containers/{name}/stop", "stop_container", containers::stop, "Stops a container, and returns its exit code")
+        .add_for_any_node(POST, "/containers/{name}/drain", "drain_container", containers::drain, "Removes a container from DNS, until it is removed or its agent restarts")
+        .add_for_any_node(GET, "/containers/{name}/logs", "read_logs", containers::logs, "Reads the output of a container")
+        .add_for_any_node(POST, "/containers/{name}/exec", "exec_command", containers::exec, "Runs a command in a container")
+        .add_for_any_node(POST, "/containers/{name}/addresses", "attach_address", addresses::attach, "Adds an address, or any free one of a network, to a container")
+        .add_for_any_node(DELETE, "/containers/{name}/addresses/{ip}", "detach_address", addresses::detach, "Removes an address from a container")
+}
+
+#[rustfmt::skip]
+pub(super) fn images<S: Clone + Send + Sync + 'static>() -> Routes<S> where Cluster: FromRef<S> {
+    Routes::new("containers")
+        .add_for_any_node(POST, "/images/pull", "pull_image", images::pull, "Pulls an image, until the client disconnects")
+}
+
+#[rustfmt::skip]
+fn services() -> Routes<NodeParts> {
+    Routes::new("services")
+        .add(GET, "/v1/services", "list_services", services::list, "Lists services with all instances, healthy or not")
+        .add(GET, "/v1/summary", "summarize_services", services::summarize, "Counts the instances of each service")
+        .add(GET, "/v1/resolve", "resolve_name", services::resolve, "Returns the addresses that DNS returns")
+        .add(POST, "/v1/instances", "register_instance", services::register, "Registers an instance, which persists across restarts, and returns its id")
+        .add(DELETE, "/v1/instances/{id}", "deregister_instance", services::deregister, "Removes a registered instance")
+}
+
+#[rustfmt::skip]
+fn networks() -> Routes<NodeParts> {
+    Routes::new("networks")
+        .add(GET, "/v1/networks", "list_networks", networks::list, "Lists the networks with their ids, settings and problems")
+        .add(POST, "/v1/networks", "create_network", networks::create, "Creates a network, and waits until the engine of this host has it; a second call changes nothing")
+        .add(DELETE, "/v1/networks/{name}", "remove_network", networks::remove, "Removes a network, unless a container runs in it; a second call changes nothing")
+}
+
+#[rustfmt::skip]
+fn records() -> Routes<NodeParts> {
+    Routes::new("records")
+        .add(GET, "/v1/records", "list_records", records::list, "Returns the records of applications, which all nodes store")
+        .add(PUT, "/v1/records", "put_record", records::put, "Creates or replaces one of at most 256 records; the last writer wins")
+        .add(DELETE, "/v1/records", "delete_record", records::delete, "Deletes a record; a second call changes nothing")
+}
+
+#[rustfmt::skip]
+fn tokens() -> Routes<NodeParts> {
+    Routes::new("tokens")
+        .add(GET, "/v1/tokens", "list_tokens", tokens::list, "Lists the join tokens, without their secrets")
+        .add(POST, "/v1/tokens", "create_token", tokens::create, "Creates a join token; works on a server")
+        .add(DELETE, "/v1/tokens/{id}", "revoke_token", tokens::revoke, "Revokes a join token")
+}
+
+#[rustfmt::skip]
+pub(super) fn key_value<S: Clone + Send + Sync + 'static>() -> Routes<S> where Cluster: FromRef<S> {
+    let mut routes = Routes::new("kv")
+        .add(GET, "/v1/kv", "list_keys", kv::list, "Lists keys")
+        .add(GET, "/v1/kv/entry", "read_value", kv::read, "Reads a value")
+        .add(PUT, "/v1/kv/entry", "write_value", kv::write, "Stores a value of up to 512 KiB, and returns its revision")
+        .add(DELETE, "/v1/kv/entry", "delete_value", kv::remove, "Deletes a value")
+        .add(GET, "/v1/kv/watch", "watch_keys", kv::watch, "Streams changes, beginning with all entries")
+        .add(POST, "/v1/kv/lock", "hold_lock", kv::lock, "Acquires a lock, and holds it until the client disconnects");
+    routes.router = routes.router.layer(DefaultBodyLimit::max(MAX_VALUE_BYTES));
+    routes
+}
+
+#[rustfmt::skip]
+fn first_release() -> Routes<NodeParts> {
+    Routes::new(openapi::DEPRECATED)
+        .add(POST, "/v1/end", "end", cluster::shut_down, "Same as /v1/shutdown, with \"silent\" for \"detach\"")
+        .add(POST, "/v1/planes/{subnet}", "expose_plane", addresses::expose, "Same as POST /v1/system-subnets/{subnet}")
+        .add(DELETE, "/v1/planes/{subnet}", "hide_plane", addresses::hide, "Same as DELETE /v1/system-subnets/{subnet}")
+}

@@ -1,0 +1,86 @@
+//! Resolves flags, the configuration and the stored settings once, into the settings of each part.
+
+use arpanet_core::network::SubnetPool;
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_docker::DockerConfig;
+
+use super::{ServiceManager, StartPlan};
+use crate::Paths;
+use crate::agent::helper::HelperProgram;
+use crate::agent::start_protocol::NodeSpec;
+use crate::backends::consul::ConsulSetup;
+use crate::backends::overlay::OverlaySettings;
+use crate::backends::runtime::RuntimeSettings;
+use crate::config::settings::{DiscoveryKind, DnsKind, RuntimeKind};
+use crate::dns::DnsSettings;
+
+/// The settings of one start. Parts receive their own fields, and never the [`HostConfig`](crate::HostConfig).
+#[derive(Debug)]
+pub(super) struct ResolvedSettings {
+    pub(super) paths: Paths,
+    pub(super) node: NodeSpec,
+    /// Whether the host is not a member yet. Only such hosts fail without the Docker engine, and download images.
+    pub(super) is_new: bool,
+    pub(super) subnet_pool: SubnetPool,
+    pub(super) overlay: OverlaySettings,
+    /// `None` with gossip alone.
+    pub(super) consul: Option<ConsulSetup>,
+    pub(super) runtime: RuntimeSettings,
+    pub(super) dns: DnsSettings,
+    /// `None` if the node serves no Docker engine.
+    pub(super) docker: Option<DockerSettings>,
+    pub(super) service_manager: Option<&'static dyn ServiceManager>,
+}
+
+/// The settings of the network driver and the Docker API.
+#[derive(Debug)]
+pub(super) struct DockerSettings {
+    pub(super) engine: DockerConfig,
+    pub(super) has_plaintext_api: bool,
+    pub(super) helper: HelperProgram,
+}
+
+impl ResolvedSettings {
+    /// `node` has the settings that flags or `node.json` determine.
+    pub(super) fn new(plan: &StartPlan, node: &NodeSpec, is_new: bool) -> Result<Self> {
+        let (config, settings) = (&plan.config, &node.settings);
+        let (paths, dns) = (config.paths(), DnsSettings::new(config, node));
+        let consul = match settings.discovery {
+            DiscoveryKind::Consul => {
+                Some(ConsulSetup::new(config, settings.runtime, dns.domain())?)
+            }
+            DiscoveryKind::Gossip if settings.dns == DnsKind::Consul => {
+                let message = "the DNS server consul requires the service discovery consul";
+                return Err(Error::new(ErrorKind::InvalidInput, message)
+                    .with_hint("set discovery to consul, or dns to watch"));
+            }
+            DiscoveryKind::Gossip => None,
+        };
+        let runtime = match (&plan.layers.runtime, &plan.helper, settings.runtime) {
+            (Some(runtime), ..) => RuntimeSettings::Custom(runtime.clone()),
+            (None, Some(helper), RuntimeKind::Process) => RuntimeSettings::process(&paths, helper)?,
+            _ => RuntimeSettings::Docker(config.docker_config().labels(paths.labels_file())),
+        };
+        let has_driver = matches!(runtime, RuntimeSettings::Docker(_)) && plan.layers.has_router();
+        let helper = plan.helper.clone().filter(|_| has_driver);
+        Ok(Self {
+            node: node.clone(),
+            is_new,
+            subnet_pool: plan.networks.subnet_pool.clone(),
+            overlay: match &plan.layers.overlay {
+                Some(overlay) => OverlaySettings::Custom(overlay.clone(), settings.port),
+                None => OverlaySettings::new(config, settings)?,
+            },
+            docker: helper.map(|helper| DockerSettings {
+                engine: config.docker_config(),
+                has_plaintext_api: config.docker_api_plaintext.unwrap_or(true),
+                helper,
+            }),
+            service_manager: plan.service_manager,
+            paths,
+            consul,
+            runtime,
+            dns,
+        })
+    }
+}

@@ -1,10 +1,13 @@
 //! Hides a password in the arguments of this process from `ps`.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use arpanet_core::admission::Password;
 use clap::Parser;
 
 use crate::args::{self, Cli};
@@ -22,12 +25,31 @@ pub(crate) fn hide_password_argument(cli: &Cli) {
     let Some(password) = cli.command.password_argument() else {
         return;
     };
+    if overwrite_token(password).is_some() {
+        return;
+    }
     let arguments: Vec<OsString> = std::env::args_os().collect();
     if let Some(arguments) = replace_password(&arguments, password)
         && let Err(error) = exec_with_password_on_stdin(&arguments, password)
     {
         tracing::debug!(%error, "could not hide the password in the arguments");
     }
+}
+
+/// Overwrites a token in the arguments of this process, which is faster than running the program again. Returns `None` if that fails,
+/// and for a password, whose length would remain visible.
+fn overwrite_token(token: &str) -> Option<()> {
+    Password::new(token).ok()?.token_role()?;
+    // The field 48 is the address of the arguments. The field 2 ends with a parenthesis; see proc_pid_stat(5).
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let address: u64 = fields.nth(48 - 3)?.parse().ok()?;
+    let arguments = std::fs::read("/proc/self/cmdline").ok()?;
+    let mut parts = arguments.windows(token.len());
+    let offset = parts.position(|part| part == token.as_bytes())?;
+    let memory = File::options().write(true).open("/proc/self/mem").ok()?;
+    let mask = vec![b'*'; token.len()];
+    memory.write_all_at(&mask, address + offset as u64).ok()
 }
 
 /// Replaces the password by `-`. Returns `None` if that is the argument already.

@@ -21,6 +21,16 @@ pub(crate) async fn negotiate(unversioned: &Docker) -> Result<ClientVersion, Fai
     })
 }
 
+/// Returns the version from the header of a ping, if bollard supports it. Of a newer engine, the oldest version is needed, too.
+pub(crate) fn from_ping(newest: &str) -> Option<ClientVersion> {
+    let (major_version, minor_version) = parse(newest)?;
+    let version = ClientVersion {
+        major_version,
+        minor_version,
+    };
+    (version <= *API_DEFAULT_VERSION).then_some(version)
+}
+
 fn parse(text: &str) -> Option<(usize, usize)> {
     let (major, minor) = text.split_once('.')?;
     Some((major.parse().ok()?, minor.parse().ok()?))

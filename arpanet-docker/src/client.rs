@@ -72,12 +72,17 @@ impl EngineClient {
                         .map_err(|failure| self.map_error(failure))
                 };
                 let unversioned = new_client(API_DEFAULT_VERSION)?;
+                let negotiation = async {
+                    match self.version_from_ping().await {
+                        Some(version) => Ok(version),
+                        None => api_version::negotiate(&unversioned).await,
+                    }
+                };
                 // The timeout of bollard covers only the head of the response, and a starting engine can hang after it.
-                let version =
-                    tokio::time::timeout(QUERY_TIMEOUT, api_version::negotiate(&unversioned))
-                        .await
-                        .unwrap_or(Err(Failure::RequestTimeoutError))
-                        .map_err(|failure| self.map_error(failure))?;
+                let version = tokio::time::timeout(QUERY_TIMEOUT, negotiation)
+                    .await
+                    .unwrap_or(Err(Failure::RequestTimeoutError))
+                    .map_err(|failure| self.map_error(failure))?;
                 let docker = new_client(&version)?.with_request_modifier(move |request| {
                     api_version::add_to_request(version, request)
                 });
@@ -86,6 +91,13 @@ impl EngineClient {
             }
         };
         Ok(docker.with_timeout(timeout))
+    }
+
+    /// Negotiates without `/version`, for which Docker runs other programs.
+    async fn version_from_ping(&self) -> Option<bollard::ClientVersion> {
+        let response = self.http(Method::GET, "/_ping").ok()?.send().await.ok()?;
+        let response = response.error_for_status().ok()?;
+        api_version::from_ping(response.headers().get("api-version")?.to_str().ok()?)
     }
 
     /// Converts an error of bollard.

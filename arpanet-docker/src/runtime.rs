@@ -95,6 +95,21 @@ impl DockerRuntime {
         Ok(version.version.unwrap_or_default())
     }
 
+    /// Connects to the engine, and returns the negotiated version of its API. This is faster than [`version`](Self::version).
+    ///
+    /// A second call returns the same version without a request, unless another call has failed since.
+    ///
+    /// # Errors
+    /// Same as [`version`](Self::version).
+    pub async fn api_version(&self) -> Result<String> {
+        let client = &self.inner.inventory.client;
+        let version = client
+            .query(async |docker| Ok(docker.client_version()))
+            .await;
+        let version = version.map_err(|error| error.operation("connect to the engine"))?;
+        Ok(version.to_string())
+    }
+
     /// Restores the engine's DNS settings in all running containers. Used when arpanet2 is removed from a host. A second call
     /// has no effect.
     ///

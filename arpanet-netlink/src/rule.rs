@@ -371,17 +371,28 @@ impl Netlink {
     /// [`arpanet_core::ErrorKind::InvalidInput`] if the kernel rejects a condition, such as user ids that this user namespace
     /// does not have.
     pub async fn add_rule(&self, rule: &Rule) -> Result<()> {
-        // The kernel's own check for duplicates also matches rules with additional conditions.
-        if self.rules().await?.contains(rule) {
+        self.add_rules(std::slice::from_ref(rule)).await
+    }
+
+    /// Adds rules in their order, and skips those that exist. This is faster than [`add_rule`](Self::add_rule) for each of them.
+    ///
+    /// # Errors
+    /// Same as [`add_rule`](Self::add_rule). After an error or a cancellation, the earlier rules remain.
+    pub async fn add_rules(&self, rules: &[Rule]) -> Result<()> {
+        if rules.is_empty() {
             return Ok(());
         }
-        let result = self
-            .send_request(
-                RouteNetlinkMessage::NewRule(rule.to_message()),
-                NLM_F_CREATE,
-            )
-            .await;
-        result.context("add a rule", format!("can't add the rule \"{rule}\""))
+        // The kernel's own check for duplicates also matches rules with additional conditions.
+        let existing = self.rules().await?;
+        for (index, rule) in rules.iter().enumerate() {
+            if existing.contains(rule) || rules[..index].contains(rule) {
+                continue;
+            }
+            let request = RouteNetlinkMessage::NewRule(rule.to_message());
+            let result = self.send_request(request, NLM_F_CREATE).await;
+            result.context("add a rule", format!("can't add the rule \"{rule}\""))?;
+        }
+        Ok(())
     }
 
     /// Deletes a rule. Succeeds if the rule does not exist.

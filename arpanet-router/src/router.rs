@@ -418,9 +418,7 @@ impl Router {
         );
         let (old_rules, new_rules) =
             routing_policy::removed_and_added(&state.installed_rules, &rules);
-        for rule in &new_rules {
-            self.router_net.add_rule(rule).await?;
-        }
+        self.router_net.add_rules(&new_rules).await?;
         for rule in &old_rules {
             self.router_net.delete_rule(rule).await?;
         }
@@ -484,9 +482,9 @@ async fn setup_interfaces(
     router_net
         .set_route(&routing_policy::route_to_host(node))
         .await?;
-    for rule in routing_policy::static_rules() {
-        router_net.add_rule(&rule).await?;
-    }
+    router_net
+        .add_rules(&routing_policy::static_rules())
+        .await?;
     router_net
         .delete_rule(&routing_policy::default_local_rule())
         .await?;

@@ -18,7 +18,7 @@ use crate::preflight;
 use crate::running::RunningWireGuard;
 use crate::shared_port::SharedUdpPort;
 use crate::tunnel::{is_kernel_device, remove_kernel_device, tunnel_mtu};
-use crate::tunnel_factory::{TunnelFactory, TunnelSpec};
+use crate::tunnel_factory::{ProbedTunnelKind, TunnelFactory, TunnelSpec};
 
 pub(crate) const BACKEND: &str = "wireguard";
 
@@ -120,7 +120,7 @@ impl PacketTransport for WireGuardTransport {
             return Err(Error::new(ErrorKind::InvalidInput, message)
                 .with_hint("choose another tunnel_port, or omit it"));
         }
-        let tunnels = Arc::new(config.tunnel);
+        let tunnels = Arc::new(ProbedTunnelKind::new(config.tunnel));
         Ok(Self::with_tunnels(config, tunnels))
     }
 

@@ -130,16 +130,55 @@ pub trait TunnelFactory: fmt::Debug + Send + Sync + 'static {
 #[async_trait]
 impl TunnelFactory for TunnelKind {
     async fn preflight(&self) -> Result<()> {
-        match self.uses_kernel().await? {
-            true => Ok(()),
-            false => preflight::check_tun_device(),
-        }
+        ProbedTunnelKind::new(*self).preflight().await
     }
 
     async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel> {
         match self.uses_kernel().await? {
             true => launch_in_kernel(spec).await,
             false => launch_in_userspace(spec).await,
+        }
+    }
+}
+
+/// Launches the implementation that the preflight has found, because each probe of the kernel creates a namespace.
+#[derive(Debug)]
+pub(crate) struct ProbedTunnelKind {
+    kind: TunnelKind,
+    uses_kernel: Mutex<Option<bool>>,
+}
+
+impl ProbedTunnelKind {
+    pub(crate) const fn new(kind: TunnelKind) -> Self {
+        let uses_kernel = Mutex::new(None);
+        Self { kind, uses_kernel }
+    }
+
+    fn replace_result(&self, uses_kernel: Option<bool>) -> Option<bool> {
+        let result = self.uses_kernel.lock();
+        std::mem::replace(
+            &mut result.unwrap_or_else(PoisonError::into_inner),
+            uses_kernel,
+        )
+    }
+}
+
+#[async_trait]
+impl TunnelFactory for ProbedTunnelKind {
+    async fn preflight(&self) -> Result<()> {
+        let uses_kernel = self.kind.uses_kernel().await?;
+        self.replace_result(Some(uses_kernel));
+        match uses_kernel {
+            true => Ok(()),
+            false => preflight::check_tun_device(),
+        }
+    }
+
+    async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel> {
+        match self.replace_result(None) {
+            Some(true) => launch_in_kernel(spec).await,
+            Some(false) => launch_in_userspace(spec).await,
+            None => self.kind.launch(spec).await,
         }
     }
 }

@@ -135,15 +135,26 @@ fn is_listed(text: &str) -> bool {
 #[arpanet_live::needs(root)]
 #[test]
 fn commands_hide_the_password_in_their_arguments() {
+    check_argument_is_hidden(FIRST, "-");
+}
+
+#[arpanet_live::needs(root)]
+#[test]
+fn commands_hide_a_token_in_their_arguments() {
+    let token = format!("arpanet2-server-{:032x}", std::process::id());
+    check_argument_is_hidden(&token, &"*".repeat(token.len()));
+}
+
+fn check_argument_is_hidden(secret: &str, replacement: &str) {
     let lab = TestLab::start(2);
-    // The seed accepts the connection and never responds, so that the command runs for 9 s.
+    // The seed accepts the connection and never responds, so that the command keeps running.
     let seed = lab.namespace("node1");
-    let _listener = seed
+    let listener = seed
         .run(|| TcpListener::bind("0.0.0.0:51820"))
         .unwrap()
         .unwrap();
     // From a file, because the lab's own processes have the whole command as arguments.
-    lab.shell("node2", &format!("printf %s '{FIRST}' > /run/password"));
+    lab.shell("node2", &format!("printf %s '{secret}' > /run/password"));
     let script =
         format!("exec {BINARY} server 0.2 \"$(cat /run/password)\" 0.1 {SEED} --name {NODE_NAME}");
     let command = lab.hosts.command("node2", 0, &["sh", "-c", &script]);
@@ -153,9 +164,10 @@ fn commands_hide_the_password_in_their_arguments() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let is_hidden = || is_listed("server 0.2 - 0.1");
+    let is_hidden = || is_listed(&format!("server 0.2 {replacement} 0.1"));
     wait_for("the replaced argument", is_hidden, |is_hidden| *is_hidden);
-    let is_visible = is_listed(FIRST);
+    let is_visible = is_listed(secret);
+    drop(listener);
     command.wait().unwrap();
     assert!(!is_visible);
 }

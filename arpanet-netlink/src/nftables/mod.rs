@@ -184,8 +184,10 @@ impl Table {
     /// # Errors
     /// Those of the kernel, for example if it lacks nftables. Nothing has changed then.
     pub fn install(&self, namespace: &Namespace) -> Result<()> {
-        self.commit(namespace, "install", &message::replace_table(self, false))
-            .map(drop)
+        let socket = self.commit(namespace, "install", &message::replace_table(self, false))?;
+        // The table is in effect. Closing the socket waits about 15 ms until the kernel has freed the previous one.
+        let _ = std::thread::Builder::new().spawn(move || drop(socket));
+        Ok(())
     }
 
     /// Creates or replaces the table for the lifetime of the result.

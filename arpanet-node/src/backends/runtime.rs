@@ -48,12 +48,12 @@ impl RuntimeSettings {
             Self::Docker(config) => {
                 let runtime = DockerRuntime::open(config.clone())?;
                 if is_new {
-                    let version = runtime.version().await.map_err(|error| {
+                    let api_version = runtime.api_version().await.map_err(|error| {
                         error.with_hint(
                             "start the engine or wait until it has started, or use --runtime process",
                         )
                     })?;
-                    tracing::info!(%version, "found the Docker engine");
+                    tracing::info!(%api_version, "found the Docker engine");
                 }
                 Ok((Arc::new(runtime), None))
             }

@@ -295,7 +295,7 @@ pub(crate) async fn ensure_proxy(paths: &Paths, helper: &HelperProgram) -> Resul
         if exit_status.is_some() || started_at.elapsed() > PROXY_START_TIMEOUT {
             return Err(failed());
         }
-        sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(1)).await;
     }
     // Reaps the process if it ends before the agent. The agent's end would wait for a blocking task of the runtime.
     let _ = std::thread::Builder::new().spawn(move || proxy.wait());

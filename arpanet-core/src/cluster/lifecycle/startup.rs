@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join;
+
 use super::rollback::{JoinParams, RollbackStep};
 use super::{AppliedRole, Lifecycle};
 use crate::addr::PluginBlock;
@@ -308,13 +310,20 @@ async fn run_startup_steps<'a>(
         _ => true,
     });
     if node.discovery.capabilities().records {
-        node.publish_node_record(BTreeSet::new())
-            .await
-            .step_context("publish the node's record")?;
-        node.discovery
-            .publish(record::ANNOUNCEMENT_KEY, announcement.0)
-            .await
-            .step_context("publish the overlay's announcement")?;
+        // Each of them waits for the acknowledgements of all members.
+        let node_record = async {
+            let published = node.publish_node_record(BTreeSet::new()).await;
+            published.step_context("publish the node's record")
+        };
+        let announcement = async {
+            let published = node
+                .discovery
+                .publish(record::ANNOUNCEMENT_KEY, announcement.0);
+            published
+                .await
+                .step_context("publish the overlay's announcement")
+        };
+        try_join(node_record, announcement).await?;
         if !membership.labels.is_empty() {
             node.publish_labels(&membership.labels)
                 .await

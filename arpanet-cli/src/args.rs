@@ -147,6 +147,11 @@ pub(crate) enum Command {
     /// Works on a boot or server node. Nodes can no longer join with the old password. Existing nodes do not need a password. Root can change it without the
     /// old one. With weave, the key stays the same, and only the password of this server changes.
     Passwd(commands::keys::PasswdArgs),
+    /// Create, list and revoke tokens, with which hosts join without the password
+    ///
+    /// Works on a boot or server node. Every server accepts a token in place of the password. During a partition, each side with a server can
+    /// grant all remaining uses.
+    Token(commands::token::TokenArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {
         /// The name or the address of the node

@@ -21,6 +21,10 @@ const GROUPS: &[(&str, &[&str])] = &[
             "boot 0.1 --password-file password",
             "server 0.2 0.1 192.168.8.120",
             "client 4.22 0.1 192.168.8.120",
+            "token create",
+            "token create --role server --ttl 10m --uses 2",
+            "token ls",
+            "token rm 3f9c01d27be4",
             "rejoin",
             "rejoin 0.1 192.168.8.120 --password-file password",
             "start",
@@ -169,7 +173,7 @@ fn add_examples(command: Command, parents: &str) -> Command {
     let examples = GROUPS
         .iter()
         .flat_map(|(_, examples)| *examples)
-        .filter(|example| format!("{example} ").starts_with(&prefix))
+        .filter(|example| example.starts_with(&prefix) || **example == prefix.trim_end())
         .join("\n  arpanet2 ");
     if examples.is_empty() {
         return command;

@@ -42,6 +42,13 @@ pub fn main() -> ExitCode {
     if let Err(error) = volatile_records::save_during_version_check() {
         return error_output::print_error(&error, false);
     }
+    // Each start of a node waits for this helper, and building the parser takes milliseconds.
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|it| it == "plugin-proxy")
+    {
+        arpanet_node::run_helper();
+    }
     let code = match help::parse() {
         Err(error) => {
             let is_json = std::env::args_os().any(|argument| argument == "--json");
@@ -134,6 +141,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Promote(args) => commands::roles::promote(context, &args).await,
         Command::Demote { node } => commands::roles::demote(context, &node).await,
         Command::Rekey => commands::keys::rekey(context).await,
+        Command::Token(args) => commands::token::run(context, args).await,
         Command::Passwd(args) => commands::keys::passwd(context, args).await,
         Command::Drain { node } => commands::drain::run(context, &node, true).await,
         Command::Undrain { node } => commands::drain::run(context, &node, false).await,

@@ -95,6 +95,7 @@ mod systemd;
 mod tcp_stream;
 mod test_lab;
 mod thirty_hosts;
+mod tokens;
 mod upgrade;
 mod upgrade_alone;
 mod upgrade_first_release;

@@ -74,6 +74,15 @@ impl System for Arpanet2 {
         self.hosts.arpanet2(host, &line).map(drop)
     }
 
+    fn create_token(&self) -> Outcome<String> {
+        self.hosts.arpanet2(1, "token create")
+    }
+
+    fn join_with_token(&self, host: u8, token: &str) -> Outcome<()> {
+        let line = format!("client 0.{host} {token} 0.1 {}", LabHosts::ip(1));
+        self.hosts.arpanet2(host, &line).map(drop)
+    }
+
     fn remove_cluster(&self) -> Outcome<()> {
         let mut hosts = (1..=HOST_COUNT).rev();
         hosts.try_for_each(|host| self.hosts.arpanet2(host, "reset --yes").map(drop))

@@ -100,6 +100,9 @@ impl Benchmark {
                 }
             });
         }
+        if self.metrics.contains(&Metric::TokenJoin) {
+            self.measure_step(&[Metric::TokenJoin], systems.clone(), results);
+        }
         systems.retain(|system| match system.prepare() {
             Ok(()) => true,
             Err(error) => self.record(&self.metrics, *system, Err(error), results),
@@ -176,6 +179,7 @@ impl Benchmark {
             Metric::ContainerStart => {
                 return measure_container(system, &format!("container{round}"));
             }
+            Metric::TokenJoin => measure_token_join(system)?,
             Metric::Attach => system.measure_attach()?,
             Metric::Memory => return system.agent_memory().map(Vec::from),
             Metric::DnsThroughput => {
@@ -253,6 +257,15 @@ fn create_cluster(system: &dyn System, replace: bool) -> Outcome<Vec<f64>> {
         times.push(time(|| system.join(host))?);
     }
     Ok(times)
+}
+
+/// Creates the cluster again, and returns the milliseconds in which the last host joins with a token.
+fn measure_token_join(system: &dyn System) -> Outcome<f64> {
+    system.remove_cluster()?;
+    system.create_cluster()?;
+    (2..HOST_COUNT).try_for_each(|host| system.join(host))?;
+    let token = system.create_token()?;
+    time(|| system.join_with_token(HOST_COUNT, &token))
 }
 
 /// Starts a container on the first host, and queries its service on the second. Returns the milliseconds from `docker run` to the

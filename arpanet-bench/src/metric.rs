@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Metric {
     ClusterCreation,
     Join,
+    TokenJoin,
     Registration,
     ContainerStart,
     HostFailure,
@@ -37,6 +38,7 @@ impl Metric {
         match self {
             Self::ClusterCreation => "Cluster creation on a used host",
             Self::Join => "Join of another host",
+            Self::TokenJoin => "Join with a token",
             Self::Registration => "Service registration to DNS",
             Self::ContainerStart => "Container start to DNS",
             Self::HostFailure => "Host failure to removal from DNS",

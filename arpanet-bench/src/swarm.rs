@@ -50,7 +50,14 @@ impl System for Swarm {
     }
 
     fn join(&self, host: u8) -> Outcome<()> {
-        let token = self.hosts.docker(1, "swarm join-token -q worker")?;
+        self.join_with_token(host, &self.create_token()?)
+    }
+
+    fn create_token(&self) -> Outcome<String> {
+        self.hosts.docker(1, "swarm join-token -q worker")
+    }
+
+    fn join_with_token(&self, host: u8, token: &str) -> Outcome<()> {
         let line = format!("swarm join --token {token} {}:2377", LabHosts::ip(1));
         self.hosts.docker(host, &line).map(drop)
     }

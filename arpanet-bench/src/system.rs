@@ -70,6 +70,16 @@ pub(crate) trait System: Send + Sync {
         Err(Failure::Unsupported)
     }
 
+    /// Returns a token with which a host joins as a client. It is empty if the system has no tokens.
+    fn create_token(&self) -> Outcome<String> {
+        Ok(String::new())
+    }
+
+    /// Adds a host to the cluster with the result of [`create_token`](Self::create_token).
+    fn join_with_token(&self, host: u8, _token: &str) -> Outcome<()> {
+        self.join(host)
+    }
+
     /// Removes the cluster from all hosts.
     fn remove_cluster(&self) -> Outcome<()> {
         Err(Failure::Unsupported)

@@ -63,11 +63,12 @@ fn measured(report: &serde_json::Value) -> Vec<String> {
 #[arpanet_live::needs(root)]
 #[test]
 fn measures_installed_systems_and_skips_others() {
-    let metrics = "registration,tcp-throughput,no-offload-tcp-throughput,packet-rate,cpu-time,memory,private-memory";
+    let metrics = "token-join,registration,tcp-throughput,no-offload-tcp-throughput,packet-rate,cpu-time,memory,private-memory";
     let systems = "arpanet2,consul,weave,veth";
     let missing = Path::new("/nonexistent");
     let (output, report) = measure(metrics, systems, missing, missing);
     let expected = [
+        "token-join arpanet2",
         "registration arpanet2",
         "tcp-throughput arpanet2",
         "tcp-throughput veth",

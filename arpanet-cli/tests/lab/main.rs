@@ -56,6 +56,7 @@ mod docker;
 mod docker_services;
 mod docker_tls;
 mod durability;
+mod embedded;
 mod encryption;
 mod engine_restart;
 /// The simulated weave router of arpanet-weave's tests. It is this program, started again.

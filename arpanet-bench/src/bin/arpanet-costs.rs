@@ -23,6 +23,8 @@ use nix::unistd::Pid;
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 const EVENTS: usize = 20;
 const IDLE_TIME: Duration = Duration::from_secs(5);
+/// Includes several reports of each node's resources.
+const TRAFFIC_TIME: Duration = Duration::from_secs(60);
 /// Time for all nodes to finish one event.
 const EVENT_INTERVAL: Duration = Duration::from_millis(60);
 const DOCKER_EVENT_INTERVAL: Duration = Duration::from_millis(200);
@@ -217,11 +219,16 @@ impl MeasuredCluster {
         })
     }
 
+    /// Returns the bytes that a host has received from the underlay.
+    fn received_bytes(&self) -> f64 {
+        self.mean(|pid| read_field(format!("/proc/{pid}/net/dev").into(), "  eth0:"))
+    }
+
     /// Returns the increase of a counter per second while nothing happens.
-    fn idle_rate(&self, counter: impl Fn(&Self) -> f64) -> f64 {
+    fn idle_rate(&self, time: Duration, counter: impl Fn(&Self) -> f64) -> f64 {
         let before = counter(self);
-        sleep(IDLE_TIME);
-        (counter(self) - before) / IDLE_TIME.as_secs_f64()
+        sleep(time);
+        (counter(self) - before) / time.as_secs_f64()
     }
 
     /// Returns the milliseconds of processor time that an agent needs for a new object.
@@ -258,7 +265,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 fn measure_docker(program: PathBuf, sizes: &[usize]) -> Measurements {
     let cluster = MeasuredCluster::start(program, true);
     sleep(2 * IDLE_TIME);
-    let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
+    let idle_rate = cluster.idle_rate(IDLE_TIME, MeasuredCluster::processor_milliseconds);
     let mut costs = Vec::new();
     for (previous, size) in [0].iter().chain(sizes).tuple_windows() {
         (*previous..*size).for_each(|index| cluster.create_docker_network(index));
@@ -291,10 +298,14 @@ fn measure(program: PathBuf, sizes: &[usize]) -> Measurements {
     sleep(Duration::from_secs(13));
     add(
         "idle wake-ups per second",
-        cluster.idle_rate(MeasuredCluster::wakeups),
+        cluster.idle_rate(IDLE_TIME, MeasuredCluster::wakeups),
     );
-    let idle_rate = cluster.idle_rate(MeasuredCluster::processor_milliseconds);
+    let idle_rate = cluster.idle_rate(IDLE_TIME, MeasuredCluster::processor_milliseconds);
     add("idle CPU, ms per second", idle_rate);
+    add(
+        "idle traffic, bytes per second",
+        cluster.idle_rate(TRAFFIC_TIME, MeasuredCluster::received_bytes),
+    );
     cluster.fill(ObjectKind::Network, 300);
     cluster.fill(ObjectKind::Service, 600);
     sleep(IDLE_TIME);

@@ -266,6 +266,7 @@ mod tests {
             files: Paths::new(directory.path().to_owned(), directory.path().to_owned())
                 .docker_client(),
             client_key: ApiCertificates::client_key().unwrap(),
+            client: watch::Sender::new(certificates.client_tls(expiry()).unwrap()),
             certificates,
             server,
             key: key(1),

@@ -35,6 +35,7 @@ fn stream_events(pull: Pull) -> JsonLines<PullEvent> {
 #[cfg(test)]
 mod tests {
     use arpanet_core::runtime::{PullPhase, PullProgress};
+    use axum::response::IntoResponse;
     use futures_util::StreamExt;
     use tokio::sync::mpsc;
 
@@ -48,7 +49,10 @@ mod tests {
             reporter.report(PullProgress::new("a", PullPhase::Downloading));
             std::future::pending().await
         });
-        let mut body = stream_events(pull).into_data_stream();
+        let mut body = stream_events(pull)
+            .into_response()
+            .into_body()
+            .into_data_stream();
         let first = body.next().await.unwrap().unwrap();
         let first: PullEvent = serde_json::from_slice(&first).unwrap();
         assert!(matches!(first, PullEvent::Layer(layer) if layer.layer == "a"));

@@ -105,7 +105,7 @@ fn type_section(name: &str, schema: &Value) -> String {
         page += "\n| field | type | meaning |\n| --- | --- | --- |\n";
     }
     for (field, property) in entries(&schema["properties"]) {
-        let mark = if items(&schema["required"]).contains(&field.as_str().into()) {
+        let mark = if items(&schema["required"]).any(|name| name == field) {
             ""
         } else {
             "?"

@@ -69,8 +69,12 @@ pub(crate) enum Command {
     Status(commands::status::StatusArgs),
     /// Find problems of this host that affect a node
     Doctor,
-    /// List the nodes
+    /// List the nodes, with their capacity, use and labels
     Nodes,
+    /// Print the changes of nodes, services, containers, health and networks as they happen
+    ///
+    /// Covers the whole cluster. With --json, each line is a JSON object.
+    Events(commands::events::EventsArgs),
     /// List the services
     Services(commands::services::ListArgs),
     /// List, create and remove application networks
@@ -89,16 +93,19 @@ pub(crate) enum Command {
         /// The id of the instance, as listed by `services`
         id: InstanceId,
     },
-    /// Run a container on this node
+    /// Run a container on this node or another one
     Run(Box<commands::run::RunArgs>),
     /// Pull an image, also if it is present
     Pull {
         /// The image, such as nginx:1 or registry.example:5000/team/web:1
         image: String,
+        /// The node that stores the image, by name or address [default: this node]
+        #[arg(long)]
+        node: Option<NodeRef>,
     },
-    /// List the containers of this node
-    Ps,
-    /// Print the output of a container
+    /// List the containers of this node, or of the cluster
+    Ps(commands::containers::PsArgs),
+    /// Print the output of a container, or of a service
     Logs(commands::logs::LogsArgs),
     /// Run a command in a running container
     ///
@@ -152,6 +159,10 @@ pub(crate) enum Command {
     /// Works on a boot or server node. Every server accepts a token in place of the password. During a partition, each side with a server can
     /// grant all remaining uses.
     Token(commands::token::TokenArgs),
+    /// Set or remove labels of a node, and print all its labels
+    ///
+    /// The node must be running, and stores them. It can have 32. A key has up to 63 letters, digits and ._/-, and a value up to 255 bytes.
+    Label(commands::label::LabelArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {
         /// The name or the address of the node

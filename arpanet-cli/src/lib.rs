@@ -9,6 +9,7 @@
 
 mod args;
 mod commands;
+mod container_lookup;
 mod context;
 mod docker_login;
 mod endpoint;
@@ -120,6 +121,8 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Status(args) => return commands::status::run(context, &args).await,
         Command::Doctor => return commands::doctor::run(context).await,
         Command::Nodes => commands::nodes::list(context).await,
+        Command::Events(args) => commands::events::run(context, &args).await,
+        Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
         Command::Networks(args) => commands::networks::run(context, args).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,
@@ -127,8 +130,8 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Register(args) => commands::services::register(context, args).await,
         Command::Deregister { id } => context.client()?.deregister(&id).await,
         Command::Run(args) => commands::run::run(context, *args).await,
-        Command::Pull { image } => commands::pull::run(context, image).await,
-        Command::Ps => commands::containers::ps(context).await,
+        Command::Pull { image, node } => commands::pull::run(context, image, node).await,
+        Command::Ps(args) => commands::containers::ps(context, &args).await,
         Command::Logs(args) => commands::logs::run(context, &args).await,
         Command::Exec(args) => return commands::exec::run(context, args).await,
         Command::Rm(args) => commands::containers::rm(context, &args).await,

@@ -30,6 +30,14 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64> {
     Ok((number * (1u64 << shift) as f64).ceil() as u64)
 }
 
+/// Formats a size with a binary unit, as `df -h` does.
+pub(crate) fn format_bytes(bytes: u64) -> String {
+    let exponent = (bytes.max(1).ilog2() / 10).min(5);
+    let number = bytes as f64 / (1u64 << (10 * exponent)) as f64;
+    let unit = ["B", "K", "M", "G", "T", "P"][exponent as usize];
+    format!("{number:.*}{unit}", usize::from(number < 10.0))
+}
+
 /// Parses a number of CPUs, and returns it in thousandths.
 pub(crate) fn parse_millicpus(text: &str) -> Result<u32> {
     let cpus = parse_decimal(text).ok_or_else(|| {
@@ -43,6 +51,14 @@ pub(crate) fn parse_millicpus(text: &str) -> Result<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn formats_sizes_as_df_does() {
+        assert_eq!(
+            [512 << 20, 15 << 29, 2 << 40].map(format_bytes),
+            ["512M", "7.5G", "2.0T"]
+        );
+    }
 
     #[test]
     fn parses_sizes_and_cpus_as_docker_does() {

@@ -1,34 +1,65 @@
 //! `arpanet2 ps`, `rm`, `attach` and `detach`
 
+use std::iter::once;
 use std::net::Ipv4Addr;
 
-use arpanet_client::{DRAINED_REASON, ListedContainer};
+use arpanet_client::{DRAINED_REASON, ListedContainer, NodeClient};
 use arpanet_core::health::ContainerHealth;
+use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::{ContainerState, NetRequest};
 use arpanet_core::{AppAddr, ContainerName, Result};
 use clap::Args;
 use itertools::Itertools;
 
+use crate::container_lookup;
 use crate::context::CommandContext;
-use crate::output::{or_dash, table};
+use crate::output::{or_dash, print_message, printable, table};
 
-pub(crate) async fn ps(context: &CommandContext) -> Result<()> {
-    let containers = context.client()?.containers().await?;
-    context.print(&containers, |containers| {
-        let table = table(
-            &["NAME", "STATE", "HEALTH", "ADDRESSES", "SERVICE", "COMMAND"],
-            containers.iter().map(row),
-        );
-        let problems = containers
-            .iter()
-            .flat_map(|ListedContainer { container, .. }| {
-                container
-                    .problems
-                    .iter()
-                    .map(|problem| format!("warning: {}: {problem}", container.name))
-            });
-        std::iter::once(table).chain(problems).join("\n")
+const COLUMNS: [&str; 6] = ["NAME", "STATE", "HEALTH", "ADDRESSES", "SERVICE", "COMMAND"];
+
+#[derive(Debug, Args)]
+pub(crate) struct PsArgs {
+    /// List the containers of all nodes. A node that does not respond causes a warning
+    #[arg(long, conflicts_with = "node")]
+    cluster: bool,
+    /// List the containers of another node, by name or address
+    #[arg(long)]
+    node: Option<NodeRef>,
+}
+
+pub(crate) async fn ps(context: &CommandContext, args: &PsArgs) -> Result<()> {
+    let client = container_lookup::client_on(context, args.node.as_ref()).await?;
+    if !args.cluster {
+        return context.print(&client.containers().await?, |containers| {
+            let problems = containers.iter().flat_map(|listed| warnings("", listed));
+            let table = table(&COLUMNS, containers.iter().map(row));
+            once(table).chain(problems).join("\n")
+        });
+    }
+    let list = client.cluster_containers().await?;
+    container_lookup::warn_about_unreachable_nodes(&list);
+    context.print(&list, |list| {
+        let all = || list.containers.iter();
+        let rows = all().map(|one| [vec![one.node.to_string()], row(&one.listed)].concat());
+        let table = table(&[&["NODE"], &COLUMNS[..]].concat(), rows);
+        let problems = all().flat_map(|one| warnings(&format!("{}/", one.node), &one.listed));
+        once(table).chain(problems).join("\n")
     })
+}
+
+/// Formats the problems of a container. `prefix` precedes its name.
+fn warnings(prefix: &str, ListedContainer { container, .. }: &ListedContainer) -> Vec<String> {
+    let format = |problem| printable(&format!("warning: {prefix}{}: {problem}", container.name));
+    container.problems.iter().map(format).collect()
+}
+
+pub(super) fn state_name(state: ContainerState) -> String {
+    match state {
+        ContainerState::Created => "created".to_owned(),
+        ContainerState::Running => "running".to_owned(),
+        ContainerState::Exited { code } => format!("exited ({code})"),
+        _ => "?".to_owned(),
+    }
 }
 
 fn row(listed: &ListedContainer) -> Vec<String> {
@@ -36,19 +67,14 @@ fn row(listed: &ListedContainer) -> Vec<String> {
     let spec = &container.spec;
     vec![
         container.name.to_string(),
-        match container.state {
-            ContainerState::Created => "created".to_owned(),
-            ContainerState::Running => "running".to_owned(),
-            ContainerState::Exited { code } => format!("exited ({code})"),
-            _ => "?".to_owned(),
-        },
+        state_name(container.state),
         match &listed.combined_health {
             Some(ContainerHealth::Failing { why }) if why == DRAINED_REASON => why.clone(),
             health => or_dash(health.as_ref()),
         },
         addresses(listed),
         or_dash(spec.service.as_ref().map(|service| &service.name)),
-        spec.image.iter().chain(&spec.command).join(" "),
+        printable(&spec.image.iter().chain(&spec.command).join(" ")),
     ]
 }
 
@@ -71,18 +97,28 @@ pub(crate) struct RmArgs {
     /// Kill the containers, without time to terminate
     #[arg(short, long)]
     force: bool,
+    /// The node of the containers, by name or address [default: this node, or else the only node that has the container]
+    #[arg(long)]
+    node: Option<NodeRef>,
     /// The containers
     #[arg(required = true)]
     names: Vec<ContainerName>,
 }
 
 pub(crate) async fn rm(context: &CommandContext, args: &RmArgs) -> Result<()> {
-    let client = context.client()?;
-    for name in &args.names {
+    // With a repeated name, the second search would find the container of another node.
+    for name in args.names.iter().unique() {
+        let send = async |client: &NodeClient| match args.force {
+            true => client.remove(name).await,
+            false => client.stop(name).await.map(drop),
+        };
+        let located = container_lookup::request(context, args.node.as_ref(), name, send).await?;
         if !args.force {
-            client.stop(name).await?;
+            located.client.remove(name).await?;
         }
-        client.remove(name).await?;
+        if let Some(node) = located.found_on {
+            print_message(format!("removed {name} from node {node}"));
+        }
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ mod cluster;
 mod config;
 mod docker;
 mod egress;
+mod embedded;
 mod firewall;
 mod host_dns;
 mod host_network;
@@ -27,6 +28,7 @@ use arpanet_wireguard::tunnel::kernel_has_wireguard;
 use itertools::Itertools;
 use serde::Serialize;
 
+use self::embedded::EmbeddedNode;
 use crate::context::CommandContext;
 use crate::output::print_message;
 use crate::service::AgentService;
@@ -76,9 +78,19 @@ impl Finding {
 
 /// Checks whether this host can run a node. `setup` changes nothing unless these checks pass.
 pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
+    host_findings(context, None).await
+}
+
+async fn host_findings(
+    context: &CommandContext,
+    embedded: Option<&EmbeddedNode>,
+) -> Result<Vec<Finding>> {
     let is_running = context.client()?.is_running().await;
+    let is_embedded = embedded.is_some();
     let mut findings = vec![check_root()];
-    findings.extend(config::findings(context).await);
+    if !is_embedded {
+        findings.extend(config::findings(context).await);
+    }
     findings.extend(check_tunnel(context, is_running).await?);
     findings.extend(host_network::findings(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);
@@ -91,12 +103,14 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         findings.push(check_port(transport, port, is_running || is_held, hint));
     }
     findings.push(check_disk(context));
-    findings.extend(docker::findings(context, is_running).await?);
-    findings.extend(weave::findings(context, is_running).await?);
-    findings.extend(check_consul(context).await);
+    findings.extend(docker::findings(context, is_running, is_embedded).await?);
+    findings.extend(weave::findings(context, is_running, is_embedded).await?);
+    if !is_embedded {
+        findings.extend(check_consul(context).await);
+    }
     findings.extend(underlay::findings(context).await.into_iter().flatten());
     findings.extend(firewall::findings(context).await);
-    findings.extend(check_service(context));
+    findings.extend(check_service(context).filter(|_| !is_embedded));
     findings.extend(check_privileges(context, is_running).await);
     findings.extend(host_dns::check_label());
     if is_running {
@@ -106,7 +120,10 @@ pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
         findings.extend(check_networks(context).await.unwrap_or_default());
     }
     findings.push(match is_running {
-        true => Finding::pass("agent", "the agent is running"),
+        true => embedded.map_or_else(
+            || Finding::pass("agent", "the agent is running"),
+            EmbeddedNode::finding,
+        ),
         false if context.paths().node_file().exists() => Finding::note(
             "agent",
             "no agent is running",
@@ -136,7 +153,9 @@ pub(super) fn render(findings: &[Finding]) -> String {
 
 /// Runs all checks, also those of the node's containers and cluster. Returns exit code 1 if a check fails.
 pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
-    let mut findings = findings(context).await?;
+    let embedded = EmbeddedNode::find(context).await;
+    let context = embedded.as_ref().map_or(context, |node| &node.context);
+    let mut findings = host_findings(context, embedded.as_ref()).await?;
     if context.paths().node_file().exists() {
         findings.extend(egress::findings(context).await.unwrap_or_default());
         findings.extend(membership::findings(context).await);

@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
+use arpanet_client::NodeClient;
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
+use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::ExecSpec;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
 use clap::Args;
@@ -12,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::logs;
+use crate::container_lookup;
 use crate::context::CommandContext;
 use crate::error_output::print_error;
 
@@ -26,6 +29,9 @@ pub(crate) struct ExecArgs {
     /// Run the command in a terminal
     #[arg(short, long)]
     tty: bool,
+    /// The node of the container, by name or address [default: this node, or else the only node that has the container]
+    #[arg(long)]
+    node: Option<NodeRef>,
     /// The container
     name: ContainerName,
     /// The command and its arguments
@@ -70,12 +76,18 @@ fn terminal_size() -> (u16, u16) {
 pub(crate) async fn run(context: &CommandContext, args: ExecArgs) -> Result<ExitCode> {
     let mut spec = ExecSpec::new(args.command);
     spec.terminal = args.tty.then(terminal_size);
-    let stream = match context.client()?.exec(&args.name, &spec).await {
-        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+    // The inner error is that of the command. An ambiguous name has the same kind.
+    let send = async |client: &NodeClient| match client.exec(&args.name, &spec).await {
+        Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
+        started => Ok(started),
+    };
+    let located = container_lookup::request(context, args.node.as_ref(), &args.name, send).await?;
+    let stream = match located.response {
+        Ok(stream) => stream,
+        Err(error) => {
             let _ = print_error(&error, context.global.json);
             return Ok(start_failure_code(&error));
         }
-        stream => stream?,
     };
     let _raw_mode = (args.tty && args.interactive).then(RawMode::enable);
     let (mut reader, writer) = tokio::io::split(stream);

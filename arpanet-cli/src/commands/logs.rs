@@ -1,12 +1,16 @@
 //! `arpanet2 logs NAME`
 
-use arpanet_client::LogQuery;
+mod service;
+
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
-use arpanet_core::{ContainerName, Result};
+use arpanet_client::{LogQuery, NodeClient};
+use arpanet_core::roster::NodeRef;
+use arpanet_core::{ContainerName, Result, ServiceName};
 use clap::Args;
 
 use crate::context::CommandContext;
 use crate::output::write_bytes;
+use crate::{container_lookup, node_lookup};
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
@@ -19,8 +23,15 @@ pub(crate) struct LogsArgs {
     /// Print only the output of the last seconds
     #[arg(long, value_name = "SECONDS")]
     since: Option<u64>,
+    /// The node of the container, by name or address [default: this node, or else the only node that has the container]
+    #[arg(long)]
+    node: Option<NodeRef>,
+    /// Print the output of all containers of a service instead. Each line starts with its node and container
+    #[arg(long, conflicts_with = "name")]
+    service: Option<ServiceName>,
     /// The container
-    name: ContainerName,
+    #[arg(required_unless_present = "service")]
+    name: Option<ContainerName>,
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()> {
@@ -29,13 +40,39 @@ pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
         follow: args.follow,
         since: args.since,
     };
-    let mut logs = context.client()?.logs(&args.name, &query).await?;
-    while let Some((kind, payload)) = stdio_frames::read(&mut logs).await? {
-        if !write_output(kind, &payload)? {
-            break;
+    match (&args.name, &args.service) {
+        (Some(name), _) => print_container(context, args.node.as_ref(), name, &query).await,
+        (None, Some(service)) => {
+            let node = match &args.node {
+                Some(node) => Some(node_lookup::resolve(context, node).await?),
+                None => None,
+            };
+            service::run(context.client()?, service, node, query).await
+        }
+        (None, None) => unreachable!("the parser requires a container or a service"),
+    }
+}
+
+async fn print_container(
+    context: &CommandContext,
+    node: Option<&NodeRef>,
+    name: &ContainerName,
+    query: &LogQuery,
+) -> Result<()> {
+    let send = async |client: &NodeClient| client.logs(name, query).await;
+    let mut located = container_lookup::request(context, node, name, send).await?;
+    loop {
+        match stdio_frames::read(&mut located.response).await {
+            Ok(Some((kind, payload))) if write_output(kind, &payload)? => {}
+            Ok(_) => return Ok(()),
+            Err(error) if node.is_none() && located.found_on.is_none() => return Err(error),
+            // The stream does not contain the reason why the other node was lost.
+            Err(error) => {
+                let cause = located.client.container(name).await.err().unwrap_or(error);
+                return Err(cause.context(format!("the output of {name} is incomplete")));
+            }
         }
     }
-    Ok(())
 }
 
 /// Writes output of a container to the same stream of this process. Returns false if its reader has closed the pipe.

@@ -1,14 +1,22 @@
 //! `arpanet2 nodes`
 
+use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
 use arpanet_client::{ListedNode, StatusDetails};
 use arpanet_core::Result;
+use arpanet_core::cluster::NodeResources;
 use arpanet_core::discovery::MemberState;
 use serde::Serialize;
 
+use super::label;
 use crate::context::CommandContext;
 use crate::output::{or_dash, table};
+use crate::units::format_bytes;
+
+const COLUMNS: [&str; 8] = [
+    "ADDRESS", "NAME", "ROLE", "STATE", "ENDPOINT", "RTT", "VERSION", "SINCE",
+];
 
 /// A member or a stopped node.
 #[derive(Debug, Serialize)]
@@ -41,11 +49,47 @@ impl NodeRow<'_> {
             false => state,
         }
     }
+
+    fn cells(&self) -> Vec<String> {
+        let node = self.node;
+        vec![
+            node.address.to_string(),
+            node.name.to_string(),
+            node.role.to_string(),
+            self.state(),
+            or_dash(node.endpoint),
+            or_dash(node.rtt_ms.map(|rtt| format!("{rtt:.2} ms"))),
+            or_dash(node.version.as_ref()),
+            or_dash(self.since.as_ref()),
+        ]
+    }
+}
+
+/// A node with its labels, its capacity and its use.
+#[derive(Debug, Serialize)]
+struct ResourceRow<'a> {
+    #[serde(flatten)]
+    node: NodeRow<'a>,
+    labels: BTreeMap<String, String>,
+    resources: Option<NodeResources>,
 }
 
 pub(crate) async fn list(context: &CommandContext) -> Result<()> {
-    let details = context.client()?.status_details().await?;
-    context.print(rows(&details).as_slice(), render)
+    let client = context.client()?;
+    let (status, details) = tokio::try_join!(client.status_details(), client.node_details())?;
+    let details = details
+        .into_iter()
+        .map(|node| (node.listed.address, (node.labels, node.resources)));
+    let mut details: BTreeMap<_, _> = details.collect();
+    let rows = rows(&status).into_iter().map(|node| {
+        let (labels, resources) = details.remove(&node.node.address).unwrap_or_default();
+        ResourceRow {
+            node,
+            labels,
+            resources,
+        }
+    });
+    context.print(rows.collect::<Vec<_>>().as_slice(), render_with_resources)
 }
 
 /// Returns all nodes, sorted by address.
@@ -80,23 +124,36 @@ fn ago(seconds: u64) -> String {
     }
 }
 
+/// Formats the table of `arpanet2 status`.
 pub(crate) fn render(rows: &[NodeRow<'_>]) -> String {
-    table(
-        &[
-            "ADDRESS", "NAME", "ROLE", "STATE", "ENDPOINT", "RTT", "VERSION", "SINCE",
-        ],
-        rows.iter().map(|row| {
-            let node = row.node;
-            vec![
-                node.address.to_string(),
-                node.name.to_string(),
-                node.role.to_string(),
-                row.state(),
-                or_dash(node.endpoint),
-                or_dash(node.rtt_ms.map(|rtt| format!("{rtt:.2} ms"))),
-                or_dash(node.version.as_ref()),
-                or_dash(row.since.as_ref()),
-            ]
-        }),
-    )
+    table(&COLUMNS, rows.iter().map(NodeRow::cells))
+}
+
+fn render_with_resources(rows: &[ResourceRow<'_>]) -> String {
+    let mut header = [&COLUMNS[..], &["CPU", "MEMORY", "DISK", "CONTAINERS"]].concat();
+    let has_labels = rows.iter().any(|row| !row.labels.is_empty());
+    header.extend(has_labels.then_some("LABELS"));
+    let rows = rows.iter().map(|row| {
+        let mut cells = row.node.cells();
+        // The last figures of a node that is down are outdated.
+        let is_current = row.node.node.state == MemberState::Alive && !row.node.stopped;
+        cells.extend(match row.resources.as_ref().filter(|_| is_current) {
+            Some(resources) => [
+                format!("{}% of {}", resources.cpu_used_percent, resources.cpus),
+                usage(resources.memory_used_bytes, resources.memory_bytes),
+                usage(resources.disk_used_bytes, resources.disk_bytes),
+                resources.containers.to_string(),
+            ],
+            None => ["-"; 4].map(str::to_owned),
+        });
+        let labels = (!row.labels.is_empty()).then(|| label::render(&row.labels, ","));
+        cells.extend(has_labels.then(|| or_dash(labels)));
+        cells
+    });
+    table(&header, rows)
+}
+
+fn usage(used_bytes: u64, total_bytes: u64) -> String {
+    let percent = used_bytes.saturating_mul(100).checked_div(total_bytes);
+    or_dash(percent.map(|percent| format!("{percent}% of {}", format_bytes(total_bytes))))
 }

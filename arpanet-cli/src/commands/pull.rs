@@ -1,17 +1,23 @@
 //! `arpanet2 pull IMAGE`
 
 use arpanet_client::{NodeClient, PullEvent};
+use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::{PullPolicy, PullRequest, PulledImage};
 use arpanet_core::{Error, ErrorKind, Result};
 
+use crate::container_lookup::client_on;
 use crate::context::CommandContext;
 use crate::docker_login;
 use crate::layer_progress::LayerProgress;
 use crate::output::print_message;
 
-pub(crate) async fn run(context: &CommandContext, image: String) -> Result<()> {
+pub(crate) async fn run(
+    context: &CommandContext,
+    image: String,
+    node: Option<NodeRef>,
+) -> Result<()> {
     let request = PullRequest::new(image).policy(PullPolicy::Always);
-    let image = pull(&context.client()?, request).await?;
+    let image = pull(&client_on(context, node.as_ref()).await?, request).await?;
     if !image.is_new {
         print_message(format!("{} is up to date", image.image));
     }

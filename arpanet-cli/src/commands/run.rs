@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arpanet_core::label::parse_duration;
+use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::{
     Check, ContainerSpec, Mount, NetRequest, Probe, PublishedPort, PullPolicy, PullRequest,
     RestartPolicy, ServiceRequest,
@@ -11,6 +12,7 @@ use arpanet_core::{ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 use clap::Args;
 
 use super::pull;
+use crate::container_lookup::client_on;
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
 use crate::output::spinner;
@@ -18,6 +20,9 @@ use crate::units::{parse_bytes, parse_millicpus};
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
+    /// The node that runs the container, by name or address [default: this node]
+    #[arg(long)]
+    node: Option<NodeRef>,
     /// The name of the container
     #[arg(long)]
     name: Option<ContainerName>,
@@ -113,7 +118,11 @@ impl RunArgs {
         spec.workdir = self.workdir;
         spec.restart = self.restart;
         for volume in &self.volumes {
-            spec.mounts.push(parse_mount(volume)?);
+            // The working directory is not on the other node.
+            spec.mounts.push(match self.node {
+                Some(_) => volume.parse()?,
+                None => parse_mount(volume)?,
+            });
         }
         spec.ports = self.publish;
         // As in Docker, 0 is no limit.
@@ -146,9 +155,9 @@ impl RunArgs {
 }
 
 pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> Result<()> {
-    let pull_policy = args.pull;
+    let (pull_policy, node) = (args.pull, args.node.clone());
     let spec = args.into_spec()?;
-    let client = context.client()?;
+    let client = client_on(context, node.as_ref()).await?;
     if let Some(image) = &spec.image {
         let request = PullRequest::new(image).policy(pull_policy);
         match pull::pull(&client, request).await {

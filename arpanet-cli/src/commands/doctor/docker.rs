@@ -28,7 +28,11 @@ const MIN_PODMAN_VERSION: (u32, u32) = (4, 0);
 const PLAINTEXT_API_PORT: u16 = 2375;
 
 /// Returns no findings if the configuration selects another runtime, or if no engine is installed.
-pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
+pub(super) async fn findings(
+    context: &CommandContext,
+    is_running: bool,
+    is_embedded: bool,
+) -> Result<Vec<Finding>> {
     let config = context.config.docker_config();
     if context.config.runtime_kind() != RuntimeKind::Docker {
         return Ok(Vec::new());
@@ -36,7 +40,10 @@ pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Resu
     let info = match EngineInfo::fetch(&config).await {
         Ok(info) => info,
         Err(error) => {
-            let hint = "start the engine, or set runtime = \"process\" in config.toml";
+            let hint = match is_embedded {
+                true => "start the engine",
+                false => "start the engine, or set runtime = \"process\" in config.toml",
+            };
             return Ok(vec![Finding::fail("docker", error.to_string(), hint)]);
         }
     };

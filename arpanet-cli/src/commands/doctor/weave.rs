@@ -20,13 +20,21 @@ const WEAVE_PORTS: [(TransportProtocol, &str, u16); 3] = [
 const OWN_PORTS: [&str; 3] = ["arpanet-weave", "vethwe-bridge", "vethwe-datapath"];
 
 /// Returns no findings if weave is not the overlay network.
-pub(super) async fn findings(context: &CommandContext, is_running: bool) -> Result<Vec<Finding>> {
+pub(super) async fn findings(
+    context: &CommandContext,
+    is_running: bool,
+    is_embedded: bool,
+) -> Result<Vec<Finding>> {
     let member = NodeState::read(&context.paths()).unwrap_or_default();
     let overlay = member.map(|member| member.settings.overlay);
     if overlay.unwrap_or(context.config.overlay_kind()) != OverlayKind::Weave {
         return Ok(Vec::new());
     }
-    let mut findings = vec![check_router(context).await];
+    let mut findings = Vec::new();
+    // Only the embedding program knows where its router is.
+    if !is_embedded {
+        findings.push(check_router(context).await);
+    }
     for (transport, name, port) in WEAVE_PORTS {
         let process = process_using_port(transport, port);
         findings.push(check_port(name, port, process, is_running));

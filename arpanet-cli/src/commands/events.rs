@@ -1,0 +1,105 @@
+//! `arpanet2 events`
+
+use std::time::SystemTime;
+
+use arpanet_core::cluster::StateChange;
+use arpanet_core::{Error, ErrorKind, Result};
+use clap::Args;
+
+use super::{containers, label};
+use crate::context::CommandContext;
+use crate::output::{printable, write_bytes};
+
+#[derive(Debug, Args)]
+pub(crate) struct EventsArgs {
+    /// Start with the current state
+    #[arg(long)]
+    state: bool,
+}
+
+pub(crate) async fn run(context: &CommandContext, args: &EventsArgs) -> Result<()> {
+    let mut events = context.client()?.events(args.state, None).await?;
+    while let Some(event) = events.next().await? {
+        let line = match context.global.json {
+            true => serde_json::to_string(&event).map_err(|source| {
+                let message = "could not convert an event to JSON";
+                Error::new(ErrorKind::Internal, message).with_source(source)
+            })?,
+            false => {
+                let time = humantime::format_rfc3339_seconds(SystemTime::now());
+                format!("{time} {}", describe(&event.change))
+            }
+        };
+        if !write_bytes(std::io::stdout(), (printable(&line) + "\n").as_bytes())? {
+            return Ok(());
+        }
+    }
+    Err(ended())
+}
+
+/// Creates the error for the end of the events.
+pub(super) fn ended() -> Error {
+    Error::new(ErrorKind::Unavailable, "the agent has ended")
+        .with_hint("run the command again when arpanet2 status succeeds")
+}
+
+/// Formats the type of an event, its subject, and the subject's new state.
+fn describe(change: &StateChange) -> String {
+    let (subject, removed, state) = match change {
+        StateChange::Resync => return "resync: the current state follows".to_owned(),
+        StateChange::Synced => return "synced: the current state is complete".to_owned(),
+        StateChange::Member {
+            address,
+            name,
+            role,
+            state,
+            drained,
+            labels,
+            removed,
+            ..
+        } => {
+            let drained = if *drained { ", drained" } else { "" };
+            let state = format!("{role}, {state}{drained} {}", label::render(labels, ","));
+            let subject = format!("member {address} ({name})");
+            (subject, removed, state.trim_end().to_owned())
+        }
+        StateChange::Service {
+            instance, removed, ..
+        } => {
+            let (name, node) = (&instance.service, instance.node);
+            let subject = format!("service {name} {}:{} on {node}", instance.ip, instance.port);
+            (subject, removed, instance.health.to_string())
+        }
+        StateChange::Container {
+            node,
+            container,
+            removed,
+            ..
+        } => {
+            let subject = format!("container {} on {node}", container.name);
+            (subject, removed, containers::state_name(container.state))
+        }
+        StateChange::Health {
+            node,
+            container,
+            health,
+            removed,
+            ..
+        } => (
+            format!("health {container} on {node}"),
+            removed,
+            health.to_string(),
+        ),
+        StateChange::Network {
+            name, net, removed, ..
+        } => (format!("network {name}"), removed, net.to_string()),
+        StateChange::Record {
+            key,
+            value,
+            removed,
+            ..
+        } => (format!("record {key}"), removed, value.clone()),
+        _ => return "unknown".to_owned(),
+    };
+    format!("{subject}: {}", if *removed { "removed" } else { &state })
+}

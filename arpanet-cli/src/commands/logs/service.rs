@@ -1,0 +1,244 @@
+//! `arpanet2 logs --service NAME`: the output of all containers of a service, line by line.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use arpanet_client::stdio_frames::{self, StdioFrameKind};
+use arpanet_client::{LogQuery, NodeClient};
+use arpanet_core::cluster::StateChange;
+use arpanet_core::runtime::Container;
+use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result, ServiceName};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::write_output;
+use crate::commands::events;
+use crate::container_lookup::{not_found, warn_about_unreachable_nodes};
+use crate::output::{print_message, printable};
+
+/// Longer lines are split.
+const MAX_LINE_BYTES: usize = 64 << 10;
+
+/// Retry interval for a node that does not respond.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Prints the output of the service's containers on one node, or on all nodes.
+pub(super) async fn run(
+    client: NodeClient,
+    service: &ServiceName,
+    only_on: Option<NodeAddr>,
+    query: LogQuery,
+) -> Result<()> {
+    let is_selected = |node: NodeAddr| only_on.is_none_or(|only| only == node);
+    let is_instance = |node: NodeAddr, container: &Container| {
+        let provided = container.spec.service.as_ref();
+        is_selected(node) && provided.is_some_and(|provided| provided.name == *service)
+    };
+    if let Some(node) = only_on {
+        // Fails for a node that is unknown or unreachable.
+        client.on(node).containers().await?;
+    }
+    let started = SystemTime::now();
+    let mut list = client.cluster_containers().await?;
+    list.unreachable.retain(|one| is_selected(one.node));
+    list.containers
+        .retain(|one| is_instance(one.node, &one.listed.container));
+    let place = only_on.map_or_else(String::new, |node| format!(" on {node}"));
+    let missing = format!("no container{place} provides the service {service}");
+    if list.containers.is_empty() && !query.follow {
+        return Err(not_found(&list, &missing));
+    }
+    warn_about_unreachable_nodes(&list);
+    if !query.follow {
+        for one in &list.containers {
+            let mut reader = LogReader::new(&client, one.node, &one.listed.container);
+            match reader.print(&query).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => reader.warn(&error.to_string()),
+            }
+        }
+        return Ok(());
+    }
+    if list.containers.is_empty() {
+        print_message(format!("{missing} yet"));
+    }
+    let mut changes = client.events(true, None).await?;
+    let mut followed = BTreeSet::new();
+    let mut readers = JoinSet::new();
+    loop {
+        // A reader that ends must not cancel the reading of an event.
+        let mut next = std::pin::pin!(changes.next());
+        let event = loop {
+            tokio::select! {
+                event = &mut next => break event?.ok_or_else(events::ended)?,
+                Some(is_open) = readers.join_next() => if !is_open? {
+                    return Ok(());
+                },
+            }
+        };
+        if let StateChange::Container {
+            node,
+            container,
+            removed: false,
+            ..
+        } = event.change
+            && is_instance(node, &container)
+            && followed.insert((node, container.id.clone()))
+        {
+            let query = LogQuery {
+                tail: query.tail.filter(|_| container.created < started),
+                ..query
+            };
+            readers.spawn(LogReader::new(&client, node, &container).follow(query));
+        }
+    }
+}
+
+/// Prints the output of one container.
+struct LogReader {
+    client: NodeClient,
+    name: ContainerName,
+    id: String,
+    label: String,
+    /// When the last output arrived, or else the first request succeeded.
+    last_output: Option<Instant>,
+}
+
+impl LogReader {
+    fn new(client: &NodeClient, node: NodeAddr, container: &Container) -> Self {
+        Self {
+            client: client.on(node),
+            name: container.name.clone(),
+            id: container.id.clone(),
+            label: format!("{node}/{}", container.name),
+            last_output: None,
+        }
+    }
+
+    fn warn(&self, reason: &str) {
+        print_message(format!("warning: {}: {}", self.label, printable(reason)));
+    }
+
+    /// Prints the output until it ends. Returns false if the reader of this process has closed the pipe.
+    async fn print(&mut self, query: &LogQuery) -> Result<bool> {
+        let mut logs = self.client.logs(&self.name, query).await?;
+        self.last_output = Some(Instant::now());
+        let prefix = format!("{} | ", self.label);
+        let mut streams = [StdioFrameKind::Stdout, StdioFrameKind::Stderr]
+            .map(|kind| (kind, LinePrefixer::new(&prefix)));
+        let end = loop {
+            let (kind, payload) = match stdio_frames::read(&mut logs).await {
+                Ok(Some(frame)) => frame,
+                end => break end,
+            };
+            self.last_output = Some(Instant::now());
+            let (_, lines) = &mut streams[usize::from(kind == StdioFrameKind::Stderr)];
+            if !write_output(kind, &lines.push(&payload))? {
+                return Ok(false);
+            }
+        };
+        for (kind, lines) in streams {
+            write_output(kind, &lines.finish())?;
+        }
+        end.map(|_| true)
+    }
+
+    /// Prints the output until the container is removed, and resumes after a lost connection. Returns as [`print`](Self::print).
+    async fn follow(mut self, mut query: LogQuery) -> bool {
+        loop {
+            match self.print(&query).await {
+                Ok(false) => return false,
+                Err(error) if error.kind() == ErrorKind::NotFound => return true,
+                Err(error) if !error.is_retryable() => {
+                    self.warn(&error.to_string());
+                    return true;
+                }
+                _ => {}
+            }
+            if !self.wait_for_container().await {
+                return true;
+            }
+            if let Some(last_output) = self.last_output {
+                // `since` has whole seconds. Rounding it would repeat or omit lines.
+                let seconds = last_output.elapsed().as_secs() + 1;
+                sleep_until(last_output + Duration::from_secs(seconds)).await;
+                (query.tail, query.since) = (None, Some(seconds));
+            } else {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Waits until the node responds. Returns whether it still has the container.
+    async fn wait_for_container(&self) -> bool {
+        let mut has_warned = false;
+        loop {
+            match self.client.container(&self.name).await {
+                Err(error) if error.is_retryable() => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        self.warn(&format!("{error}; retrying"));
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                result => return result.is_ok_and(|listed| listed.container.id == self.id),
+            }
+        }
+    }
+}
+
+/// Converts chunks of output to complete lines with a prefix.
+struct LinePrefixer<'a> {
+    prefix: &'a str,
+    incomplete: Vec<u8>,
+}
+
+impl<'a> LinePrefixer<'a> {
+    const fn new(prefix: &'a str) -> Self {
+        Self {
+            prefix,
+            incomplete: Vec::new(),
+        }
+    }
+
+    /// Returns the lines that a chunk completes.
+    fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+            self.incomplete.extend_from_slice(part);
+            if part.ends_with(b"\n") || self.incomplete.len() >= MAX_LINE_BYTES {
+                lines.extend(self.take_line());
+            }
+        }
+        lines
+    }
+
+    /// Returns the last line if it has no line break.
+    fn finish(mut self) -> Vec<u8> {
+        match self.incomplete.is_empty() {
+            true => Vec::new(),
+            false => self.take_line(),
+        }
+    }
+
+    fn take_line(&mut self) -> Vec<u8> {
+        let line = std::mem::take(&mut self.incomplete);
+        let text = line.strip_suffix(b"\n").unwrap_or(&line);
+        [self.prefix.as_bytes(), text, b"\n"].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prints_only_complete_lines_of_a_limited_length() {
+        let mut lines = LinePrefixer::new("> ");
+        assert_eq!(lines.push(b"on"), b"");
+        assert_eq!(lines.push(b"e\n\ntw"), b"> one\n> \n");
+        assert_eq!(lines.push(&[b'o'; MAX_LINE_BYTES]).last(), Some(&b'\n'));
+        assert_eq!(lines.push(b"end"), b"");
+        assert_eq!(lines.finish(), b"> end\n");
+    }
+}

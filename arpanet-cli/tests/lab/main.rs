@@ -33,6 +33,7 @@ macro_rules! test_each_stack {
     };
 }
 
+mod any_node;
 mod attacks;
 mod backup;
 mod bad_input;

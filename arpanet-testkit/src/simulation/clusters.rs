@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
+
 use super::host_ref::HostRef;
 use super::world::World;
 use arpanet_core::admission::{Admission, Membership, Password, Seed};
@@ -38,7 +40,7 @@ impl World {
 
     /// Creates a world with a running cluster of the nodes 0.1, 0.2 and so on.
     ///
-    /// The first node boots the cluster. The others join it as servers with the password `simulated`.
+    /// The first node boots the cluster. The others join it at the same time, as servers with the password `simulated`.
     ///
     /// # Panics
     /// Outside of a Tokio runtime.
@@ -59,9 +61,9 @@ impl World {
         };
         first.boot(&password).await?;
         let seed = Seed::new(first.local_node(), self.endpoint(first.local_node()));
-        for node in &nodes[1..] {
-            node.join(&password, Role::Server, seed, false).await?;
-        }
+        // Each change of the roster costs all members a reconciliation. Concurrent joins share it.
+        let joins = nodes[1..].iter();
+        try_join_all(joins.map(|node| node.join(&password, Role::Server, seed, false))).await?;
         self.settle().await;
         Ok(nodes)
     }

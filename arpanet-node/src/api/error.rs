@@ -76,8 +76,9 @@ fn rejection_error(status: StatusCode, reason: String) -> Error {
         ),
         _ => (ErrorKind::InvalidInput, "the request is invalid"),
     };
-    let error =
-        Error::new(kind, message).with_hint("do the agent and this program have the same version?");
+    let error = Error::new(kind, message).with_hint(
+        "/v1/openapi.json describes all requests; do the agent and this program have the same version?",
+    );
     match reason.is_empty() {
         true => error,
         false => error.with_source(reason),

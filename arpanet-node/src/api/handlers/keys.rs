@@ -50,7 +50,11 @@ pub(crate) async fn change_password(
 ) -> ApiResult<KeyRotation> {
     let verifier = request.into_verifier().await?;
     // With an invalid verifier, no node could join the cluster any more.
-    PasswordHash::from_verifier(&verifier)?;
+    PasswordHash::from_verifier(&verifier).map_err(|source| {
+        Error::new(ErrorKind::InvalidInput, "the password verifier is invalid")
+            .with_source(source)
+            .with_hint("send the password itself, or use arpanet2 passwd of the agent's version")
+    })?;
     let written = if cluster.discovery().capabilities().key_rotation {
         cluster.change_password_verifier(verifier).await?
     } else {

@@ -10,6 +10,10 @@ pub(super) fn clean_up(value: &mut Value) {
         Value::Object(object) => {
             object.values_mut().for_each(clean_up);
             merge_constants(object);
+            // Any JSON value. Generators reject the short form.
+            if let Some(schema @ Value::Bool(true)) = object.get_mut("schema") {
+                *schema = json!({});
+            }
             if let Some(Value::String(text)) = object.get_mut("description") {
                 *text = without_rustdoc(text);
             }
@@ -30,6 +34,45 @@ pub(super) fn clean_up(value: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// Gives each object in a `oneOf` its own schema, such as `ContainerHealthFailing`. Generators number anonymous ones, or fail on them.
+pub(super) fn name_variants(schemas: &mut Map<String, Value>) {
+    let mut named = Map::new();
+    for (name, schema) in schemas.iter_mut() {
+        let common = schema["properties"].as_object().cloned();
+        let variants = schema.get_mut("oneOf").and_then(Value::as_array_mut);
+        for variant in variants.into_iter().flatten() {
+            let Some(suffix) = variant_name(variant) else {
+                continue;
+            };
+            for (key, property) in common.iter().flatten() {
+                variant["properties"][key] = property.clone();
+            }
+            let reference = json!({
+                "$ref": format!("#/components/schemas/{name}{suffix}"),
+                "description": variant["description"].as_str().unwrap_or_default(),
+            });
+            named.insert(
+                format!("{name}{suffix}"),
+                std::mem::replace(variant, reference),
+            );
+        }
+    }
+    schemas.extend(named);
+}
+
+/// Returns the value of an object's tag, or else its first required key, in Pascal case.
+fn variant_name(variant: &Value) -> Option<String> {
+    let mut properties = variant["properties"].as_object()?.values();
+    let tag = properties.find_map(|property| property["const"].as_str());
+    let words = tag.or(variant["required"][0].as_str())?.split(['_', '-']);
+    let words = words.filter_map(|word| word.split_at_checked(1));
+    Some(
+        words
+            .map(|(first, rest)| first.to_uppercase() + rest)
+            .join(""),
+    )
 }
 
 /// Replaces the alternatives that are single strings by one `enum`, and lists their meanings in its description.

@@ -129,6 +129,8 @@ pub(super) fn document<S>(routes: &Routes<S>) -> Value {
         "description": "An error",
         "content": { "application/json": { "schema": schemas.subschema_for::<ErrorReport>() } },
     });
+    let mut schemas = schemas.take_definitions(true);
+    cleanup::name_variants(&mut schemas);
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -137,7 +139,7 @@ pub(super) fn document<S>(routes: &Routes<S>) -> Value {
             "description": include_str!("description.md"),
         },
         "paths": paths,
-        "components": { "responses": { "Error": error }, "schemas": schemas.take_definitions(true) },
+        "components": { "responses": { "Error": error }, "schemas": schemas },
     });
     cleanup::clean_up(&mut document);
     document

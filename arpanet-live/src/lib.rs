@@ -6,13 +6,14 @@
 use proc_macro::TokenStream;
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 12] = [
+const NAMES: [&str; 13] = [
     "root",
     "docker",
     "current-docker",
     "podman",
     "consul",
     "clients",
+    "python",
     "systemd",
     "previous",
     "faketime",

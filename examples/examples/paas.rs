@@ -1,96 +1,67 @@
-//! A PaaS on five simulated nodes. It deploys and scales a service, survives a disconnected node, and restarts
-//! containers without an interruption.
-#![allow(clippy::print_stdout)]
+//! The PaaS on five simulated nodes. It deploys and updates an app, and survives a disconnected node and a drain.
+//! Finally, this program measures the start of 100 simulated nodes.
 
-use arpanet_core::discovery::{Health, Selector};
-use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::watch::Change;
-use arpanet_core::{Result, ServiceName};
+use std::time::{Duration, Instant};
+
+use arpanet_core::Result;
+use arpanet_core::runtime::{Check, ContainerSpec};
 use arpanet_testkit::simulation::World;
-use examples::paas::{DeploymentStep, Paas};
-use examples::rolling;
+use examples::paas::{App, Controller};
 
-fn print_steps(what: &str, steps: &[DeploymentStep]) {
-    println!("\n{what}: {} steps", steps.len());
-    for step in steps {
-        println!("  {step}");
-    }
+const GRACE: Duration = Duration::from_secs(5);
+
+fn web(image: &str) -> Result<(String, String)> {
+    let spec = ContainerSpec::image(image)
+        .net("10.1.0.0/16".parse()?)
+        .service("web".parse()?, 80)
+        .check(Check::new("http:/".parse()?));
+    let app = App {
+        name: "web".parse()?,
+        replicas: 3,
+        spec,
+    };
+    app.to_record()
+}
+
+/// Lets the controllers work in virtual time, and prints the result.
+async fn watch(world: &World, title: &str) {
+    println!("\n{title}");
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let instances = world.lookup("0.5", "web");
+    println!("  {} instances receive traffic", instances.len());
 }
 
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> Result<()> {
     let (world, nodes) = World::with_clusters(5).await;
-    println!("a cluster of {} nodes:", nodes.len());
-    for node in nodes[0].nodes().await? {
-        println!(
-            "  {} {} ({}, {})",
-            node.address, node.name, node.role, node.state
-        );
-    }
-    let web: ServiceName = "web".parse()?;
-    let paas = Paas::new(nodes.clone());
-
-    // A load balancer can follow the service like this.
-    let mut changes = nodes[4]
-        .discovery()
-        .watch(Selector::Service(web.clone()))
-        .await?;
-    let router = tokio::spawn(async move {
-        while let Some(change) = changes.next().await {
-            match change {
-                Change::Snapshot(all) => {
-                    println!("  load balancer: starts with {} instances", all.len())
-                }
-                Change::Upsert(_, instance) if instance.health == Health::Passing => {
-                    println!(
-                        "  load balancer: {}:{} on {}",
-                        instance.ip, instance.port, instance.node
-                    );
-                }
-                Change::Upsert(_, instance) => {
-                    println!("  load balancer: {} is {}", instance.ip, instance.health)
-                }
-                Change::Removed(id) => println!("  load balancer: {id} was removed"),
-                _ => {}
-            }
-        }
-    });
-
-    let spec = ContainerSpec::image("nginx:1").net("10.1.0.0/16".parse()?);
-    print_steps("deploy 6 replicas", &paas.deploy(&web, 80, spec, 6).await?);
-    world.settle().await;
-    print_steps("scale to 9", &paas.scale(&web, 9).await?);
-    world.settle().await;
-
-    world.cut("0.3");
-    world.settle().await;
-    print_steps("node 0.3 is disconnected", &paas.reconcile().await?);
-    world.settle().await;
-    println!(
-        "  {} instances receive traffic",
-        world.lookup("0.1", "web").len()
-    );
-
-    world.heal("0.3");
-    world.settle().await;
-    print_steps("node 0.3 is connected again", &paas.reconcile().await?);
-    world.settle().await;
-    println!(
-        "  {} instances receive traffic",
-        world.lookup("0.1", "web").len()
-    );
-
-    println!("\nrestart the containers on 0.1");
-    let (discovery, runtime) = (nodes[0].discovery(), nodes[0].runtime()?);
-    let limit = std::time::Duration::from_secs(30);
-    let restarted = rolling::restart(&**discovery, &**runtime, &web, limit).await?;
-    world.settle().await;
-    println!("  {} containers were restarted one by one", restarted.len());
-
     for node in &nodes {
-        node.leave().await?;
+        let address = node.local_node();
+        let controller = Controller::new(node.clone(), GRACE);
+        tokio::spawn(controller.run(move |report| match report {
+            Ok(step) => println!("  {address}: {step}"),
+            Err(error) => println!("  {address}: {error}"),
+        }));
     }
-    router.abort();
-    println!("\nall nodes have left");
+
+    for (title, image) in [("deploy", "nginx:1"), ("update", "nginx:2")] {
+        let (key, value) = web(image)?;
+        nodes[4].put_record(&key, &value).await?;
+        watch(&world, &format!("{title} {image}")).await;
+    }
+
+    world.cut("0.1");
+    watch(&world, "the leader 0.1 is disconnected").await;
+    world.heal("0.1");
+    watch(&world, "0.1 is connected again").await;
+
+    if let Some(instance) = world.lookup("0.5", "web").first() {
+        nodes[4].drain(instance.node).await?;
+        watch(&world, &format!("{} is drained", instance.node)).await;
+    }
+
+    println!("\nstart another cluster; this needs --release to be fast");
+    let started = Instant::now();
+    let (_world, nodes) = World::with_clusters(100).await;
+    println!("  {} nodes took {:.2?}", nodes.len(), started.elapsed());
     Ok(())
 }

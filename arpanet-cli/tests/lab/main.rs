@@ -77,6 +77,7 @@ mod neighbour;
 mod network_driver;
 mod networks;
 mod observation;
+mod paas;
 #[allow(unreachable_pub)]
 #[path = "../../../arpanet-router/src/testing/packet_loss_probe.rs"]
 mod packet_loss_probe;

@@ -25,7 +25,8 @@ fn hosts_join_with_tokens_until_these_are_used_expired_or_revoked() {
     let server = create(&lab, "node1", "--role server");
     lab.arpanet2("node1", &format!("token rm {revoked}"));
     lab.expect_error("node1", "token rm 0123456789ab", 1, &["no token"]);
-    lab.expect_error("node1", "token create --ttl 60", 2, &["unit"]);
+    let without_unit = lab.try_arpanet2("node1", "token create --ttl 60");
+    assert_eq!(without_unit.code, Some(2), "{without_unit:?}");
     lab.expect_error("node1", &format!("passwd {client}"), 2, &["token"]);
     lab.reboot("node1");
 

@@ -1,6 +1,6 @@
 //! `arpanet2 token create|ls|rm`
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::Result;
 use arpanet_core::admission::{TokenRequest, TokenStatus};
@@ -85,11 +85,11 @@ pub(crate) async fn run(context: &CommandContext, args: TokenArgs) -> Result<()>
             let request = TokenRequest::default().role(role).ttl_s(ttl).uses(uses);
             let created = client.create_token(&request).await?;
             context.print(&created, |created| created.token.clone())?;
-            let (id, ttl) = (created.id, Duration::from_secs(ttl));
-            let ttl = humantime::format_duration(ttl);
+            let (id, expiry) = (created.id, SystemTime::now() + Duration::from_secs(ttl));
+            let expiry = humantime::format_rfc3339_seconds(expiry);
             let plural = if uses == 1 { "" } else { "s" };
             print_message(format!(
-                "the token {id} admits {uses} {role}{plural} within {ttl}; use it in place of the password: arpanet2 {role} A.B TOKEN SEED-ADDR SEED-IP"
+                "the token {id} admits {uses} {role}{plural} until {expiry}; use it in place of the password: arpanet2 {role} A.B TOKEN SEED-ADDR SEED-IP"
             ));
             Ok(())
         }

@@ -21,6 +21,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_PER_NODE: Duration = Duration::from_secs(5);
 /// Containers that start or end within this time are published together.
 const CONTAINER_DELAY: Duration = Duration::from_secs(1);
+/// The engine runs other programs to name its data directory, which would compete with the last steps of the node's start.
+const START_DELAY: Duration = Duration::from_millis(100);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Publishes the [`NodeResources`] of this host.
@@ -68,6 +70,7 @@ async fn report(
     mut disk: PathBuf,
     mut engine: Option<DockerConfig>,
 ) -> Result<()> {
+    sleep(START_DELAY).await;
     let (mut changes, mut containers) = (cluster.runtime()?.watch().await?, BTreeMap::new());
     let (mut published, mut cpu) = (None::<(Instant, NodeResources)>, CpuTimes::default());
     loop {

@@ -161,7 +161,7 @@ pub(crate) enum Command {
     Token(commands::token::TokenArgs),
     /// Set or remove labels of a node, and print all its labels
     ///
-    /// The node must be running, and stores them. It can have 32. A key has up to 63 letters, digits and ._/-, and a value up to 255 bytes.
+    /// The node must be running, and stores them. It can have 32. A key has up to 63 letters, digits and ._/-, and a value up to 200 bytes.
     Label(commands::label::LabelArgs),
     /// Remove the services of a node from DNS, without stopping its containers
     Drain {

@@ -1,8 +1,8 @@
 //! Converts mounts, published ports and limits for the engine, and explains its errors about them. Without I/O.
 
 use arpanet_core::runtime::{ContainerSpec, PublishedPort};
-use arpanet_core::{ContainerName, Error, ErrorKind};
-use bollard::models::{HostConfig, Mount, MountType, PortBinding, PortMap};
+use arpanet_core::{ContainerName, Error, ErrorKind, Result};
+use bollard::models::{HostConfig, Mount, MountType, PortBinding, PortMap, SystemInfo};
 
 use crate::error::backend_error;
 
@@ -44,6 +44,17 @@ pub(crate) fn host_config(spec: &ContainerSpec) -> HostConfig {
 fn exposed_port(port: &PublishedPort) -> String {
     let protocol = if port.is_udp() { "udp" } else { "tcp" };
     format!("{}/{protocol}", port.container_port())
+}
+
+/// Fails if the engine would discard a memory limit, which it reports only as a warning.
+pub(crate) fn check_memory_controller(info: &SystemInfo) -> Result<()> {
+    if info.memory_limit != Some(false) {
+        return Ok(());
+    }
+    let message = "the kernel of the container's host cannot limit memory";
+    Err(backend_error(ErrorKind::Unsupported, message).with_hint(
+        "enable the memory controller of control groups; on a Raspberry Pi, boot with cgroup_enable=memory",
+    ))
 }
 
 /// Replaces the engine's error about a missing path of a mount.

@@ -144,6 +144,9 @@ impl EngineRuntime {
 
     async fn create(self: Arc<Self>, spec: ContainerSpec) -> Result<Container> {
         let name = spec::validate(&spec)?;
+        if spec.memory_bytes.is_some() {
+            host_resources::check_memory_controller(&self.client().get_json("/info").await?)?;
+        }
         let mut body = spec::create_body(&spec, name)?;
         // The search domain of the cluster would replace those of the engine.
         if spec.dns == [ROUTER_ADDRESS]

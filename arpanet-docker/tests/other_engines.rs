@@ -4,8 +4,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use arpanet_core::Runtime;
-use arpanet_core::runtime::{ContainerState, EngineHealth};
+use arpanet_core::runtime::{ContainerSpec, ContainerState, EngineHealth};
+use arpanet_core::{ErrorKind, Runtime};
 use arpanet_docker::{DockerConfig, DockerRuntime, EngineInfo};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -52,7 +52,7 @@ fn respond(path: &str, [oldest, newest, expected]: [&str; 3], state: &Value) -> 
         "/version" => json!({
             "ApiVersion": newest, "MinAPIVersion": oldest, "Components": [{"Name": "Podman Engine", "Version": "5.3.0"}],
         }),
-        "/info" => json!({"ServerVersion": "5.3.0", "CgroupVersion": "3"}),
+        "/info" => json!({"ServerVersion": "5.3.0", "CgroupVersion": "3", "MemoryLimit": false}),
         "/networks" => json!([]),
         "/containers/json" => json!([{
             "Id": "w1", "State": state["Status"], "Health": state["Health"],
@@ -129,4 +129,16 @@ async fn uses_the_closest_api_version_also_after_an_upgrade() {
         let _ = runtime.list().await;
         runtime.start(&"w1".parse().unwrap()).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn rejects_a_memory_limit_that_the_engine_would_discard() {
+    let engine = ScriptedEngine::new(PODMAN, json!({}));
+    let runtime = DockerRuntime::open(engine.config.clone()).unwrap();
+    let spec = ContainerSpec::image("web").named("w2".parse().unwrap());
+    let error = runtime
+        .create(&spec.memory_bytes(1 << 30))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
 }

@@ -316,8 +316,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// The errors of [`pull`](Runtime::pull).
     /// [`Conflict`](crate::ErrorKind::Conflict) if the name belongs to a container with another spec.
-    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for a spec without a name or that the backend does not support,
-    /// and for a mount of a path that does not exist.
+    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for a spec without a name or that the backend does not support.
+    /// This includes a mount of a path that does not exist.
     /// [`Unsupported`](crate::ErrorKind::Unsupported) for mounts, ports or limits without their feature; see
     /// [`RuntimeCapabilities::check`].
     async fn create(&self, spec: &ContainerSpec) -> Result<Container>;

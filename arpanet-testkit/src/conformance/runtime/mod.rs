@@ -190,6 +190,7 @@ async fn wait_for_state(
 #[test]
 fn every_test_quotes_the_contract() {
     let source = concat!(
+        include_str!("../../../../arpanet-core/src/runtime/capabilities.rs"),
         include_str!("../../../../arpanet-core/src/runtime/mod.rs"),
         include_str!("../../../../arpanet-core/src/runtime/pull.rs"),
         include_str!("../../../../arpanet-core/src/runtime/spec.rs")

@@ -1,7 +1,7 @@
 //! The [`Overlay`] implementation that all packet transports share.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
@@ -31,7 +31,8 @@ use crate::{HOST_LINK, RouterProber, undo_host_changes};
 pub struct RoutedOverlay<P: PacketTransport> {
     transport: P,
     host: Namespace,
-    undo_log: Mutex<Option<Arc<UndoLog>>>,
+    /// The router owns the log, so a stopped overlay does not lock it.
+    undo_log: Mutex<Weak<UndoLog>>,
     running: Mutex<Option<RunningOverlay<P::RunningTransport>>>,
 }
 
@@ -48,6 +49,8 @@ impl<S: RunningTransport> RunningOverlay<S> {
         self.is_stopping = true;
         self.tasks.stop().await;
         self.transport.router().finish_guard_update().await;
+        // Waits for a write of a cancelled task, which keeps the file locked.
+        self.transport.router().undo_log.savepoint().await;
         self.transport.stop().await
     }
 }
@@ -175,15 +178,15 @@ impl<P: PacketTransport> RoutedOverlay<P> {
 
     async fn open_undo_log(&self) -> Result<Arc<UndoLog>> {
         let mut slot = self.undo_log.lock().await;
-        if let Some(undo_log) = &*slot {
-            return Ok(Arc::clone(undo_log));
+        if let Some(undo_log) = slot.upgrade() {
+            return Ok(undo_log);
         }
         let (file, host) = (
             self.transport.router_config().undo_log.clone(),
             self.host.netlink()?,
         );
         let undo_log = Arc::new(run_blocking(move || UndoLog::open(file, host)).await?);
-        *slot = Some(Arc::clone(&undo_log));
+        *slot = Arc::downgrade(&undo_log);
         Ok(undo_log)
     }
 

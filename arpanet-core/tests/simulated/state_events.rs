@@ -45,7 +45,11 @@ async fn reports_the_state_and_the_changes_of_all_nodes() {
     let name = nodes[1].run(&web()).await.unwrap().name;
     let events = &mut nodes[0].state_events();
     let state = kinds(&read(events).await).join(" ");
-    assert_eq!(state, "resync member member container service synced");
+    // Each node is an instance of the service `arpanet2`.
+    assert_eq!(
+        state,
+        "resync member member container service service service synced"
+    );
 
     let health = Some(EngineHealth::Unhealthy);
     world.set_health("0.2", &name, health).unwrap();
@@ -91,8 +95,8 @@ async fn a_reader_resumes_for_five_minutes_and_only_at_the_same_node() {
     for (node, pause, expected) in [
         (0, 290, "-record"),
         (0, 290, "-record"),
-        (1, 0, "member resync synced"),
-        (0, 610, "member resync synced"),
+        (1, 0, "member resync service synced"),
+        (0, 610, "member resync service synced"),
     ] {
         sleep(Duration::from_secs(pause)).await;
         let mut events = nodes[node].state_events_after(first[0].id).await;

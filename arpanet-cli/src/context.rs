@@ -8,7 +8,7 @@ use arpanet_node::{HostConfig, Paths};
 use clap::Args;
 use serde::Serialize;
 
-use crate::output::print_result;
+use crate::output::{print_result, printable};
 
 /// Options of all commands.
 #[derive(Debug, Clone, Default, Args)]
@@ -74,6 +74,12 @@ impl CommandContext {
     /// Creates a client for the agent of this host.
     pub(crate) fn client(&self) -> Result<NodeClient> {
         NodeClient::new(self.paths().socket())
+    }
+
+    /// Returns the program that embeds the running node of this host, if there is one.
+    pub(crate) async fn embedder(&self) -> Option<String> {
+        let details = self.client().ok()?.status_details().await.ok()?;
+        details.embedded_in.as_deref().map(printable)
     }
 }
 

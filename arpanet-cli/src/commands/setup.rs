@@ -96,6 +96,11 @@ pub(crate) async fn run(context: &CommandContext, args: &SetupArgs) -> Result<Ex
     let mut report = SetupReport::default();
     if args.undo {
         report.docker = engine::plan_undo(context, root)?;
+    } else if let Some(embedder) = context.embedder().await {
+        let message = format!("the program {embedder} configures and starts the node of this host");
+        return Err(Error::new(ErrorKind::Conflict, message).with_hint(
+            "arpanet2 doctor checks the host; to use the agent instead, end that program first",
+        ));
     } else {
         report.checks = doctor::findings(context).await?;
         report.missing_images = missing_images(context).await;

@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::stop::shut_down;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
-use crate::output::{print_message, printable};
+use crate::output::print_message;
 use crate::service::AgentService;
 
 /// Marks the copy of the new program until it replaces this one.
@@ -27,9 +27,7 @@ const STAGED_EXTENSION: &str = "new";
 /// Restores the current version if the node does not resume with the new one.
 pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
     require_root("upgrade arpanet2")?;
-    if let Ok(details) = context.client()?.status_details().await
-        && let Some(embedder) = details.embedded_in.as_deref().map(printable)
-    {
+    if let Some(embedder) = context.embedder().await {
         let message = format!("the node of this host is a part of the program {embedder}");
         return Err(Error::new(ErrorKind::Conflict, message).with_hint(format!(
             "to upgrade the node, build {embedder} with the new arpanet-node, and restart it; to upgrade only this command, replace its file"

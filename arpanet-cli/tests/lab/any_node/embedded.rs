@@ -47,6 +47,7 @@ fn commands_work_beside_it() {
     }
     let texts = [program.as_str(), "restart it"];
     lab.expect_error("node1", "upgrade /var/lib/new", 1, &texts);
+    lab.expect_error("node1", "setup", 1, &[&program, "arpanet2 doctor"]);
     lab.arpanet2("node1", "stop");
     embedder.wait_for("exit 0");
 }

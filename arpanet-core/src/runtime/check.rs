@@ -146,20 +146,19 @@ fn parse_port(text: &str) -> Option<u16> {
 pub struct Check {
     /// The probe.
     pub probe: Probe,
-    /// Interval of the probes; the default is [`DEFAULT_INTERVAL`](Self::DEFAULT_INTERVAL).
+    /// Interval of the probes; the default is 10 s.
     #[serde(default)]
     pub interval: Option<Duration>,
-    /// Time limit of a probe; the default is [`DEFAULT_TIMEOUT`](Self::DEFAULT_TIMEOUT).
+    /// Time limit of a probe; the default is 3 s.
     #[serde(default)]
     pub timeout: Option<Duration>,
-    /// Consecutive passes until the check passes; the default is [`DEFAULT_RISE`](Self::DEFAULT_RISE).
+    /// Consecutive passes until the check passes; the default is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rise: Option<NonZeroU32>,
-    /// Consecutive failures until the check fails; the default is [`DEFAULT_FALL`](Self::DEFAULT_FALL).
+    /// Consecutive failures until the check fails; the default is 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fall: Option<NonZeroU32>,
-    /// Time after the container's start in which failures are ignored; the default is
-    /// [`DEFAULT_START_PERIOD`](Self::DEFAULT_START_PERIOD).
+    /// Time after the container's start in which failures are ignored; the default is 30 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_period: Option<Duration>,
 }

@@ -59,11 +59,9 @@ fn create_web_images(lab: &TestLab) {
 
 /// Starts a shell command in the background. It ends with its host.
 fn spawn(lab: &TestLab, host: &str, command: &str, log: &str) {
-    // The first query must not read the log of an earlier program.
-    lab.shell(
-        host,
-        &format!(": >{log}\n{command} >{log} 2>&1 </dev/null &"),
-    );
+    // The log is empty when this returns. Without `exec`, a shell function would keep the test's pipes open.
+    let script = format!(": >{log}; (exec >{log} 2>&1 </dev/null; {command}) &");
+    lab.shell(host, &script);
 }
 
 /// Starts a program that embeds a node, and waits until it has printed this text.

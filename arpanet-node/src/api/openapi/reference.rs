@@ -55,6 +55,10 @@ fn type_name(schema: &Value) -> String {
             )
         }
         "string" if schema["format"] == "binary" => "bytes".to_owned(),
+        "string" if schema["examples"].is_array() => {
+            let examples = items(&schema["examples"]).map(|example| format!("`{example}`"));
+            format!("string ({})", examples.format(", "))
+        }
         name => name.to_owned(),
     });
     Some(names.join(" or "))
@@ -100,6 +104,9 @@ fn type_section(name: &str, schema: &Value) -> String {
     let mut page = format!("\n### {name}\n");
     if let Some(description) = schema["description"].as_str() {
         writeln!(page, "\n{description}").unwrap();
+    }
+    if schema["additionalProperties"].is_object() {
+        writeln!(page, "\nType: {}", type_name(schema)).unwrap();
     }
     if schema["properties"].is_object() {
         page += "\n| field | type | meaning |\n| --- | --- | --- |\n";

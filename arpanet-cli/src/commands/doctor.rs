@@ -399,9 +399,15 @@ fn check_disk(context: &CommandContext) -> Finding {
     }
 }
 
-/// Whether the description of a process names this program.
+/// Whether a description such as `name (process 7)` is that of this program, of an embedded node, or of its holder.
 fn is_arpanet(process: &str) -> bool {
-    process.starts_with("arpanet2 ")
+    let has_agent_lock = || {
+        let pid = process.strip_suffix(')')?.rsplit_once(' ')?.1;
+        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+        let mut files = descriptors.flat_map(|entry| entry.path().read_link());
+        files.find(|file| file.ends_with("agent.lock"))
+    };
+    process.starts_with("arpanet2 ") || has_agent_lock().is_some()
 }
 
 /// Checks whether a port is free. `is_own_port` means that this node uses it.

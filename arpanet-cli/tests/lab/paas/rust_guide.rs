@@ -1,7 +1,7 @@
 //! The programs of docs/guides/build-a-paas.md.
 
 use super::{create_web_images, example, shell_blocks, start_node, wait_for_replicas};
-use crate::test_lab::{SEED, TestLab};
+use crate::test_lab::{SEED, TestLab, assert_contains};
 use crate::waiting::wait_for_text;
 
 const PAGE: &str = include_str!("../../../../docs/guides/build-a-paas.md");
@@ -39,4 +39,6 @@ fn the_deploy_loop_runs_on_three_hosts() {
     }
     lab.shell("node3", shell_blocks(PAGE, "deploy")[0]);
     wait_for_replicas(&lab, "nginx:1", &[("node1", 1), ("node2", 1), ("node3", 1)]);
+    let findings = lab.try_arpanet2("node2", "doctor").out;
+    assert_contains(&findings, &["DNS is available on Docker's bridge"]);
 }

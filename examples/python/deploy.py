@@ -24,7 +24,7 @@ client = Client("http://agent", httpx_args={"transport": transport})
 
 def ok(result: T | ErrorReport | None) -> T:
     if isinstance(result, ErrorReport):
-        raise RuntimeError(result.message)
+        raise RuntimeError(result.to_dict())
     return cast(T, result)
 
 

@@ -7,9 +7,12 @@ use tokio::time::sleep;
 
 const REPLICAS: usize = 3;
 
-fn main() -> Result<()> {
+fn main() {
     arpanet_node::run_helper();
-    serve()
+    if let Err(error) = serve() {
+        eprintln!("{}", error.message_with_causes());
+        std::process::exit(1);
+    }
 }
 
 #[tokio::main]

@@ -93,7 +93,7 @@ fn respond(method: &str, path: &str, state: &mut ScriptedEngineState) -> Respons
     let ok = |body: Value| Json(body).into_response();
     let missing = StatusCode::NOT_FOUND.into_response();
     match (method, &path[..]) {
-        ("GET", ["version"]) => ok(json!({"ApiVersion": "1.41", "Version": "20.10"})),
+        ("GET", ["_ping" | "version"]) => ok(json!({"ApiVersion": "1.41", "Version": "20.10"})),
         ("GET", ["events"]) => {
             Body::from_stream(stream::pending::<std::io::Result<Bytes>>()).into_response()
         }

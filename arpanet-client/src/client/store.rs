@@ -34,7 +34,7 @@ impl NodeClient {
     }
 }
 
-/// The key-value store. It exists in clusters with Consul; in others, requests fail with [`ErrorKind::Unsupported`].
+/// The key-value store. It exists in clusters with Consul; in others, requests fail with [`Unsupported`](arpanet_core::ErrorKind::Unsupported).
 impl NodeClient {
     fn kv_request(&self, method: Method, key: &Key, expect: Option<u64>) -> RequestBuilder {
         let key = key.to_string();
@@ -55,7 +55,7 @@ impl NodeClient {
 
     /// Stores a value and returns its revision.
     ///
-    /// If `expect` is given and the current revision is another one, it fails with [`ErrorKind::Conflict`]. Revision 0 stands for
+    /// If `expect` is given and the current revision is another one, it fails with [`Conflict`](arpanet_core::ErrorKind::Conflict). Revision 0 stands for
     /// a key that does not exist.
     pub async fn kv_put(&self, key: &Key, value: Vec<u8>, expect: Option<u64>) -> Result<u64> {
         let request = self.kv_request(Method::PUT, key, expect);

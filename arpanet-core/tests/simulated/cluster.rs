@@ -134,6 +134,7 @@ async fn reports_progress_during_startup() {
             "launching the overlay",
             "starting discovery",
             "connecting to the seed over the overlay",
+            "starting the port for other nodes",
         ]
     );
 }

@@ -15,6 +15,7 @@ use arpanet_util::file::replace_file_durably;
 use arpanet_util::input::{self, MAX_SETTINGS_BYTES, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, NEWER_FORMAT_HINT};
 
+#[cfg(feature = "consul")]
 use crate::HostConfig;
 use crate::Paths;
 #[cfg(feature = "consul")]

@@ -75,7 +75,7 @@ impl Step<'_> {
 
 /// Migrates all files of format 0, and returns the kernel's rule for local addresses to its place. Blocks while it writes.
 ///
-/// [`run`](crate::agent::run) and [`clean_up`](crate::clean_up) call this. The caller must hold the [agent lock](crate::agent::lock).
+/// [`run`](crate::run) and [`clean_up`](crate::clean_up) call this. The caller must hold the [agent lock](crate::agent_lock).
 /// A second call does nothing, or completes a call that failed or was cancelled.
 ///
 /// # Errors

@@ -20,6 +20,13 @@ async fn restores_a_snapshot() {
     watch.next().await;
     let new_revision = kv.put(&existing, "two".into()).await.unwrap();
     kv.put(&added, "new".into()).await.unwrap();
+    // Consul ends only the queries that wait during the restore. A watch between two queries notices it after a minute.
+    let mut reported = std::collections::BTreeMap::new();
+    while !reported.contains_key(&added) {
+        watch.next().await.unwrap().apply_to(&mut reported);
+    }
+    // This request follows the next query of the watch.
+    kv.get(&added).await.unwrap();
 
     let started = std::time::Instant::now();
     restore_snapshot(&config, snapshot).await.unwrap();

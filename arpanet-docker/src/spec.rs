@@ -53,7 +53,9 @@ pub(crate) fn validate(spec: &ContainerSpec) -> Result<&ContainerName> {
     match spec.image.as_deref() {
         None | Some("") => {
             let message = format!("the container {name} has no image");
-            return Err(invalid(message).with_hint("specify an image, such as busybox:1"));
+            return Err(
+                invalid(message).with_hint("specify one, as in arpanet2 run --image busybox:1")
+            );
         }
         Some(image) => validate_image_name(image)?,
     }

@@ -47,7 +47,10 @@ impl Cluster {
             Ok(existing) if !is_made_from(&existing.spec, &spec) => {
                 return Err(Error::new(
                     ErrorKind::Conflict,
-                    format!("a different container named {name} exists on this node"),
+                    format!(
+                        "a different container named {name} exists on node {}",
+                        node.addr
+                    ),
                 )
                 .with_hint("remove that container first, or choose another name"));
             }

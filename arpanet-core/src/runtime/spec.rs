@@ -54,7 +54,10 @@ pub enum RestartPolicy {
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
-#[serde(untagged)]
+#[serde(
+    untagged,
+    expecting = "a network is an address such as 10.1.0.5/16, a subnet such as 10.1.0.0/16, or a name"
+)]
 #[non_exhaustive]
 pub enum NetRequest {
     /// A fixed address.

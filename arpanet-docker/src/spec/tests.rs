@@ -112,7 +112,7 @@ fn rejects_specs_that_docker_cannot_run() {
     none.image = None;
     let error = validate(&none).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
-    assert!(error.hint().unwrap().contains("image"));
+    assert!(error.hint().unwrap().contains("--image"));
     for invalid in [
         spec().env("", "x"),
         spec().env("A=B", "x"),

@@ -6,13 +6,14 @@
 use proc_macro::TokenStream;
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 13] = [
+const NAMES: [&str; 14] = [
     "root",
     "docker",
     "current-docker",
     "podman",
     "consul",
     "clients",
+    "conda",
     "python",
     "systemd",
     "previous",

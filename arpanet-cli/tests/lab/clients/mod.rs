@@ -1,7 +1,7 @@
 //! Unmodified clients of Docker and DNS, from Debian's packages. Containers mount the programs of this machine, so no registry is needed.
 
 mod compose;
-mod docker_py;
+pub(crate) mod docker_py;
 mod host_resolver;
 mod names;
 mod service_lists;

@@ -64,17 +64,24 @@ demo-picture:
 churn SEED="1":
     ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture
 
-# Runs docker-py's integration tests with and without the overlay API. Needs root, Docker, pip, python3-docker and python3-pytest-timeout.
+# Runs docker-py's integration tests on an engine, through the overlay API and through the cluster endpoint. Needs root, Docker, pip, python3-docker and python3-pytest-timeout.
 docker-py:
     pip download --quiet --no-deps --no-binary docker --dest target/docker-py docker==5.0.3
     tar -xzf target/docker-py/docker-5.0.3.tar.gz -C target/docker-py
-    ARPANET_LIVE=root,docker ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 cargo test -p arpanet-cli --test lab docker_py -- --ignored --nocapture
+    ARPANET_LIVE=root,docker ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 \
+        cargo test -p arpanet-cli --test lab docker_py -- --ignored --nocapture --test-threads 1
 
 # Compares arpanet2 with other products, and updates docs/performance.md and the chart. Needs root and an otherwise idle machine.
 bench *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
         target/release/arpanet-bench {{ARGS}}
+    [ -n "{{ARGS}}" ] || ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint
+
+# The part of `bench` that measures the cluster endpoint. With `--print`, it does not change docs/performance.md. Needs nginx, Redis and PostgreSQL.
+bench-endpoint *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint {{ARGS}}
 
 # Measures idle costs and the cost of events. ARGS can name other builds to compare with, or `--page docs/performance.md`. Needs root and Docker.
 bench-costs *ARGS:

@@ -116,7 +116,7 @@ impl Labs {
         Ok(Box::new(system))
     }
 
-    async fn start_lab(&mut self, has_docker: bool) -> Result<Arc<LabHosts>> {
+    pub(crate) async fn start_lab(&mut self, has_docker: bool) -> Result<Arc<LabHosts>> {
         let arpanet2 = find_arpanet2()?;
         let (process, number) = (std::process::id(), self.configs.len());
         let directory = format!("/run/arpanet2-bench-{process}-{number}");

@@ -1,7 +1,7 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation.
+//! `table` and `chart` generate the documentation. `endpoint` measures the cluster endpoint, and has its own table.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -11,6 +11,7 @@ mod chart;
 mod consul;
 mod dns_load;
 mod dns_query;
+mod endpoint;
 mod failure;
 mod kernel_links;
 mod lab_hosts;
@@ -60,6 +61,9 @@ struct Args {
     /// Print the table instead of changing the documentation
     #[arg(long, conflicts_with = "redraw")]
     print: bool,
+    /// Measure the cluster endpoint instead, which has its own table in performance.md. Needs ARPANET_DOCKER
+    #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems"])]
+    endpoint: bool,
     /// Number of samples for each result
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -83,9 +87,17 @@ fn main() -> ExitCode {
 }
 
 fn run(args: Args) -> Result<()> {
+    if args.endpoint {
+        let table = with_labs(async |labs| measure_endpoint(labs, args.rounds).await);
+        let table = arpanet_cli::block_on(table)?;
+        if args.print {
+            return print_result(&table);
+        }
+        return page::replace_section(&args.docs.join("performance.md"), "endpoint", &table);
+    }
     let results = args.docs.join("benchmark.json");
     if !args.redraw {
-        let report = arpanet_cli::block_on(measure(&args))?;
+        let report = arpanet_cli::block_on(with_labs(async |labs| measure(labs, &args).await))?;
         if args.print {
             return print_result(&table::format_table(&report));
         }
@@ -96,8 +108,8 @@ fn run(args: Args) -> Result<()> {
     chart::save(&args.docs.join("images/benchmark.svg"), &report)
 }
 
-/// Starts the hosts, measures, and removes the hosts, even after an error or a signal.
-async fn measure(args: &Args) -> Result<BenchmarkReport> {
+/// Runs a measurement, and removes its hosts, even after an error or a signal.
+async fn with_labs<T>(measure: impl AsyncFnOnce(&mut Labs) -> Result<T>) -> Result<T> {
     if !nix::unistd::geteuid().is_root() {
         let message = "the benchmark needs root to create its hosts";
         return Err(Error::new(ErrorKind::PermissionDenied, message).with_hint("use sudo"));
@@ -107,7 +119,7 @@ async fn measure(args: &Args) -> Result<BenchmarkReport> {
     }
     let mut labs = Labs::default();
     let report = tokio::select! {
-        report = measure_in(&mut labs, args) => report,
+        report = measure(&mut labs) => report,
         signal = wait_for_signal() => {
             let error = Error::new(ErrorKind::Unavailable, "the benchmark was interrupted");
             Err(match signal {
@@ -122,7 +134,22 @@ async fn measure(args: &Args) -> Result<BenchmarkReport> {
     Ok(report)
 }
 
-async fn measure_in(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
+async fn measure_endpoint(labs: &mut Labs, rounds: u16) -> Result<String> {
+    let Some(packages) = std::env::var_os("ARPANET_DOCKER").map(PathBuf::from) else {
+        let error = Error::new(ErrorKind::NotFound, "ARPANET_DOCKER is not set");
+        return Err(
+            error.with_hint("run `just bench-endpoint`, which downloads Docker and Compose")
+        );
+    };
+    let machine = Machine::detect();
+    let progress = spinner("starting hosts");
+    let hosts = labs.start_lab(true).await?;
+    let measure = move || endpoint::measure(&hosts, &packages, &machine, rounds, &progress);
+    let table = tokio::task::spawn_blocking(measure).await?;
+    table.map_err(|failure| Error::new(ErrorKind::Internal, failure.to_string()))
+}
+
+async fn measure(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
     let machine = Machine::detect();
     let progress = spinner("starting hosts");
     let metrics = selected_or_up_to(&args.metrics, Metric::PrivateMemory);

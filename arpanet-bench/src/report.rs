@@ -1,6 +1,7 @@
 //! The results, as stored in `benchmark.json`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::thread::available_parallelism;
@@ -103,6 +104,16 @@ impl Machine {
     }
 }
 
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} cores of {}, {} GiB of memory, Linux {}, load {} before the run",
+            self.cores, self.cpu, self.memory_gib, self.kernel, self.load
+        )
+    }
+}
+
 /// Returns the first value with this name in a file like `/proc/cpuinfo`.
 fn read_field(text: &str, name: &str) -> String {
     let mut fields = text.lines().filter_map(|line| line.split_once(':'));
@@ -131,12 +142,18 @@ impl Measurement {
         self.samples.push(rounded.unwrap_or(sample));
         let mut sorted = self.samples.clone();
         sorted.sort_by(f64::total_cmp);
-        let count = sorted.len();
-        let median = sorted[(count - 1) / 2].midpoint(sorted[count / 2]);
+        let (count, median) = (sorted.len(), median(&sorted));
         let spread = (sorted[count - 1] - sorted[0]) / 2.0 / median;
         self.median = Some(median);
         self.spread = (count > 1).then(|| (spread * 1000.0).round() / 1000.0);
     }
+}
+
+/// Returns the median of at least one sample.
+pub(crate) fn median(samples: &[f64]) -> f64 {
+    let mut sorted = samples.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted[(sorted.len() - 1) / 2].midpoint(sorted[sorted.len() / 2])
 }
 
 /// Formats a value with three significant digits and with separators between thousands.

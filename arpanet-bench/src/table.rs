@@ -53,13 +53,8 @@ pub(crate) fn format_table(report: &BenchmarkReport) -> String {
         .iter()
         .map(|(system, version)| format!("{system} {version}"));
     text + &format!(
-        "\nMachine: {} cores of {}, {} GiB of memory, Linux {}, load {} before the run. Up to {} samples for each value.\n\n\
+        "\nMachine: {machine}. Up to {} samples for each value.\n\n\
          Versions: {}.\n",
-        machine.cores,
-        machine.cpu,
-        machine.memory_gib,
-        machine.kernel,
-        machine.load,
         report.rounds,
         versions.collect::<Vec<_>>().join(", "),
     )

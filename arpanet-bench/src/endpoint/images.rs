@@ -1,0 +1,109 @@
+//! The traffic and the memory that the copy of a large image needs.
+
+use std::fs;
+
+use super::{Row, engine_process, run_client};
+use crate::failure::{Failure, Outcome};
+use crate::lab_hosts::{LabHosts, time};
+
+const BASE_MEGABYTES: u16 = 495;
+const LAST_LAYER_MEGABYTES: u16 = 5;
+const AGENT: &str = "/proc/$(cat /run/arpanet2/agent.lock)";
+/// The source and the target of the copies.
+const HOSTS: [u8; 2] = [1, 2];
+
+struct CopyCosts {
+    megabytes: f64,
+    memory_growth: f64,
+    milliseconds: f64,
+}
+
+pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<Vec<Row>> {
+    let first = build_and_copy(hosts, 0)?;
+    let changes = (1..=rounds).map(|version| build_and_copy(hosts, version));
+    let changes: Vec<CopyCosts> = changes.collect::<Outcome<_>>()?;
+    let samples = |field: fn(&CopyCosts) -> f64| changes.iter().map(field).collect::<Vec<_>>();
+    let total = BASE_MEGABYTES + LAST_LAYER_MEGABYTES;
+    let growth = samples(|costs| costs.memory_growth)
+        .into_iter()
+        .fold(0.0, f64::max);
+    Ok(vec![
+        Row::new(
+            format!("First copy of an image of {total} MB, ms"),
+            &[first.milliseconds],
+        ),
+        Row::new(
+            "First copy: growth of an agent's memory, MB",
+            &[first.memory_growth],
+        ),
+        Row::new(
+            "Copy after a change of the last layer, ms",
+            &samples(|costs| costs.milliseconds),
+        ),
+        Row::new(
+            "Copy after a change: traffic, MB",
+            &samples(|costs| costs.megabytes),
+        )
+        .compared_with("the layer", LAST_LAYER_MEGABYTES.into()),
+        Row::new(
+            "Copy after a change: growth of an agent's memory, MB",
+            &[growth],
+        ),
+    ])
+}
+
+/// Builds the image with a new last layer, and copies it. Its random data cannot be compressed.
+fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
+    let dockerfile = format!(
+        "FROM arpanet2-lab\n\
+         RUN head -c {BASE_MEGABYTES}000000 /dev/urandom > /base\n\
+         RUN head -c {LAST_LAYER_MEGABYTES}000000 /dev/urandom > /version-{version}"
+    );
+    run_client(
+        hosts,
+        &format!("echo '{dockerfile}' | docker build -q --network none -t large -"),
+    )?;
+    let mut memory_before = Vec::new();
+    for host in HOSTS {
+        // Resets the peak of the resident memory.
+        hosts.shell(host, &format!("echo 5 > {AGENT}/clear_refs"))?;
+        memory_before.push(peak_memory(hosts, host)?);
+    }
+    let traffic_before = traffic(hosts)?;
+    let milliseconds = time(|| hosts.arpanet2(1, "push large node2"))?;
+    let megabytes = traffic(hosts)? - traffic_before;
+    let mut memory_growth = 0.0;
+    for (host, before) in HOSTS.into_iter().zip(memory_before) {
+        memory_growth = f64::max(memory_growth, peak_memory(hosts, host)? - before);
+    }
+    hosts.docker(
+        2,
+        &format!("run --rm --network none large test -s /version-{version}"),
+    )?;
+    Ok(CopyCosts {
+        megabytes,
+        memory_growth,
+        milliseconds,
+    })
+}
+
+/// Returns the peak of an agent's resident memory in MB.
+fn peak_memory(hosts: &LabHosts, host: u8) -> Outcome<f64> {
+    let kib = hosts.shell(host, &format!("awk '/^VmHWM/ {{print $2}}' {AGENT}/status"))?;
+    Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
+}
+
+/// Returns the MB that the target has received and sent on the underlay.
+fn traffic(hosts: &LabHosts) -> Outcome<f64> {
+    let links = fs::read_to_string(engine_process(hosts, 2)?.join("net/dev"))?;
+    let line = links
+        .lines()
+        .find_map(|line| line.trim_start().strip_prefix("eth0:"));
+    let counters: Vec<&str> = line.unwrap_or_default().split_whitespace().collect();
+    match counters[..] {
+        [received, _, _, _, _, _, _, _, sent, ..] => {
+            Ok((received.parse::<f64>()? + sent.parse::<f64>()?) / 1e6)
+        }
+        _ => Err(Failure::new("node2 has no counters for eth0")),
+    }
+}

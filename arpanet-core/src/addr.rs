@@ -28,6 +28,9 @@ pub const DOCKER_API_PORT: u16 = 2375;
 /// Port of the same API over TLS, with certificates of the cluster.
 pub const DOCKER_TLS_PORT: u16 = 2376;
 
+/// Port of the Docker API of the whole cluster at the same address, over TLS with certificates of the cluster.
+pub const DOCKER_ENDPOINT_PORT: u16 = 2377;
+
 /// Port of each node's Consul agent at its [`SystemSubnet::Discovery`] address, if the cluster uses Consul.
 pub const CONSUL_HTTP_PORT: u16 = 8500;
 

@@ -59,6 +59,12 @@ pub const CHECK_FALL: &str = "arpanet.check.fall";
 pub const CHECK_START: &str = "arpanet.check.start";
 /// The plugin subnet.
 pub const PLUGIN: &str = "arpanet.plugin";
+/// The nodes on which the cluster endpoint may create the container.
+pub const NODE: &str = "arpanet.node";
+/// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, or that of its `engine`.
+pub const SOCKET: &str = "arpanet.socket";
+/// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
+pub const PLACEMENT: &str = "arpanet.placement";
 /// Environment variable with Weave's network settings.
 pub const WEAVE_CIDR: &str = "WEAVE_CIDR";
 
@@ -77,6 +83,12 @@ pub const ALL: [&str; 12] = [
     CHECK_START,
     PLUGIN,
 ];
+
+/// Whether a label belongs to the cluster endpoint. It has no meaning for a container that exists.
+#[must_use]
+pub fn is_for_endpoint(name: &str) -> bool {
+    [NODE, SOCKET].contains(&name) || name.starts_with(PLACEMENT)
+}
 
 /// The network configuration of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -17,13 +17,17 @@ pub(crate) struct CreatorSettings {
     pub(crate) problems: Vec<String>,
 }
 
+fn is_setting(label: &str) -> bool {
+    label.starts_with(LABEL_PREFIX) && !label::is_for_endpoint(label)
+}
+
 /// Whether a container has settings that can come from its image.
 pub(crate) fn needs_image_defaults(container: &ContainerInspectResponse) -> bool {
     let Some(config) = &container.config else {
         return false;
     };
     let mut labels = config.labels.iter().flatten();
-    labels.any(|(name, _)| name.starts_with(LABEL_PREFIX))
+    labels.any(|(name, _)| is_setting(name))
         || env_value(config.env.as_deref().unwrap_or_default(), WEAVE_CIDR).is_some()
 }
 
@@ -37,7 +41,7 @@ pub(crate) fn from_container(
     let mut labels: BTreeMap<String, String> =
         config.labels.unwrap_or_default().into_iter().collect();
     let is_inherited = |name: &str, value: &str| {
-        name.starts_with(LABEL_PREFIX) && image.is_none_or(|image| image.sets_label(name, value))
+        is_setting(name) && image.is_none_or(|image| image.sets_label(name, value))
     };
     let inherited = labels.extract_if(.., |name, value| is_inherited(name, value));
     let mut ignored: Vec<String> = inherited.map(|(name, _)| name).collect();

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{ALL, CHECK, shorten};
+use super::{ALL, CHECK, NODE, SOCKET, is_for_endpoint, shorten};
 
 const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
@@ -55,15 +55,16 @@ impl fmt::Display for UnknownLabel<'_> {
 /// Other spellings are never accepted: runtimes remove the labels of an image by their exact prefix.
 pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let suffix = name.strip_prefix(PREFIX);
-    if ALL.contains(&name) || suffix.is_some_and(|suffix| INTERNAL.contains(&suffix)) {
+    let is_internal = suffix.is_some_and(|suffix| INTERNAL.contains(&suffix));
+    if ALL.contains(&name) || is_internal || is_for_endpoint(name) {
         return None;
     }
     let lower = shorten(name.trim()).to_ascii_lowercase();
     let rest = lower.strip_prefix("arpanet")?;
     let rest = rest.trim_start_matches(['2', '.', '_', '-', '/']);
-    let known = ALL.map(|label| (label.trim_start_matches(PREFIX), label));
+    let known = ALL.into_iter().chain([NODE, SOCKET]);
     let (edits, nearest) = known
-        .into_iter()
+        .map(|label| (label.trim_start_matches(PREFIX), label))
         .chain(SYNONYMS)
         .map(|(spelling, label)| (strsim::osa_distance(rest, spelling), label))
         .min_by_key(|(edits, _)| *edits)?;

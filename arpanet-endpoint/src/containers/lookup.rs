@@ -1,0 +1,139 @@
+//! Finds the engine of a container by its id, its name or the start of its id, in this order.
+
+use serde_json::Value;
+
+use super::lost::{lost_on, removed_placements};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::inventory::ContainerSummary;
+use crate::json::Json;
+use crate::labels;
+use crate::nodes::Node;
+use crate::request::ApiRequest;
+
+#[derive(Debug)]
+pub(super) enum Found {
+    /// The engine's inspection.
+    Live(Engine, Value),
+    Lost(Node, ContainerSummary),
+}
+
+impl Found {
+    fn id_and_name(&self) -> (&str, &str) {
+        match self {
+            Self::Live(_, it) => (it["Id"].text(), it["Name"].text().trim_start_matches('/')),
+            Self::Lost(_, it) => (&it.id, &it.name),
+        }
+    }
+
+    fn node_name(&self) -> &str {
+        match self {
+            Self::Live(engine, _) => &engine.name,
+            Self::Lost(node, _) => &node.name,
+        }
+    }
+
+    /// # Errors
+    /// 503 for a lost container.
+    pub(super) fn into_engine(self) -> ApiResult<Engine> {
+        match self {
+            Self::Live(engine, _) => Ok(engine),
+            Self::Lost(node, it) => Err(node.unreachable(&format!("the container {} is", it.name))),
+        }
+    }
+}
+
+/// Returns all containers that a reference can mean. `request` has the version and the parameters of the inspections.
+async fn find_all(
+    context: &Context,
+    reference: &str,
+    mut request: ApiRequest,
+) -> ApiResult<Vec<Found>> {
+    let mut nodes = (*context.nodes()).clone();
+    // An id never changes its node, so its requests need not wait for the others.
+    let has_id = |node: &&Node| {
+        node.inventory
+            .iter()
+            .any(|it| it.containers.contains_key(reference))
+    };
+    let owner = nodes.iter().find(has_id).map(|node| node.address);
+    if let Some(owner) = owner {
+        nodes.0.retain(|address, _| *address == owner);
+    }
+    request.path = format!("/containers/{reference}/json");
+    let (answers, removed) = (nodes.ask_all(&request).await?, removed_placements(context));
+    let mut found = Vec::new();
+    for (engine, inspected) in answers.found {
+        if !removed.contains(inspected["Config"]["Labels"][labels::ID].text()) {
+            found.push(Found::Live(engine, inspected));
+        }
+    }
+    for node in answers.unreachable {
+        let mut lost = lost_on(context, &node);
+        lost.retain(|it| it.name == reference || it.id.starts_with(reference));
+        found.extend(lost.into_iter().map(|it| Found::Lost(node.clone(), it)));
+    }
+    Ok(found)
+}
+
+/// # Errors
+/// 404 if no node has the container, and 409 if the reference is ambiguous, as a name can be after a partition.
+pub(super) async fn find(
+    context: &Context,
+    reference: &str,
+    request: ApiRequest,
+) -> ApiResult<Found> {
+    let reference = reference.trim_start_matches('/');
+    let missing = || ApiError::not_found(format!("No such container: {reference}"));
+    if reference.is_empty() {
+        return Err(missing());
+    }
+    let mut found = find_all(context, reference, request).await?;
+    let rank = |found: &Found| {
+        let (id, name) = found.id_and_name();
+        (id == reference, name == reference)
+    };
+    let best = found.iter().map(rank).max();
+    found.retain(|found| Some(rank(found)) == best);
+    if found.len() > 1 {
+        let describe = |it: &Found| format!("{:.12} on {}", it.id_and_name().0, it.node_name());
+        let list = Vec::from_iter(found.iter().map(describe)).join(", ");
+        let message = format!("{reference} can mean several containers: {list}");
+        return Err(ApiError::conflict(message)
+            .with_hint("use one of these ids, and rename or remove the other containers"));
+    }
+    found.pop().ok_or_else(missing)
+}
+
+/// # Errors
+/// Those of [`find`], and 503 for a lost container.
+pub(crate) async fn engine_of(context: &Context, reference: &str) -> ApiResult<Engine> {
+    find(context, reference, ApiRequest::get(""))
+        .await?
+        .into_engine()
+}
+
+/// Returns the name of the lock that a caller of [`check_name_is_free`] holds until it has used the name.
+pub(super) fn lock_name(container: &str) -> String {
+    format!("container {container}")
+}
+
+/// Fails with the message of an engine if a container has this name, also a lost one.
+pub(super) async fn check_name_is_free(context: &Context, name: &str) -> ApiResult<()> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    // An engine rejects a name that is the start of several ids.
+    let found = find_all(context, name, ApiRequest::get("")).await;
+    let found = found.unwrap_or_default();
+    let Some(holder) = found.iter().find(|found| found.id_and_name().1 == name) else {
+        return Ok(());
+    };
+    let id = holder.id_and_name().0;
+    Err(ApiError::conflict(format!(
+        "Conflict. The container name \"/{name}\" is already in use by container \"{id}\". \
+         You have to remove (or rename) that container to be able to reuse that name."
+    ))
+    .on_node(holder.node_name()))
+}

@@ -1,0 +1,83 @@
+//! The state that all requests and tasks of an endpoint share.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arpanet_core::Cluster;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::containers::Creations;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::images::ImageState;
+use crate::inventory::InventoryState;
+use crate::locks::LockTable;
+use crate::nodes::Nodes;
+
+/// The configuration of an [`Endpoint`](crate::Endpoint).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct EndpointConfig {
+    /// The socket of this node's engine.
+    pub engine_socket: PathBuf,
+    /// The socket at which the caller serves the endpoint. Containers get it in place of the engine's.
+    pub socket: PathBuf,
+    /// An existing directory for the files `endpoint*.json`, and for images while they are copied.
+    pub state_dir: PathBuf,
+}
+
+impl EndpointConfig {
+    /// Creates a configuration from absolute paths.
+    #[must_use]
+    pub fn new(
+        engine_socket: impl Into<PathBuf>,
+        socket: impl Into<PathBuf>,
+        state_dir: impl Into<PathBuf>,
+    ) -> Self {
+        Self {
+            engine_socket: engine_socket.into(),
+            socket: socket.into(),
+            state_dir: state_dir.into(),
+        }
+    }
+}
+
+/// One node's endpoint.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) config: EndpointConfig,
+    pub(crate) cluster: Cluster,
+    /// The entry node of all clients of this endpoint.
+    pub(crate) local: Engine,
+    pub(crate) nodes: watch::Sender<Arc<Nodes>>,
+    pub(crate) inventory: InventoryState,
+    pub(crate) images: ImageState,
+    pub(crate) locks: LockTable,
+    pub(crate) creations: Creations,
+    pub(crate) stopped: CancellationToken,
+    pub(crate) tasks: TaskTracker,
+}
+
+impl Context {
+    pub(crate) fn nodes(&self) -> Arc<Nodes> {
+        Arc::clone(&self.nodes.borrow())
+    }
+
+    /// Runs a task until it ends, or the endpoint stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
+        let task = self.stopped.clone().run_until_cancelled_owned(task);
+        self.tasks.spawn(async move { drop(task.await) });
+    }
+
+    /// Runs a change with several steps to its end, also if the client disconnects.
+    pub(crate) async fn complete<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = ApiResult<T>> + Send + 'static,
+    ) -> ApiResult<T> {
+        let change = self.stopped.clone().run_until_cancelled_owned(change);
+        let result = self.tasks.spawn(change).await.ok().flatten();
+        result.unwrap_or_else(|| Err(ApiError::unavailable("the agent is stopping")))
+    }
+}

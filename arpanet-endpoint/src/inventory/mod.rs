@@ -1,0 +1,172 @@
+//! What each node publishes about its engine, so that the others know what is lost when it fails.
+//!
+//! [`publisher`] follows the local engine, and [`tracker`] the other nodes. Each node stores all inventories, because a volume must
+//! stay known after a restart of the whole cluster.
+
+mod publisher;
+mod records;
+mod tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arpanet_core::blocking::{PersistedValue, run_blocking};
+use arpanet_core::cluster::CallTransport;
+use arpanet_core::roster::NodePublicKey;
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
+use arpanet_util::file::replace_file_durably;
+use arpanet_util::input::{self, MAX_STATE_BYTES};
+use arpanet_util::state_format;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_volumes};
+use self::records::Records;
+pub(crate) use self::records::stable_hash;
+use crate::context::Context;
+use crate::json::Json;
+use crate::version::ApiVersions;
+
+/// The limits of the labels in a summary, so that it fits into a record.
+const MAX_LABELS: usize = 20;
+const MAX_LABEL_BYTES: usize = 600;
+
+/// The last known state of a node's engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Inventory {
+    /// `None` for a node without the endpoint.
+    pub(crate) info: Option<EngineInfo>,
+    /// The containers that an endpoint has created, by their ids.
+    pub(crate) containers: BTreeMap<String, ContainerSummary>,
+    /// All named volumes.
+    pub(crate) volumes: BTreeMap<String, VolumeSummary>,
+    /// Containers of other nodes that clients of this one have removed.
+    pub(crate) removals: BTreeSet<Removal>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EngineInfo {
+    pub(crate) version: String,
+    pub(crate) api: ApiVersions,
+    /// In Go's spelling.
+    pub(crate) architecture: String,
+    pub(crate) is_podman: bool,
+    /// The socket of the endpoint on that host.
+    pub(crate) socket: PathBuf,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContainerSummary {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) image: String,
+    /// Seconds since 1970.
+    pub(crate) created: i64,
+    pub(crate) is_running: bool,
+    pub(crate) labels: Value,
+    /// A volume or directory that only its node has. `None` for a stateless container.
+    pub(crate) data: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolumeSummary {
+    pub(crate) name: String,
+    pub(crate) is_shared: bool,
+    pub(crate) labels: Value,
+}
+
+/// A container to remove when its node returns.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Removal {
+    pub(crate) node: NodeAddr,
+    /// The value of its label `arpanet.placement.id`, which is known even if the response to its creation was lost.
+    pub(crate) placement: String,
+    pub(crate) with_volumes: bool,
+}
+
+/// Selects the labels that Compose and the endpoint need. Others can be large or secret.
+fn summary_labels(labels: &Value) -> Value {
+    let selected = labels.entries().filter(|(name, value)| {
+        (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
+            && *name != label::PLACEMENT
+            && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
+    });
+    let mut selected: Vec<_> = selected.collect();
+    selected.sort_by_key(|(name, _)| (!name.starts_with(label::PLACEMENT), name.starts_with('a')));
+    let selected = selected.into_iter().take(MAX_LABELS);
+    selected
+        .map(|(name, value)| (name, value.clone()))
+        .collect()
+}
+
+/// The content of `endpoint.json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredState {
+    /// The nodes that this one has seen, including itself.
+    nodes: Vec<StoredNode>,
+    removals: BTreeSet<Removal>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct StoredNode {
+    address: NodeAddr,
+    /// Distinguishes the node from a later one with its address.
+    key: Option<NodePublicKey>,
+    records: Records,
+}
+
+/// The inventories' part of an endpoint.
+#[derive(Debug)]
+pub(crate) struct InventoryState {
+    stored: PersistedValue<StoredState>,
+    /// This node's inventory, and its records as they are published.
+    local: tokio::sync::Mutex<(Inventory, Records)>,
+}
+
+impl InventoryState {
+    /// A damaged file counts as empty: no volume is then created while a node is down.
+    pub(crate) async fn open(state_dir: &Path, local: NodeAddr) -> Result<Self> {
+        let path = state_dir.join("endpoint.json");
+        let failed = |action: &str, path: &Path, source: io::Error| {
+            let message = format!("could not {action} {}", path.display());
+            Error::new(ErrorKind::Internal, message).with_source(source)
+        };
+        let file = path.clone();
+        let read = run_blocking(move || match input::read(&file, MAX_STATE_BYTES) {
+            Ok(bytes) => Ok(state_format::decode(&bytes).unwrap_or_else(|error| {
+                tracing::warn!(path = %file.display(), %error, "the inventories are damaged");
+                Default::default()
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Default::default()),
+            Err(error) => Err(failed("read", &file, error)),
+        });
+        let (state, unknown_fields): (StoredState, _) = read.await?;
+        let own = state.nodes.iter().find(|node| node.address == local);
+        let mut inventory =
+            own.map_or_else(Inventory::default, |own| records::decode(&own.records));
+        inventory.removals.clone_from(&state.removals);
+        Ok(Self {
+            local: (inventory, Records::new()).into(),
+            stored: PersistedValue::new(state, move |state| {
+                let write = || replace_file_durably(&path, &unknown_fields.encode(state)?, 0o600);
+                write().map_err(|error| failed("write", &path, error))
+            }),
+        })
+    }
+
+    /// Returns the removals of this node's clients.
+    pub(crate) fn removals(&self) -> BTreeSet<Removal> {
+        self.stored.get().removals.clone()
+    }
+}
+
+/// Starts both tasks. The context has the current nodes when this returns.
+pub(crate) async fn start(context: &Arc<Context>, peers: Arc<dyn CallTransport>) -> Result<()> {
+    let tracker = tracker::Tracker::start(Arc::clone(context), peers).await?;
+    context.spawn(tracker.run());
+    context.spawn(publisher::run(Arc::clone(context)));
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! The records of discovery that carry an inventory.
+//!
+//! Items are spread over a few lists, so that a change publishes little, and a node uses few of its 4,096 records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
+
+pub(super) const PREFIX: &str = "endpoint/";
+pub(super) const INDEX_KEY: &str = "endpoint/index";
+const MAX_RECORD_BYTES: usize = 16 * 1024;
+const BUCKETS: u64 = 16;
+
+/// JSON texts by their keys.
+pub(super) type Records = BTreeMap<String, String>;
+
+/// Names the other records. Discovery deletes all records of a node that stops, so a missing record does not mean a removed item.
+#[derive(Debug, Serialize, Deserialize)]
+struct Index {
+    info: EngineInfo,
+    keys: BTreeSet<String>,
+}
+
+/// FNV-1a with a final mix. All nodes and releases must compute the same value.
+pub(crate) fn stable_hash(text: &str) -> u64 {
+    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8
+}
+
+/// Returns no records before the engine has responded once.
+pub(super) fn encode(inventory: &Inventory) -> Records {
+    let mut records = Records::new();
+    let Some(info) = inventory.info.clone() else {
+        return records;
+    };
+    add_lists(&mut records, "containers", &inventory.containers);
+    add_lists(&mut records, "volumes", &inventory.volumes);
+    let removals = inventory.removals.iter().map(|it| (&it.placement, it));
+    add_lists(&mut records, "removals", removals);
+    let keys = records.keys().cloned().collect();
+    records.insert(
+        INDEX_KEY.to_owned(),
+        json!(Index { info, keys }).to_string(),
+    );
+    records
+}
+
+fn add_lists<'a>(
+    records: &mut Records,
+    kind: &str,
+    items: impl IntoIterator<Item = (&'a String, impl Serialize)>,
+) {
+    for (name, item) in items {
+        let (item, bucket) = (json!(item).to_string(), stable_hash(name) % BUCKETS);
+        for part in 0_u32.. {
+            let list = records.entry(format!("{PREFIX}{kind}/{bucket}/{part}"));
+            let list = list.or_default();
+            if list.is_empty() || list.len() + item.len() < MAX_RECORD_BYTES {
+                let separator = if list.pop().is_some() { ',' } else { '[' };
+                *list = format!("{list}{separator}{item}]");
+                break;
+            }
+        }
+    }
+}
+
+/// Returns the records of a node after some of them have arrived, or `None` while its index is missing.
+pub(super) fn merge(stored: &Records, published: &Records) -> Option<Records> {
+    let index: Index = serde_json::from_str(published.get(INDEX_KEY)?).ok()?;
+    let keys = index.keys.into_iter().chain([INDEX_KEY.to_owned()]);
+    let records = keys.filter_map(|key| {
+        let value = published.get(&key).or_else(|| stored.get(&key))?;
+        Some((key, value.clone()))
+    });
+    Some(records.collect())
+}
+
+/// Ignores invalid records.
+pub(super) fn decode(records: &Records) -> Inventory {
+    let index = records.get(INDEX_KEY);
+    let index = index.and_then(|index| serde_json::from_str::<Index>(index).ok());
+    let containers = items::<ContainerSummary>(records, "containers");
+    let volumes = items::<VolumeSummary>(records, "volumes");
+    Inventory {
+        info: index.map(|index| index.info),
+        containers: containers.map(|it| (it.id.clone(), it)).collect(),
+        volumes: volumes.map(|it| (it.name.clone(), it)).collect(),
+        removals: items(records, "removals").collect(),
+    }
+}
+
+fn items<T: DeserializeOwned>(records: &Records, kind: &str) -> impl Iterator<Item = T> {
+    let prefix = format!("{PREFIX}{kind}/");
+    let lists = records
+        .iter()
+        .filter(move |(key, _)| key.starts_with(&prefix));
+    lists.flat_map(|(_, list)| serde_json::from_str::<Vec<T>>(list).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::version::{ApiVersion, ApiVersions};
+
+    fn inventory(volumes: usize) -> Inventory {
+        let volume = |number| VolumeSummary {
+            name: format!("volume-{number}"),
+            is_shared: false,
+            labels: json!({"com.docker.compose.project": "shop"}),
+        };
+        let (min, max) = (ApiVersion(1, 24), ApiVersion(1, 51));
+        Inventory {
+            info: Some(EngineInfo {
+                version: "28.5.2".to_owned(),
+                api: ApiVersions { min, max },
+                architecture: "amd64".to_owned(),
+                is_podman: false,
+                socket: "/run/arpanet2/docker.sock".into(),
+            }),
+            volumes: (0..volumes)
+                .map(volume)
+                .map(|it| (it.name.clone(), it))
+                .collect(),
+            ..Inventory::default()
+        }
+    }
+
+    #[test]
+    fn fits_many_volumes_into_few_records() {
+        let records = encode(&inventory(5_000));
+        assert!(records.len() < 50, "{}", records.len());
+        assert!(records.values().all(|it| it.len() <= MAX_RECORD_BYTES));
+        assert_eq!(decode(&records), inventory(5_000));
+    }
+
+    #[test]
+    fn keeps_the_volumes_of_a_node_whose_records_disappear() {
+        let stored = encode(&inventory(3));
+        let mut published = stored.clone();
+        while let Some((key, _)) = published.pop_last() {
+            let merged = merge(&stored, &published).unwrap_or_else(|| stored.clone());
+            assert_eq!(decode(&merged), inventory(3), "without {key}");
+        }
+        let merged = merge(&stored, &encode(&inventory(0))).unwrap();
+        assert_eq!(decode(&merged), inventory(0));
+    }
+}

@@ -1,0 +1,169 @@
+//! Combines members, their records and the stored inventories into the current [`Nodes`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::cluster::CallTransport;
+use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
+use arpanet_core::roster::NodePublicKey;
+use arpanet_core::watch::Watch;
+use arpanet_core::{NodeAddr, Result};
+use tokio::time::sleep;
+
+use super::records::{self, PREFIX, Records};
+use super::{Inventory, StoredNode};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::nodes::{Node, Nodes};
+use crate::pool::Route;
+
+/// How often the roster is read while a node is away. Discovery reports no change when a stopped node is forgotten.
+const ROSTER_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Tracker {
+    context: Arc<Context>,
+    peers: Arc<dyn CallTransport>,
+    member_changes: Watch<NodeAddr, Member>,
+    record_changes: Watch<(NodeAddr, RecordKey), Record>,
+    members: BTreeMap<NodeAddr, Member>,
+    records: BTreeMap<(NodeAddr, RecordKey), Record>,
+    /// The same as in the file, unless the disk is full.
+    seen: BTreeMap<NodeAddr, (StoredNode, Arc<Inventory>)>,
+}
+
+impl Tracker {
+    pub(super) async fn start(
+        context: Arc<Context>,
+        peers: Arc<dyn CallTransport>,
+    ) -> Result<Self> {
+        let (discovery, stored) = (context.cluster.discovery(), context.inventory.stored.get());
+        let seen = stored.nodes.iter().map(|node| {
+            let inventory = Arc::new(records::decode(&node.records));
+            (node.address, (node.clone(), inventory))
+        });
+        let mut tracker = Self {
+            member_changes: discovery.watch_members().await?,
+            record_changes: discovery.watch_records(PREFIX).await?,
+            members: BTreeMap::new(),
+            records: BTreeMap::new(),
+            seen: seen.collect(),
+            context,
+            peers,
+        };
+        tokio::join!(
+            tracker.member_changes.ready(),
+            tracker.record_changes.ready()
+        );
+        tracker.update().await;
+        Ok(tracker)
+    }
+
+    pub(super) async fn run(mut self) {
+        while let Some(is_node_away) = self.update().await {
+            let nodes = self.seen.values().map(|(node, _)| node.clone()).collect();
+            let stored = &self.context.inventory.stored;
+            if let Err(error) = stored.change(|state| state.nodes = nodes).await {
+                tracing::warn!(%error, "could not store the volumes and containers of other nodes");
+            }
+            tokio::select! {
+                () = self.member_changes.ready() => {}
+                () = self.record_changes.ready() => {}
+                () = sleep(ROSTER_INTERVAL), if is_node_away => {}
+            }
+        }
+    }
+
+    /// Applies all changes, and returns whether a node is away. Returns `None` after discovery has stopped.
+    async fn update(&mut self) -> Option<bool> {
+        while let Some(change) = self.member_changes.try_next() {
+            change?.apply_to(&mut self.members);
+        }
+        while let Some(change) = self.record_changes.try_next() {
+            change?.apply_to(&mut self.records);
+        }
+        let roster = self.context.cluster.discovery().roster().await;
+        let roster = roster.unwrap_or_default();
+        let members = self
+            .members
+            .values()
+            .map(|it| (it.node, it.name.to_string()));
+        let holders = roster.holders().map(|it| (it.node, it.name.to_string()));
+        let names: BTreeMap<NodeAddr, String> = holders.chain(members).collect();
+        // The roster is empty only while discovery stops.
+        if roster.holders().next().is_some() {
+            self.seen.retain(|address, _| names.contains_key(address));
+        }
+        let (earlier, mut nodes, mut is_node_away) =
+            (self.context.nodes(), Nodes::default(), false);
+        for (address, name) in names {
+            let member = self.members.get(&address);
+            let is_up = member.is_some_and(|member| member.state != MemberState::Down);
+            is_node_away |= !is_up;
+            let key = roster.holder(address).map(|holder| holder.public_key);
+            let inventory = self.update_inventory(address, key, is_up);
+            let info = inventory.as_ref().and_then(|it| it.info.as_ref());
+            let engine = match info {
+                _ if address == self.context.local.node => Some(self.context.local.clone()),
+                Some(info) if is_up => {
+                    let engine = earlier.engine(address).cloned();
+                    let mut engine = engine.unwrap_or_else(|| self.connect(address));
+                    (engine.name, engine.versions) = (name.as_str().into(), Some(info.api));
+                    Some(engine)
+                }
+                _ => None,
+            };
+            let node = Node {
+                address,
+                name,
+                inventory,
+                engine,
+            };
+            nodes.0.insert(address, node);
+        }
+        let nodes = Arc::new(nodes);
+        self.context.nodes.send_replace(Arc::clone(&nodes));
+        for engine in earlier.engines() {
+            if nodes.engine(engine.node).is_none() && engine.node != self.context.local.node {
+                engine.down.cancel();
+            }
+        }
+        Some(is_node_away)
+    }
+
+    fn update_inventory(
+        &mut self,
+        address: NodeAddr,
+        key: Option<NodePublicKey>,
+        is_up: bool,
+    ) -> Option<Arc<Inventory>> {
+        let published = self.records.range((address, String::new())..);
+        let published: Records = published
+            .take_while(|((node, _), _)| *node == address)
+            .map(|((_, key), record)| (key.clone(), String::from_utf8_lossy(&record.value).into()))
+            .collect();
+        let seen = self.seen.remove(&address);
+        let seen = seen.filter(|(node, _)| key.is_none() || node.key == key);
+        let stored = seen.as_ref().map(|(node, _)| node.records.clone());
+        let merged = records::merge(stored.as_ref().unwrap_or(&Records::new()), &published);
+        let records = merged.or(stored).or_else(|| is_up.then(Records::new))?;
+        let unchanged = seen.filter(|(node, _)| node.records == records);
+        let entry = unchanged.unwrap_or_else(|| {
+            let inventory = Arc::new(records::decode(&records));
+            let node = StoredNode {
+                address,
+                key,
+                records,
+            };
+            (node, inventory)
+        });
+        Some(Arc::clone(&self.seen.entry(address).or_insert(entry).1))
+    }
+
+    fn connect(&self, node: NodeAddr) -> Engine {
+        let routes = [Route::RemoteEngine, Route::RemoteEndpoint];
+        let routes = routes.map(|route| route(Arc::clone(&self.peers), node));
+        Engine::new(node, "", routes, self.context.stopped.child_token())
+    }
+}

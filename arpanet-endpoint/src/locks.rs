@@ -1,0 +1,80 @@
+//! Locks on names, without a leader: each name belongs to one of the nodes that are up.
+//!
+//! A lock is held as long as the body of its request is open. So it ends with its holder's agent, and needs no lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+use arpanet_core::NodeAddr;
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+
+use crate::context::Context;
+use crate::error::ApiResult;
+use crate::inventory::stable_hash;
+use crate::request::ApiRequest;
+use crate::response::{self, Body, BodySender, Response};
+
+pub(crate) const LOCK_PATH: &str = "/arpanet2/lock";
+
+/// The locks that this node grants.
+#[derive(Debug, Default)]
+pub(crate) struct LockTable(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
+
+/// Locks that are released when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct HeldLocks(Vec<(BodySender, Body)>);
+
+impl Drop for HeldLocks {
+    fn drop(&mut self) {
+        for (request, response) in self.0.drain(..) {
+            drop(request);
+            // A connection can only be used again after its response has been read.
+            tokio::spawn(response.collect());
+        }
+    }
+}
+
+/// Waits for the locks of these names. Their fixed order prevents deadlocks. An unreachable node passes its names to the next one.
+pub(crate) async fn lock(context: &Context, names: BTreeSet<String>) -> HeldLocks {
+    let (nodes, mut held) = (context.nodes(), HeldLocks(Vec::new()));
+    for name in names {
+        let mut engines: Vec<_> = nodes.engines().collect();
+        engines.sort_by_key(|engine| rank(&name, engine.node));
+        for engine in engines {
+            let (sender, body) = response::streamed_body();
+            let request = ApiRequest::post(LOCK_PATH).param("name", &name);
+            if let Ok(response) = engine.call(request.body("text/plain", body)).await {
+                held.0.push((sender, response.into_body()));
+                break;
+            }
+        }
+    }
+    held
+}
+
+/// Rendezvous hashing: a node that comes or goes moves only its own names.
+fn rank(name: &str, node: NodeAddr) -> u64 {
+    stable_hash(&format!("{node} {name}"))
+}
+
+/// Responds when the lock is acquired, and releases it at the end of the request's body.
+pub(crate) async fn grant(context: &Context, request: ApiRequest) -> ApiResult<Response> {
+    let lock = {
+        let mut table = context.locks.0.lock();
+        table.retain(|_, lock| lock.strong_count() > 0);
+        let entry = table
+            .entry(request.query.get("name").to_owned())
+            .or_default();
+        let lock = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lock);
+        lock
+    };
+    let guard = lock.lock_owned().await;
+    let (sender, response) = response::json_stream();
+    context.spawn(async move {
+        let _ = response::read_body(request.body).await;
+        drop((guard, sender));
+    });
+    Ok(response)
+}

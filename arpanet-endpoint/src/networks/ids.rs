@@ -1,0 +1,82 @@
+//! Translates between the one id of a cluster network and the different ids that the engines have for it.
+//!
+//! Engines get the network's name, and clients its id in the cluster.
+
+use serde_json::Value;
+
+use crate::context::Context;
+use crate::json::Json;
+use crate::query::Query;
+
+/// Returns the id that `arpanet2 networks` shows, repeated to the length of Docker's ids.
+pub(crate) fn cluster_id(context: &Context, name: &str) -> Option<String> {
+    let network = context.cluster.engine_network(name)?;
+    Some(network.id.to_string().repeat(4))
+}
+
+/// Returns the name of the cluster network whose id starts with this text. Any other text is returned unchanged.
+pub(crate) fn name_of(context: &Context, reference: &str) -> String {
+    let is_id = !reference.is_empty() && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id && cluster_id(context, reference).is_none() {
+        let mut names = context.cluster.network_list().into_iter().map(|it| it.name);
+        let has_id =
+            |name: &String| cluster_id(context, name).is_some_and(|id| id.starts_with(reference));
+        if let (Some(name), None) = (names.find(has_id), names.find(has_id)) {
+            return name;
+        }
+    }
+    reference.to_owned()
+}
+
+/// Replaces the ids in the values of a filter.
+pub(crate) fn translate_filter(context: &Context, query: &mut Query, filter: &str) {
+    let mut filters = query.filters();
+    if let Some(values) = filters.0.get_mut(filter) {
+        *values = values.iter().map(|it| name_of(context, it)).collect();
+        query.set_filters(&filters);
+    }
+}
+
+/// Replaces the ids in a request that creates a container.
+pub(crate) fn translate_creation(context: &Context, body: &mut Value) {
+    if let Some(mode) = body.field("HostConfig").field("NetworkMode").as_str() {
+        *body.field_mut("HostConfig").field_mut("NetworkMode") = name_of(context, mode).into();
+    }
+    if body
+        .field("NetworkingConfig")
+        .field("EndpointsConfig")
+        .is_object()
+    {
+        let endpoints = body
+            .field_mut("NetworkingConfig")
+            .field_mut("EndpointsConfig");
+        for (network, mut settings) in std::mem::take(endpoints.object_mut()) {
+            let name = name_of(context, &network);
+            forget_id(context, &name, &mut settings);
+            endpoints.object_mut().insert(name, settings);
+        }
+    }
+}
+
+/// Removes the id from the settings of a container in a network. Clients copy it from inspections.
+pub(super) fn forget_id(context: &Context, network: &str, settings: &mut Value) {
+    if settings.field("NetworkID").is_string() && cluster_id(context, network).is_some() {
+        *settings.field_mut("NetworkID") = "".into();
+    }
+}
+
+/// Replaces the ids in a listed or inspected container.
+pub(crate) fn translate_container(context: &Context, container: &mut Value) {
+    let networks = container.pointer_mut("/NetworkSettings/Networks");
+    for (name, settings) in networks
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten()
+    {
+        if !settings["NetworkID"].text().is_empty()
+            && let Some(id) = cluster_id(context, name)
+        {
+            settings["NetworkID"] = id.into();
+        }
+    }
+}

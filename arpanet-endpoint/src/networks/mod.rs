@@ -1,0 +1,196 @@
+//! The routes of networks. All engines have a copy of each cluster network; other networks belong to one engine.
+
+mod create;
+mod ids;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+pub(crate) use self::create::wait_on;
+pub(crate) use self::ids::{cluster_id, translate_container, translate_creation, translate_filter};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+use crate::{containers, proxy};
+
+/// The name of the network driver, and of the IPAM driver.
+pub(crate) const DRIVER: &str = "arpanet";
+/// Networks that each engine has for itself.
+const ON_EVERY_ENGINE: [&str; 4] = ["bridge", "host", "none", "docker_gwbridge"];
+
+/// Handles `/networks/PATH`.
+pub(crate) async fn route(
+    context: &Arc<Context>,
+    path: &str,
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    let method = request.method.clone();
+    let (network, action) = path.rsplit_once('/').unwrap_or((path, ""));
+    match (method.as_str(), path, action) {
+        ("GET", "", _) => Ok(response::ok(&list(context, request).await?.into())),
+        ("POST", "create", _) => create::create(context, request).await,
+        ("POST", "prune", _) => prune(context, &request).await,
+        ("POST", _, "connect" | "disconnect") => connect(context, network, action, request).await,
+        ("GET", ..) => inspect(context, path, request).await,
+        ("DELETE", ..) => remove(context, path).await,
+        _ => proxy::forward(context, &context.local, request).await,
+    }
+}
+
+fn with_cluster_id(context: &Context, mut network: Value) -> Value {
+    if network["Driver"] == DRIVER
+        && let Some(id) = cluster_id(context, network["Name"].text())
+    {
+        network["Id"] = id.into();
+    }
+    network
+}
+
+/// Lists each name once, because Compose refuses duplicates. The entry node's network has precedence.
+async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value>> {
+    let mut filters = request.query.filters();
+    let ids = filters.0.remove("id").unwrap_or_default();
+    if !ids.is_empty() {
+        request.query.set_filters(&filters);
+    }
+    let mut found = context.nodes().ask_all(&request).await?.found;
+    found.sort_by_key(|(engine, _)| engine.node != context.local.node);
+    let mut names = BTreeSet::new();
+    let networks = found.into_iter().flat_map(|(_, list)| list.into_items());
+    Ok(networks
+        .filter(|network| names.insert(network["Name"].text().to_owned()))
+        .map(|network| with_cluster_id(context, network))
+        .filter(|it| ids.is_empty() || ids.iter().any(|id| it["Id"].text().contains(id)))
+        .collect())
+}
+
+/// Returns all copies of a cluster network, or the one engine's network. The first one is that of the entry node, if it has one.
+async fn find(
+    context: &Context,
+    reference: &str,
+    mut request: ApiRequest,
+) -> ApiResult<Vec<(Engine, Value)>> {
+    request.path = format!("/networks/{}", ids::name_of(context, reference));
+    let mut found = context.nodes().ask_all(&request).await?.found;
+    found.sort_by_key(|(engine, _)| engine.node != context.local.node);
+    match found.first() {
+        None => {
+            return Err(ApiError::not_found(format!(
+                "network {reference} not found"
+            )));
+        }
+        Some((_, first)) if first["Driver"] != DRIVER => found.truncate(1),
+        Some(_) => found.retain(|(_, copy)| copy["Driver"] == DRIVER),
+    }
+    Ok(found)
+}
+
+async fn inspect(context: &Context, reference: &str, request: ApiRequest) -> ApiResult<Response> {
+    let copies = find(context, reference, request).await?.into_iter();
+    let network = copies
+        .map(|(_, copy)| copy)
+        .reduce(|mut network, mut copy| {
+            let containers = copy.field_mut("Containers").object_mut();
+            network
+                .field_mut("Containers")
+                .object_mut()
+                .append(containers);
+            network
+        });
+    let network = with_cluster_id(context, network.unwrap_or_default());
+    Ok(response::ok(&network))
+}
+
+async fn remove(context: &Context, reference: &str) -> ApiResult<Response> {
+    let copies = find(context, reference, ApiRequest::get("")).await?;
+    for (engine, copy) in &copies {
+        if let Some((_, container)) = copy["Containers"].entries().next() {
+            let (network, container) = (copy["Name"].text(), container["Name"].text());
+            let message = format!("network {network} has active endpoints (name:{container:?})");
+            return Err(ApiError::new(StatusCode::FORBIDDEN, message).on_node(&engine.name));
+        }
+    }
+    let removals = copies.iter().map(|(engine, copy)| {
+        engine.json(ApiRequest::delete(format!(
+            "/networks/{}",
+            copy["Id"].text()
+        )))
+    });
+    // One removal reaches the cluster. The agents of the other engines can be faster than these requests.
+    let results = join_all(Vec::from_iter(removals)).await;
+    results.into_iter().reduce(Result::or).transpose()?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Removes the networks that no engine uses. An engine's own prune would remove those that only others use.
+async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
+    let filters = request.query.filters();
+    if !filters.has_only(&["label", "label!", "until"]) {
+        return Err(ApiError::invalid("invalid filter").with_hint("use label, label! or until"));
+    }
+    let until = filters.get("until").first().map(|text| parse_time(text));
+    let (until, mut deleted) = (until.transpose()?, Vec::new());
+    // The containers of an unreachable node can use any cluster network.
+    let ping = ApiRequest::get("/version");
+    let is_complete = context.nodes().ask_all(&ping).await?.unreachable.is_empty();
+    for network in list(context, ApiRequest::get("/networks")).await? {
+        let (name, created) = (
+            network["Name"].text(),
+            parse_time(network["Created"].text()),
+        );
+        let in_cluster = context.cluster.engine_network(name);
+        if !ON_EVERY_ENGINE.contains(&name)
+            && in_cluster.is_none_or(|it| is_complete && !it.settings.permanent)
+            && filters.allows_labels(&network["Labels"])
+            && until.is_none_or(|until| created.is_ok_and(|created| created < until))
+            && remove(context, name).await.is_ok()
+        {
+            deleted.push(name.to_owned());
+        }
+    }
+    Ok(response::ok(&json!({"NetworksDeleted": deleted})))
+}
+
+/// Parses an age, seconds since 1970, or a date and time.
+fn parse_time(text: &str) -> ApiResult<SystemTime> {
+    let seconds = text.parse().ok();
+    let seconds = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let age = humantime::parse_duration(text).ok();
+    (seconds.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(seconds)))
+        .or_else(|| SystemTime::now().checked_sub(age?))
+        .or_else(|| Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.into()))
+        .ok_or_else(|| {
+            ApiError::invalid(format!("{text:?} is not a valid time"))
+                .with_hint("use an age such as 24h, or a time such as 2026-01-31T12:00:00Z")
+        })
+}
+
+async fn connect(
+    context: &Context,
+    network: &str,
+    action: &str,
+    mut request: ApiRequest,
+) -> ApiResult<Response> {
+    let (mut body, name) = (request.take_json().await?, ids::name_of(context, network));
+    let engine = match containers::engine_of(context, body.field("Container").text()).await {
+        // `disconnect --force` also removes the endpoint of a container that no longer exists.
+        Err(error) if error.is_not_found() => context.local.clone(),
+        engine => engine?,
+    };
+    if action == "connect" {
+        wait_on(context, &engine, &name).await?;
+        ids::forget_id(context, &name, body.field_mut("EndpointConfig"));
+    }
+    request.path = format!("/networks/{name}/{action}");
+    proxy::forward(context, &engine, request.json(&body)).await
+}

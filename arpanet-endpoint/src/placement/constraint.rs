@@ -1,0 +1,106 @@
+//! The label `arpanet.node`.
+
+use std::str::FromStr;
+
+use arpanet_core::{Error, ErrorKind, Result};
+
+use super::Candidate;
+
+const SYNTAX_HINT: &str =
+    "use a list of NODE, !NODE, KEY=VALUE and KEY!=VALUE, separated by commas";
+
+/// The nodes on which a container may run: a list of terms, separated by commas. The default allows all nodes.
+///
+/// | term | meaning |
+/// | --- | --- |
+/// | `node3`, `0.3` | This node, or another one that the list names |
+/// | `disk=ssd` | A node with this label |
+/// | `gpu` | The same for the nodes with a label of this key |
+/// | `!node3`, `!gpu`, `!disk=ssd`, `disk!=ssd` | The opposite |
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Constraint(Vec<Term>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Term {
+    is_negated: bool,
+    name: String,
+    value: Option<String>,
+}
+
+impl FromStr for Constraint {
+    type Err = Error;
+
+    /// Ignores spaces, and quotes around the list. `==` means `=`, as in Swarm.
+    fn from_str(text: &str) -> Result<Self> {
+        let terms = text.trim().trim_matches(['"', '\'']).split(',');
+        let terms = terms.map(str::trim).filter(|term| !term.is_empty());
+        terms.map(Term::parse).collect::<Result<_>>().map(Self)
+    }
+}
+
+impl Term {
+    fn parse(text: &str) -> Result<Self> {
+        let (name, value) = match text.split_once('=') {
+            Some((name, value)) => (name, Some(value.strip_prefix('=').unwrap_or(value).trim())),
+            None => (text, None),
+        };
+        let plain = name.strip_prefix('!');
+        let plain = plain.or_else(|| name.strip_suffix('!').filter(|_| value.is_some()));
+        let (is_negated, name) = (plain.is_some(), plain.unwrap_or(name).trim());
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._/-".contains(&byte);
+        if name.is_empty() || !name.bytes().all(is_allowed) {
+            let message = format!("{:?} in arpanet.node is not valid", Error::sanitize(text));
+            return Err(Error::new(ErrorKind::InvalidInput, message).with_hint(SYNTAX_HINT));
+        }
+        Ok(Self {
+            is_negated,
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+        })
+    }
+
+    fn matches(&self, node: &Candidate) -> bool {
+        let label = node.labels.get(&self.name);
+        match &self.value {
+            Some(value) => label == Some(value),
+            None => {
+                node.name.eq_ignore_ascii_case(&self.name)
+                    || node.address.to_string() == self.name
+                    || label.is_some()
+            }
+        }
+    }
+
+    const fn is_alternative(&self) -> bool {
+        !self.is_negated && self.value.is_none()
+    }
+}
+
+impl Constraint {
+    /// Rejects a misspelt name. A negated one would otherwise allow the very node that it should exclude.
+    pub(super) fn check_names(&self, nodes: &[Candidate]) -> Result<()> {
+        let mut names = self.0.iter().filter(|term| term.value.is_none());
+        let Some(unknown) = names.find(|term| !nodes.iter().any(|node| term.matches(node))) else {
+            return Ok(());
+        };
+        let name = &unknown.name;
+        let message = format!("{name} in arpanet.node is neither a node nor a label of a node");
+        Err(Error::new(ErrorKind::InvalidInput, message)
+            .with_hint(format!("arpanet2 nodes lists them; {SYNTAX_HINT}")))
+    }
+
+    /// Returns the end of a sentence about a node that does not satisfy this constraint.
+    pub(super) fn violation(&self, node: &Candidate) -> Option<String> {
+        let (alternatives, required): (Vec<&Term>, Vec<&Term>) =
+            self.0.iter().partition(|term| term.is_alternative());
+        if !alternatives.is_empty() && !alternatives.iter().any(|term| term.matches(node)) {
+            return Some("is not selected by arpanet.node".to_owned());
+        }
+        let term = (required.iter()).find(|term| term.matches(node) == term.is_negated)?;
+        Some(match (&term.value, term.is_negated) {
+            (Some(value), false) => format!("does not have the label {}={value}", term.name),
+            (Some(value), true) => format!("has the label {}={value}", term.name),
+            (None, _) => format!("is excluded by !{}", term.name),
+        })
+    }
+}

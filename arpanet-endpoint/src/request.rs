@@ -1,0 +1,173 @@
+//! A request of Docker's API, from a client or to an engine.
+
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING};
+use hyper::upgrade::OnUpgrade;
+use hyper::{HeaderMap, Method};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::error::{ApiError, ApiResult};
+use crate::query::{Filters, Query};
+use crate::response::{Body, full_body, incoming_body, read_body};
+use crate::version::ApiVersion;
+
+/// The characters of a path that are sent escaped.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b':')
+    .remove(b'@');
+
+/// A request whose parts can be changed before it is sent on.
+#[derive(Debug)]
+pub(crate) struct ApiRequest {
+    pub(crate) method: Method,
+    /// `None` selects the latest version of each engine.
+    pub(crate) version: Option<ApiVersion>,
+    /// The decoded path, without the version.
+    pub(crate) path: String,
+    pub(crate) query: Query,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Body,
+    /// The client's connection, after a response that switches the protocol.
+    pub(crate) upgrade: Option<OnUpgrade>,
+}
+
+impl ApiRequest {
+    pub(crate) fn new(method: Method, path: impl Into<String>) -> Self {
+        Self {
+            method,
+            version: None,
+            path: path.into(),
+            query: Query::default(),
+            headers: HeaderMap::new(),
+            body: full_body(""),
+            upgrade: None,
+        }
+    }
+
+    pub(crate) fn get(path: impl Into<String>) -> Self {
+        Self::new(Method::GET, path)
+    }
+
+    pub(crate) fn post(path: impl Into<String>) -> Self {
+        Self::new(Method::POST, path)
+    }
+
+    pub(crate) fn delete(path: impl Into<String>) -> Self {
+        Self::new(Method::DELETE, path)
+    }
+
+    pub(crate) fn from_client(request: hyper::Request<Incoming>) -> Self {
+        let (mut head, body) = request.into_parts();
+        let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+        let versioned = path.strip_prefix("/v").and_then(|rest| {
+            let (version, path) = rest.split_at(rest.find('/')?);
+            Some((Some(version.parse().ok()?), path))
+        });
+        let (version, path) = versioned.unwrap_or((None, &path));
+        // hyper confirms it to the client.
+        head.headers.remove(EXPECT);
+        Self {
+            version,
+            path: path.to_owned(),
+            query: Query::parse(head.uri.query().unwrap_or_default()),
+            upgrade: head.extensions.remove(),
+            method: head.method,
+            headers: head.headers,
+            body: incoming_body(body),
+        }
+    }
+
+    pub(crate) fn param(mut self, name: &str, value: impl ToString) -> Self {
+        self.query.set(name, value);
+        self
+    }
+
+    /// Replaces the filters by one with these values.
+    pub(crate) fn filter(
+        mut self,
+        name: &str,
+        values: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        let values = values.into_iter().map(Into::into).collect();
+        self.query
+            .set_filters(&Filters([(name.to_owned(), values)].into()));
+        self
+    }
+
+    pub(crate) const fn version(mut self, version: Option<ApiVersion>) -> Self {
+        self.version = version;
+        self
+    }
+
+    pub(crate) fn body(mut self, content_type: &'static str, body: Body) -> Self {
+        let content_type = HeaderValue::from_static(content_type);
+        self.headers.insert(CONTENT_TYPE, content_type);
+        self.headers.remove(CONTENT_LENGTH);
+        self.headers.remove(TRANSFER_ENCODING);
+        self.body = body;
+        self
+    }
+
+    pub(crate) fn json(self, value: &Value) -> Self {
+        self.body("application/json", full_body(value.to_string()))
+    }
+
+    /// Returns a copy without the body.
+    pub(crate) fn head(&self) -> Self {
+        let mut headers = self.headers.clone();
+        headers.remove(CONTENT_LENGTH);
+        headers.remove(TRANSFER_ENCODING);
+        Self {
+            version: self.version,
+            query: self.query.clone(),
+            headers,
+            ..Self::new(self.method.clone(), self.path.clone())
+        }
+    }
+
+    /// Takes the body, which must be a JSON object.
+    pub(crate) async fn take_json(&mut self) -> ApiResult<Value> {
+        let body = read_body(std::mem::take(&mut self.body)).await;
+        let body = body.map_err(|error| format!("could not read the request: {error}"));
+        match serde_json::from_slice(&body.map_err(ApiError::invalid)?) {
+            Ok(object) => Ok(Value::Object(object)),
+            Err(error) => Err(ApiError::invalid(format!("invalid JSON: {error}"))),
+        }
+    }
+
+    pub(crate) fn into_http(self) -> ApiResult<hyper::Request<Body>> {
+        let version = self.version.map(|version| format!("/v{version}"));
+        let (version, query) = (version.unwrap_or_default(), self.query.encode());
+        let path = utf8_percent_encode(&self.path, ESCAPED);
+        let uri = format!("{version}{path}?{query}");
+        let mut request = hyper::Request::new(self.body);
+        *request.uri_mut() = (uri.trim_end_matches('?').parse())
+            .map_err(|error| ApiError::invalid(format!("invalid request: {error}")))?;
+        *request.method_mut() = self.method;
+        *request.headers_mut() = self.headers;
+        request
+            .headers_mut()
+            .insert(HOST, HeaderValue::from_static("docker"));
+        Ok(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_a_name_inside_of_the_path() {
+        let request = ApiRequest::get("/containers/a b?force=1#/json").param("q", "x&y");
+        let request = request.version(Some(ApiVersion(1, 41))).into_http();
+        assert_eq!(
+            request.unwrap().uri(),
+            "/v1.41/containers/a%20b%3Fforce%3D1%23/json?q=x%26y"
+        );
+    }
+}

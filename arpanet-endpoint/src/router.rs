@@ -1,0 +1,39 @@
+//! Selects the handler of a request. Everything that concerns no other engine goes to the entry node's.
+
+use std::sync::Arc;
+
+use crate::context::Context;
+use crate::error::ApiResult;
+use crate::inventory::{self, REFRESH_PATH};
+use crate::locks::{self, LOCK_PATH};
+use crate::pool::TUNNEL_PATH;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+use crate::{containers, events, images, networks, proxy, system, volumes};
+
+pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiResult<Response> {
+    let (method, path) = (request.method.clone(), request.path.clone());
+    let relative = path.trim_start_matches('/');
+    let (kind, rest) = relative.split_once('/').unwrap_or((relative, ""));
+    match (method.as_str(), path.as_str(), kind) {
+        ("GET" | "HEAD", "/_ping", _) => system::ping(context, request).await,
+        ("GET", "/version", _) => system::version(context, request).await,
+        ("GET", "/info", _) => system::info(context, request).await,
+        ("GET", "/events", _) => events::stream(context, request).await,
+        ("GET", "/system/df", _) | ("POST", "/containers/prune" | "/build/prune", _) => {
+            let answers = context.nodes().ask_all(&request).await?;
+            Ok(response::ok(&answers.total()))
+        }
+        ("POST", "/commit", _) => containers::commit(context, request).await,
+        (_, _, "containers") => containers::route(context, rest, request).await,
+        (_, _, "exec") => containers::route_exec(context, rest, request).await,
+        (_, _, "networks") => networks::route(context, rest, request).await,
+        (_, _, "volumes") => volumes::route(context, rest, request).await,
+        (_, _, "images") => images::route(context, rest, request).await,
+        ("POST", TUNNEL_PATH, _) => proxy::tunnel(context, request).await,
+        ("POST", LOCK_PATH, _) => locks::grant(context, request).await,
+        ("POST", REFRESH_PATH, _) => inventory::refresh_volumes(context).await,
+        (_, _, "arpanet2") => images::route_peer(context, rest, request).await,
+        _ => proxy::forward(context, &context.local, request).await,
+    }
+}

@@ -1,0 +1,96 @@
+//! The routes that describe the cluster as one engine.
+
+use hyper::header::HeaderValue;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::ApiResult;
+use crate::json::{Json, add_report};
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+use crate::version::{ApiVersion, ApiVersions};
+
+const SUMMED_FIELDS: [&str; 6] = [
+    "Containers",
+    "ContainersRunning",
+    "ContainersPaused",
+    "ContainersStopped",
+    "NCPU",
+    "MemTotal",
+];
+
+/// Returns the versions that all engines accept. An engine that is down counts, so that its return does not affect running clients.
+fn common_versions(context: &Context, local: ApiVersions) -> ApiVersions {
+    let nodes = context.nodes();
+    let engines = nodes.iter().filter_map(|node| node.info());
+    let served = ApiVersions {
+        min: ApiVersion(0, 0),
+        max: ApiVersion::LATEST,
+    };
+    let others = engines.filter(|info| !info.is_podman).map(|info| info.api);
+    others.fold(local.narrowed_by(served), ApiVersions::narrowed_by)
+}
+
+pub(crate) async fn ping(context: &Context, request: ApiRequest) -> ApiResult<Response> {
+    let mut response = context.local.send(request).await?;
+    if let Some(header) = response.headers_mut().get_mut("api-version")
+        && let Some(max) = header.to_str().ok().and_then(|text| text.parse().ok())
+    {
+        let nodes = context.nodes();
+        let info = nodes
+            .0
+            .get(&context.local.node)
+            .and_then(|node| node.info());
+        let min = info.map_or(ApiVersion(0, 0), |info| info.api.min);
+        let common = common_versions(context, ApiVersions { min, max }).max;
+        *header = HeaderValue::try_from(common.to_string()).unwrap_or_else(|_| header.clone());
+    }
+    Ok(response)
+}
+
+pub(crate) async fn version(context: &Context, request: ApiRequest) -> ApiResult<Response> {
+    let mut version = context.local.json(request).await?;
+    let parse = |field: &str| version[field].text().parse();
+    if let (Ok(min), Ok(max)) = (parse("MinAPIVersion"), parse("ApiVersion")) {
+        let common = common_versions(context, ApiVersions { min, max });
+        version["MinAPIVersion"] = common.min.to_string().into();
+        version["ApiVersion"] = common.max.to_string().into();
+    }
+    Ok(response::ok(&version))
+}
+
+/// Returns the entry node's information, with the sums of all engines and a line for each node.
+pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Response> {
+    let nodes = context.nodes();
+    let found = nodes.ask_all(&request).await?.found;
+    let info_of = |address| found.iter().find(|it| it.0.node == address).map(|it| &it.1);
+    let mut info = match info_of(context.local.node) {
+        Some(info) => info.clone(),
+        None => context.local.json(request).await?,
+    };
+    for field in SUMMED_FIELDS {
+        let mut sum = Value::Null;
+        for (_, info) in &found {
+            add_report(&mut sum, info[field].clone());
+        }
+        *info.field_mut(field) = sum;
+    }
+    let mut lines = vec![json!(["Nodes", nodes.0.len().to_string()])];
+    for node in nodes.iter() {
+        let state = match info_of(node.address) {
+            Some(info) => format!(
+                "Docker {}, containers: {}, running: {}",
+                info["ServerVersion"].text(),
+                info["Containers"],
+                info["ContainersRunning"]
+            ),
+            None => node.absence().to_owned(),
+        };
+        let drained = context.cluster.is_drained(node.address);
+        let drained = if drained { ", drained" } else { "" };
+        let text = format!("{}, {state}{drained}", node.address);
+        lines.push(json!([format!(" {}", node.name), text]));
+    }
+    *info.field_mut("SystemStatus") = lines.into();
+    Ok(response::ok(&info))
+}

@@ -1,0 +1,154 @@
+//! The routes of volumes. A volume lives on one node, which its first container decides.
+
+mod location;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, announce, is_shared};
+use crate::context::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
+use crate::locks::{self, HeldLocks};
+use crate::proxy;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+
+/// Handles `/volumes/PATH`.
+pub(crate) async fn route(
+    context: &Arc<Context>,
+    path: &str,
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    match (request.method.clone().as_str(), path) {
+        ("GET", "") => list(context, &request).await,
+        ("POST", "create") => create(context, request).await,
+        ("POST", "prune") => prune(context, &request).await,
+        ("GET", name) => {
+            let volume = shown(VolumeLocation::find(context, name).await?);
+            let missing = || ApiError::not_found(format!("get {name}: no such volume"));
+            Ok(response::ok(&volume.ok_or_else(missing)?))
+        }
+        ("DELETE", name) => remove(context, name, request).await,
+        _ => proxy::forward(context, &context.local, request).await,
+    }
+}
+
+/// Returns the name of a volume's lock.
+pub(crate) fn lock_name(volume: &str) -> String {
+    format!("volume {volume}")
+}
+
+async fn lock(context: &Context, volume: &str) -> HeldLocks {
+    locks::lock(context, [lock_name(volume)].into()).await
+}
+
+fn shown(location: VolumeLocation) -> Option<Value> {
+    let mut all = location.copies.into_iter().chain(location.requests);
+    all.next()
+        .map(|(engine, volume)| present(volume, &engine.name))
+}
+
+/// Adds the node to a volume. A pending one has neither a node nor a directory.
+fn present(mut volume: Value, node: &str) -> Value {
+    match volume["Name"].text().strip_suffix(PENDING_SUFFIX) {
+        Some(name) => {
+            volume["Name"] = name.to_owned().into();
+            volume["Mountpoint"] = "".into();
+        }
+        None => *volume.field_mut("Status").field_mut("Node") = node.into(),
+    }
+    volume
+}
+
+async fn list(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
+    let answers = context.nodes().ask_all(request).await?;
+    let (mut volumes, mut requests, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    for (engine, mut list) in answers.found {
+        warnings.extend(list.field_mut("Warnings").take().into_items());
+        for volume in list.field_mut("Volumes").take().into_items() {
+            let name = volume["Name"].text().to_owned();
+            if name.ends_with(PENDING_SUFFIX) {
+                requests.push(present(volume, ""));
+            } else if names.insert(name) || !is_shared(&volume) {
+                volumes.push(present(volume, &engine.name));
+            }
+        }
+    }
+    let filters = request.query.filters();
+    for node in &answers.unreachable {
+        for volume in node.inventory.iter().flat_map(|it| it.volumes.values()) {
+            if filters.has_only(&["label", "name"])
+                && filters.allows_labels(&volume.labels)
+                && filters.allows_name(&volume.name)
+                && names.insert(volume.name.clone())
+            {
+                volumes.push(json!({
+                    "Name": volume.name, "Driver": "local", "Scope": "local", "Mountpoint": "",
+                    "Labels": volume.labels, "Status": {"Node": node.name, "Lost": true},
+                }));
+            }
+        }
+    }
+    requests.retain(|request| names.insert(request["Name"].text().to_owned()));
+    volumes.append(&mut requests);
+    let warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
+    Ok(response::ok(
+        &json!({"Volumes": volumes, "Warnings": warnings}),
+    ))
+}
+
+/// Only records the request, unless the volume is anonymous or has settings that can refer to the entry node.
+async fn create(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
+    let mut body = request.take_json().await?;
+    let name = body.field("Name").text().to_owned();
+    let _lock = lock(context, &name).await;
+    if !name.is_empty()
+        && let Some(existing) = shown(VolumeLocation::find(context, &name).await?)
+    {
+        return Ok(response::json(StatusCode::CREATED, &existing));
+    }
+    let is_pending = name.len() > 1
+        && ["", "local"].contains(&body.field("Driver").text())
+        && body.field("DriverOpts").entries().next().is_none();
+    if is_pending {
+        *body.field_mut("Name") = format!("{name}{PENDING_SUFFIX}").into();
+    }
+    let created = context.local.json(request.json(&body)).await;
+    let created = created.map_err(without_suffix)?;
+    if !is_pending {
+        announce(&context.local).await?;
+    }
+    let created = present(created, &context.local.name);
+    Ok(response::json(StatusCode::CREATED, &created))
+}
+
+fn without_suffix(error: ApiError) -> ApiError {
+    ApiError::new(error.status, error.message.replace(PENDING_SUFFIX, ""))
+}
+
+async fn remove(context: &Context, name: &str, request: ApiRequest) -> ApiResult<Response> {
+    let _lock = lock(context, name).await;
+    let location = VolumeLocation::find(context, name).await?;
+    if location.copies.is_empty() && location.requests.is_empty() {
+        return context.local.send(request).await;
+    }
+    for (engine, _) in &location.copies {
+        engine.json(request.head()).await?;
+        announce(engine).await?;
+    }
+    location.remove_requests().await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
+    let mut report = context.nodes().ask_all(request).await?.total();
+    let deleted = report["VolumesDeleted"].items().iter();
+    let deleted = deleted.map(|name| name.text().trim_end_matches(PENDING_SUFFIX).to_owned());
+    *report.field_mut("VolumesDeleted") = Value::from_iter(BTreeSet::from_iter(deleted));
+    Ok(response::ok(&report))
+}

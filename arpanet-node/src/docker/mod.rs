@@ -2,5 +2,7 @@
 
 pub(crate) mod api;
 pub(crate) mod certificates;
+pub(crate) mod endpoint;
 pub(crate) mod network_driver;
 mod published_ports;
+pub(crate) mod tls_port;

@@ -7,7 +7,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
-use arpanet_core::addr::{CALL_PORT, DOCKER_TLS_PORT};
+use arpanet_core::addr::{CALL_PORT, DOCKER_ENDPOINT_PORT};
 use arpanet_core::{NodeAddr, Result};
 use arpanet_netlink::Namespace;
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
@@ -65,7 +65,7 @@ fn host_table(node: NodeAddr) -> Table {
         .chain(Hook::NatPostrouting, SRCNAT - 10, vec![hide_source])
 }
 
-/// Redirects all ports of 10.254.A.B to the host, except those of the API and of calls.
+/// Redirects all ports of 10.254.A.B to the host, except those of the APIs and of calls.
 fn router_table(node: NodeAddr) -> Table {
     let (api, host) = (node.docker(), node.overlay());
     // Application containers must neither pay for connection tracking nor be able to fill its table.
@@ -85,7 +85,10 @@ fn router_table(node: NodeAddr) -> Table {
         ]
     };
     let redirects = vec![
-        vec![DestinationPort(Tcp, CALL_PORT..=DOCKER_TLS_PORT), Accept],
+        vec![
+            DestinationPort(Tcp, CALL_PORT..=DOCKER_ENDPOINT_PORT),
+            Accept,
+        ],
         to_host(Tcp),
         to_host(Udp),
     ];

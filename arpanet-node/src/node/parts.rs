@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_client::Shutdown;
+use arpanet_core::addr::{CALL_PORT, DOCKER_ENDPOINT_PORT};
 use arpanet_core::cluster::{ClusterBuilder, Subsystem};
 use arpanet_core::{Cluster, DatagramTransport, Discovery, Overlay, Prober, Result, Runtime};
 use arpanet_docker::DockerRuntime;
+use arpanet_endpoint::EndpointConfig;
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity};
 use arpanet_process::ProcessRuntime;
 use arpanet_util::dual_stack;
 
-use super::calls::CallPort;
+use super::calls::CallServer;
 use super::settings::ResolvedSettings;
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::backends::address_families::FamilyTable;
@@ -24,7 +26,9 @@ use crate::config::settings::OverlayKind;
 use crate::dns::ClusterDns;
 use crate::docker::api::DockerApiSubsystem;
 use crate::docker::certificates::DockerCertificates;
+use crate::docker::endpoint::EndpointSubsystem;
 use crate::docker::network_driver::NetworkDriverSubsystem;
+use crate::docker::tls_port::TlsPort;
 use crate::host::network::HostNetworkSubsystem;
 use crate::host::resources::ResourceReporter;
 use crate::state::json_files::{MembershipFile, NodeState, load_or_create_identity};
@@ -123,11 +127,12 @@ impl NodeParts {
         // Hosts without a Docker engine need certificates too, for calls and for their Docker clients.
         let certificates = Arc::new(DockerCertificates::new(paths, settings.dns.domain()));
         let call_router = layers.has_router().then(|| Arc::clone(&router));
-        let calls = Arc::new(CallPort::new(call_router, Arc::clone(&certificates)));
+        let tls_port = |port| TlsPort::new(port, call_router.clone(), Arc::clone(&certificates));
+        let calls = Arc::new(tls_port(CALL_PORT));
         cluster = cluster
             .transport(Arc::clone(&calls) as _)
             .subsystem(Arc::clone(&certificates) as _)
-            .subsystem(calls);
+            .subsystem(Arc::new(CallServer::new(calls)));
         let mut docker_networks = None;
         if let Some(docker) = &settings.docker {
             let driver = Arc::new(NetworkDriverSubsystem::new(
@@ -137,6 +142,15 @@ impl NodeParts {
                 Arc::clone(&dns),
                 Arc::clone(&host_network),
             ));
+            let endpoint = EndpointSubsystem::new(
+                EndpointConfig::new(
+                    &docker.engine.socket,
+                    paths.docker_socket(),
+                    paths.state_dir(),
+                ),
+                tls_port(DOCKER_ENDPOINT_PORT),
+                descriptors.clone(),
+            );
             let api = DockerApiSubsystem::new(
                 &docker.engine,
                 settings.dns.domain(),
@@ -145,7 +159,9 @@ impl NodeParts {
                 certificates,
                 docker.has_plaintext_api,
             );
+            // An engine that starts its containers through the driver must find the endpoint's socket.
             cluster = cluster
+                .subsystem(Arc::new(endpoint))
                 .subsystem(Arc::clone(&driver) as _)
                 .subsystem(Arc::new(api));
             docker_networks = Some(driver);

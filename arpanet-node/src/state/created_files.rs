@@ -19,6 +19,8 @@ impl CreatedFiles {
             paths.driver_state(),
             paths.driver_journal(),
             paths.engine_networks_file(),
+            paths.state_dir().join("endpoint.json"),
+            paths.state_dir().join("endpoint-tags.json"),
             paths.docker_client().directory().to_owned(),
             paths.consul_dir(),
             paths.consul_socket(),

@@ -163,6 +163,12 @@ impl Paths {
         self.run_dir.join("agent.sock")
     }
 
+    /// The socket of the Docker API of the whole cluster.
+    #[must_use]
+    pub fn docker_socket(&self) -> PathBuf {
+        self.run_dir.join("docker.sock")
+    }
+
     /// The socket on which a command waits for the agent of the systemd service, to send it a start request.
     #[must_use]
     pub fn start_socket(&self) -> PathBuf {

@@ -256,6 +256,10 @@ impl Lab {
             .arg(self.init_process(name)?.pid.to_string())
             .arg(user.to_string())
             .args(argv);
+        if user == 0 {
+            // Hosts share the home directories of the machine, and nodes write Docker contexts.
+            command.env("DOCKER_CONFIG", "/var/lib/docker-config");
+        }
         Ok(command)
     }
 

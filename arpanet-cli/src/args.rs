@@ -84,7 +84,7 @@ pub(crate) enum Command {
         /// A service, or a full name such as web.service.consul or node1.node.consul
         name: String,
     },
-    /// Explain step by step why a connection works or fails
+    /// Explain step by step why a connection works or fails, or why a container is on its node
     Why(commands::why::WhyArgs),
     /// Register a service instance
     Register(commands::services::RegisterArgs),

@@ -43,6 +43,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "why web db:5432",
             "why web https://example.com",
             "why 0.1 10.1.0.5",
+            "why shop-web-1",
             "nodes",
             "events",
             "events --state --json",

@@ -20,6 +20,7 @@ pub(crate) mod label;
 pub(crate) mod logs;
 pub(crate) mod networks;
 pub(crate) mod nodes;
+mod placement;
 pub(crate) mod pull;
 pub(crate) mod rejoin;
 pub(crate) mod restore;

@@ -13,6 +13,7 @@ use arpanet_weave::RouterPassword;
 use clap::Args;
 
 use super::doctor;
+use super::setup::contexts;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::print_message;
@@ -113,6 +114,7 @@ pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
     };
     let operation = format!("booting {}", args.address);
     start_new_node(context, &request, &args.node, &operation)?;
+    contexts::add_endpoint(&context.paths());
     print_message(format!("node {} is up", args.address));
     Ok(())
 }
@@ -187,6 +189,7 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
         result = start_new_node(context, &request, &args.node, &operation);
     }
     result?;
+    contexts::add_endpoint(&context.paths());
     if let Ok(Some(mismatch)) = block_on(async { context.client()?.family_mismatch().await }) {
         let hint = mismatch.hint.unwrap_or_default();
         print_message(format!("warning: {}\nhint: {hint}", mismatch.message));

@@ -10,16 +10,19 @@ use crate::output::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
-    /// A container of this host, a node, or an address
+    /// A container of this host, a node, or an address. Without TO, a container of any node whose placement is explained
     from: String,
     /// A name, a node or an address, optionally with a port (db:5432, dns:53/udp), or a URL
-    to: String,
+    to: Option<String>,
 }
 
 pub(crate) async fn run(context: &CommandContext, args: WhyArgs) -> Result<()> {
+    let Some(to) = args.to else {
+        return super::placement::explain(context, &args.from).await;
+    };
     let query = WhyQuery {
         from: args.from,
-        to: args.to,
+        to,
     };
     let diagnosis = context.client()?.diagnose(&query).await?;
     context.print(&diagnosis, render)?;

@@ -59,6 +59,7 @@ mod docker_tls;
 mod durability;
 mod embedded;
 mod encryption;
+mod endpoint;
 mod endpoint_clients;
 mod engine_restart;
 /// The simulated weave router of arpanet-weave's tests. It is this program, started again.

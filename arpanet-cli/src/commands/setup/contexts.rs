@@ -1,4 +1,4 @@
-//! Contexts of the Docker client, one for each engine of the cluster: `docker --context arpanet2-0.14 ps`.
+//! Contexts of the Docker client: `arpanet2` for the cluster endpoint, and one such as `arpanet2-0.14` for each engine.
 //!
 //! Their certificates are symbolic links to files that the agent renews, and that only root can read.
 
@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::context::CommandContext;
 use crate::docker_login::docker_config_dir;
+use crate::output::print_message;
 
 /// The service of all Docker APIs.
 const DOCKER_SERVICE: &str = "docker";
@@ -48,9 +49,30 @@ pub(super) async fn plan(context: &CommandContext) -> Result<Vec<DockerContext>>
         .flat_map(|service| service.instances);
     let contexts = engines.map(|engine| DockerContext::new(engine.node, &docker_dir));
     let paths = context.paths();
-    Ok(contexts
-        .filter(|context| !context.is_written(&paths))
-        .collect())
+    let contexts = contexts.filter(|context| !context.is_written(&paths));
+    Ok(contexts.chain(plan_endpoint(&paths)).collect())
+}
+
+/// Returns the context of the cluster endpoint, if this node serves one. An existing context with its name stays as it is.
+fn plan_endpoint(paths: &Paths) -> Option<DockerContext> {
+    let socket = paths.docker_socket();
+    let context = DockerContext {
+        name: "arpanet2".to_owned(),
+        host: format!("unix://{}", std::path::absolute(&socket).ok()?.display()),
+        contexts_dir: docker_config_dir()?.join("contexts"),
+    };
+    (socket.exists() && !context.metadata_file().exists()).then_some(context)
+}
+
+/// Writes the context of the cluster endpoint, without selecting it. A failure is only a warning, because the node works.
+pub(crate) fn add_endpoint(paths: &Paths) {
+    if let Some(Err(error)) = plan_endpoint(paths).map(|context| write(&[context], paths)) {
+        let (cause, socket) = (error.message_with_causes(), paths.docker_socket());
+        print_message(format!(
+            "warning: the Docker context arpanet2 is missing: {cause}\nhint: use DOCKER_HOST=unix://{}",
+            socket.display()
+        ));
+    }
 }
 
 /// Writes contexts, and records them for [`remove`].
@@ -109,22 +131,34 @@ impl DockerContext {
 
     fn metadata(&self) -> String {
         let endpoint = json!({ "Host": self.host, "SkipTLSVerify": false });
+        let description = match self.is_local() {
+            true => "All Docker engines of the arpanet2 cluster",
+            false => "A Docker engine of the arpanet2 cluster",
+        };
         json!({
             "Name": self.name,
-            "Metadata": { "Description": "A Docker engine of the arpanet2 cluster" },
+            "Metadata": { "Description": description },
             "Endpoints": { "docker": endpoint },
         })
         .to_string()
     }
 
+    fn is_local(&self) -> bool {
+        self.host.starts_with("unix://")
+    }
+
     /// Pairs of symbolic links and their targets.
-    fn certificate_links(&self, paths: &Paths) -> [(PathBuf, PathBuf); 3] {
+    fn certificate_links(&self, paths: &Paths) -> Vec<(PathBuf, PathBuf)> {
+        if self.is_local() {
+            return Vec::new();
+        }
         let files = paths.docker_client();
         let directory = self.directories()[1].join("docker");
-        [files.ca_certificates(), files.certificate(), files.key()].map(|target| {
+        let links = [files.ca_certificates(), files.certificate(), files.key()].map(|target| {
             let name = target.file_name().unwrap_or_default();
             (directory.join(name), target)
-        })
+        });
+        links.into()
     }
 
     fn is_written(&self, paths: &Paths) -> bool {

@@ -85,7 +85,14 @@ pub(crate) struct Index {
     client_networks: HashMap<Ipv4Addr, Vec<AppNet>>,
     /// The instances of these nodes in these subnets have no names.
     hidden: BTreeSet<(NodeAddr, AppNet)>,
+    /// The instances whose ids start with one of these texts have no names.
+    hidden_id_prefixes: BTreeSet<String>,
     pub(crate) search_list: SearchList,
+}
+
+fn has_id_prefix(instance: &Instance, prefixes: &BTreeSet<String>) -> bool {
+    let id = instance.id.as_str();
+    prefixes.iter().any(|prefix| id.starts_with(prefix))
 }
 
 impl Index {
@@ -101,18 +108,24 @@ impl Index {
     pub(crate) fn set_hidden(&mut self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
         let changed = &self.hidden ^ &hidden;
         self.hidden = hidden;
-        let is_affected = |instance: &&Instance| {
+        self.republish(|instance| {
             instance
                 .net
                 .is_some_and(|net| changed.contains(&(instance.node, net)))
-        };
-        let affected: Vec<Instance> = self
-            .instances
-            .values()
-            .filter(is_affected)
-            .cloned()
-            .collect();
-        for instance in affected {
+        });
+    }
+
+    /// Replaces the nodes and containers whose instances have no names.
+    pub(crate) fn set_hidden_containers(&mut self, hidden: &BTreeSet<(NodeAddr, String)>) {
+        let prefixes = hidden.iter().map(|(node, name)| format!("{node}:{name}:"));
+        let earlier = std::mem::replace(&mut self.hidden_id_prefixes, prefixes.collect());
+        let changed = &earlier ^ &self.hidden_id_prefixes;
+        self.republish(|instance| has_id_prefix(instance, &changed));
+    }
+
+    fn republish(&mut self, is_affected: impl Fn(&Instance) -> bool) {
+        let affected = self.instances.values().filter(|it| is_affected(it));
+        for instance in Vec::from_iter(affected.cloned()) {
             self.unpublish(&instance);
             self.publish(&instance);
         }
@@ -163,16 +176,7 @@ impl Index {
         let old = std::mem::replace(&mut self.nodes_by_name, nodes);
         let [old, new]: [BTreeSet<NodeAddr>; 2] =
             [&old, &self.nodes_by_name].map(|nodes| nodes.values().copied().collect());
-        let affected: Vec<Instance> = self
-            .instances
-            .values()
-            .filter(|instance| old.contains(&instance.node) != new.contains(&instance.node))
-            .cloned()
-            .collect();
-        for instance in affected {
-            self.unpublish(&instance);
-            self.publish(&instance);
-        }
+        self.republish(|instance| old.contains(&instance.node) != new.contains(&instance.node));
     }
 
     fn upsert(&mut self, instance: Instance) {
@@ -207,6 +211,7 @@ impl Index {
         if instance
             .net
             .is_some_and(|net| self.hidden.contains(&(instance.node, net)))
+            || has_id_prefix(instance, &self.hidden_id_prefixes)
         {
             return;
         }

@@ -259,6 +259,14 @@ impl DnsServer {
             .set_hidden(hidden);
     }
 
+    /// Sets the containers whose instances have no names, by their nodes and names. Replaces those of an earlier call.
+    pub fn set_hidden_containers(&self, hidden: &BTreeSet<(NodeAddr, String)>) {
+        let index = self.handler.index().write();
+        index
+            .unwrap_or_else(PoisonError::into_inner)
+            .set_hidden_containers(hidden);
+    }
+
     /// Resolves a name of the domain in all networks, such as `web`, `node1`, `v2.web` or `web.service.consul`. Returns no
     /// addresses for other names, or if the server of the forward zone does not respond.
     pub async fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {

@@ -1,10 +1,11 @@
 //! Starts and stops an endpoint, and serves its connections.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use arpanet_core::cluster::{CallStream, CallTransport};
-use arpanet_core::{Cluster, Result};
+use arpanet_core::{Cluster, NodeAddr, Result};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -26,6 +27,7 @@ use crate::{containers, router};
 #[derive(Debug)]
 pub struct Endpoint {
     context: Arc<Context>,
+    removed: watch::Receiver<BTreeSet<(NodeAddr, String)>>,
     _stop_on_drop: DropGuard,
 }
 
@@ -62,12 +64,15 @@ impl Endpoint {
             cluster,
             config,
         });
+        let (report, removed) = watch::channel(BTreeSet::new());
         let endpoint = Self {
+            removed,
             context: Arc::clone(&context),
             _stop_on_drop: stopped.drop_guard(),
         };
         inventory::start(&context, peers).await?;
         context.spawn(containers::apply_removals(Arc::clone(&context)));
+        context.spawn(containers::report_removed(Arc::clone(&context), report));
         endpoint.context.spawn(async move {
             while let Some(stream) = connections.recv().await {
                 serve(&context, stream);
@@ -79,6 +84,14 @@ impl Endpoint {
     /// Serves a client or another endpoint in a new task, until the connection ends.
     pub fn serve(&self, stream: impl CallStream) {
         serve(&self.context, stream);
+    }
+
+    /// Watches the nodes and names of containers that clients have removed while they were unreachable.
+    ///
+    /// They can run for a moment when their node returns, so DNS must not return them. The channel closes when the endpoint stops.
+    #[must_use]
+    pub fn removed_containers(&self) -> watch::Receiver<BTreeSet<(NodeAddr, String)>> {
+        self.removed.clone()
     }
 
     /// Ends all connections, and waits for all tasks. Containers keep running. A second call does nothing.

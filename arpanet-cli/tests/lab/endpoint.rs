@@ -82,6 +82,7 @@ fn serves_three_engines_as_one() {
     keeps_names_and_volumes_unique(&cluster);
     shares_networks(&cluster);
     gives_containers_the_endpoint(&cluster);
+    hides_a_removed_container_that_still_runs(&cluster);
 }
 
 fn routes_streams(cluster: &Cluster) {
@@ -282,6 +283,29 @@ fn gives_containers_the_endpoint(cluster: &Cluster) {
     wait_for_text("other", || list_in("tool"));
 }
 
+fn hides_a_removed_container_that_still_runs(cluster: &Cluster) {
+    let lab = &cluster.0;
+    let labels = "-l arpanet.node=node3 -l arpanet.net=10.1.0.0/16 -l arpanet.service=web";
+    cluster.run("node1", "kept", labels);
+    let kept = lab.wait_for_addresses("node2", "web", 1);
+    cluster.run("node1", "replaced", labels);
+    lab.wait_for_addresses("node2", "web", 2);
+    lab.cut("node3");
+    wait_for_text("Lost", || {
+        cluster.sh("node1", "docker ps -af name=replaced")
+    });
+    cluster.sh("node1", "docker rm replaced");
+    // The engine cannot remove the container yet.
+    lab.shell("node3", "kill -STOP $(cat /run/docker.pid)");
+    lab.heal();
+    for host in HOSTS {
+        wait_for_eq(kept.clone(), || lab.resolve(host, "web"));
+    }
+    assert_contains(&lab.arpanet2("node2", "services web"), &[":replaced:"]);
+    lab.shell("node3", "kill -CONT $(cat /run/docker.pid)");
+    wait_for_eq("", || lab.docker("node3", "ps -aq -f name=replaced"));
+}
+
 #[test]
 #[arpanet_live::needs(docker)]
 fn keeps_the_data_of_a_lost_host() {
@@ -304,7 +328,7 @@ fn keeps_the_data_of_a_lost_host() {
     wait_for_eq("db: Lost on node3\nweb: Lost on node3", || list("node2"));
     wait_for_text("die web", || lab.run("node1", "cat /run/events"));
     let lost = ["is on node3, which is unreachable"];
-    cluster.refuses("node1", "docker exec web true", &["is not running"]);
+    cluster.refuses("node1", "docker exec web true", &lost);
     cluster.refuses(
         "node1",
         "docker start db",
@@ -320,7 +344,6 @@ fn keeps_the_data_of_a_lost_host() {
     // The removal and the location of the volume survive a power failure of all nodes.
     lab.power_off("node1");
     lab.reboot("node2");
-    lab.arpanet2("node2", "start");
     for script in [
         "docker volume create data",
         &format!("docker create -v data:/v {IDLE}"),

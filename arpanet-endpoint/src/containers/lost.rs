@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::context::Context;
@@ -129,6 +131,24 @@ pub(super) async fn respond(
     }
 }
 
+/// Reports the containers that count as removed, and that their nodes still have.
+pub(crate) async fn report_removed(
+    context: Arc<Context>,
+    report: watch::Sender<BTreeSet<(NodeAddr, String)>>,
+) {
+    let mut changes = context.nodes.subscribe();
+    loop {
+        let (nodes, mut removed) = (context.nodes(), BTreeSet::new());
+        for removal in removals(&context) {
+            let node = nodes.0.get(&removal.node);
+            let container = node.and_then(|node| published(node, &removal));
+            removed.extend(container.map(|it| (removal.node, it.name.clone())));
+        }
+        report.send_if_modified(|earlier| std::mem::replace(earlier, removed) != *earlier);
+        let _ = changes.changed().await;
+    }
+}
+
 /// Applies removals as soon as their engine responds. Both the node that has recorded one and the node that returns do so.
 pub(crate) async fn apply_removals(context: Arc<Context>) {
     let mut changes = context.nodes.subscribe();
@@ -168,14 +188,14 @@ async fn attempt(node: Option<&Node>, removal: &Removal) -> Attempt {
         None => Attempt::Waiting,
         Some(engine) if apply(engine, removal).await.is_err() => Attempt::Failed,
         // The node must have published the removal, or another failure would show the container again.
-        Some(_) if is_published(node, removal) => Attempt::Waiting,
+        Some(_) if published(node, removal).is_some() => Attempt::Waiting,
         Some(_) => Attempt::Done,
     }
 }
 
-fn is_published(node: &Node, removal: &Removal) -> bool {
+fn published<'a>(node: &'a Node, removal: &Removal) -> Option<&'a ContainerSummary> {
     let mut containers = node.inventory.iter().flat_map(|it| it.containers.values());
-    containers.any(|it| it.labels[labels::ID] == removal.placement.as_str())
+    containers.find(|it| it.labels[labels::ID] == removal.placement.as_str())
 }
 
 async fn apply(engine: &Engine, removal: &Removal) -> ApiResult<()> {

@@ -16,7 +16,7 @@ pub(crate) use self::creations::Creations;
 use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
 pub(crate) use self::lost::{
-    LOST_EXIT_CODE, apply_removals, listed_as_lost, lost_on, removed_placements,
+    LOST_EXIT_CODE, apply_removals, listed_as_lost, lost_on, removed_placements, report_removed,
 };
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};

@@ -19,6 +19,7 @@ pub(crate) mod sandbox;
 mod settings;
 mod sockets;
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
-use arpanet_core::{Error, ErrorKind, Result, Runtime};
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result, Runtime};
 use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
 use async_trait::async_trait;
@@ -98,6 +99,13 @@ impl ClusterDns {
     /// Reports that all local instances are registered, so that the queries which waited during a restart can be answered.
     pub(crate) fn set_node_ready(&self) {
         self.is_node_ready.send_replace(true);
+    }
+
+    /// See [`DnsServer::set_hidden_containers`]. Has no effect while the server is not running.
+    pub(crate) fn set_hidden_containers(&self, hidden: &BTreeSet<(NodeAddr, String)>) {
+        if let Some(server) = &*self.server.lock() {
+            server.set_hidden_containers(hidden);
+        }
     }
 
     /// Returns a recommendation to the operator, if any.

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::tls_port::TlsPort;
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::dns::ClusterDns;
 use crate::state::files::{file_error, remove_file};
 
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,6 +29,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct EndpointSubsystem {
     config: EndpointConfig,
     port: Arc<TlsPort>,
+    dns: Arc<ClusterDns>,
     descriptors: DescriptorStore,
     running: Mutex<Option<RunningEndpoint>>,
 }
@@ -35,15 +37,21 @@ pub(crate) struct EndpointSubsystem {
 #[derive(Debug)]
 struct RunningEndpoint {
     endpoint: Arc<Endpoint>,
-    listeners: JoinSet<()>,
+    tasks: JoinSet<()>,
     _socket: HeldDescriptor,
 }
 
 impl EndpointSubsystem {
-    pub(crate) fn new(config: EndpointConfig, port: TlsPort, descriptors: DescriptorStore) -> Self {
+    pub(crate) fn new(
+        config: EndpointConfig,
+        port: TlsPort,
+        dns: Arc<ClusterDns>,
+        descriptors: DescriptorStore,
+    ) -> Self {
         Self {
             config,
             port: Arc::new(port),
+            dns,
             descriptors,
             running: Mutex::default(),
         }
@@ -95,19 +103,25 @@ impl Subsystem for EndpointSubsystem {
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
         let (node, peers) = (cluster.local_node(), Arc::clone(&self.port));
         let endpoint = Arc::new(Endpoint::start(cluster, peers, self.config.clone()).await?);
-        let (mut listeners, served) = (JoinSet::new(), Arc::clone(&endpoint));
+        let (mut tasks, served) = (JoinSet::new(), Arc::clone(&endpoint));
         let serve = move |stream| {
             served.serve(stream);
             async { Ok(()) }
         };
-        listeners.spawn(self.port.listen(node, serve).await?);
+        tasks.spawn(self.port.listen(node, serve).await?);
         let listening = self.listen();
         let (socket, held) =
             listening.map_err(file_error("create the socket", &self.config.socket))?;
-        listeners.spawn(accept(socket, Arc::clone(&endpoint)));
+        tasks.spawn(accept(socket, Arc::clone(&endpoint)));
+        let (mut removed, dns) = (endpoint.removed_containers(), Arc::clone(&self.dns));
+        tasks.spawn(async move {
+            while removed.changed().await.is_ok() {
+                dns.set_hidden_containers(&removed.borrow_and_update());
+            }
+        });
         *running = Some(RunningEndpoint {
             endpoint,
-            listeners,
+            tasks,
             _socket: held,
         });
         Ok(())
@@ -117,7 +131,7 @@ impl Subsystem for EndpointSubsystem {
         let Some(mut running) = self.running.lock().await.take() else {
             return Ok(());
         };
-        running.listeners.shutdown().await;
+        running.tasks.shutdown().await;
         running.endpoint.stop().await;
         match self.descriptors.is_kept() {
             true => Ok(()),

@@ -149,6 +149,7 @@ impl NodeParts {
                     paths.state_dir(),
                 ),
                 tls_port(DOCKER_ENDPOINT_PORT),
+                Arc::clone(&dns),
                 descriptors.clone(),
             );
             let api = DockerApiSubsystem::new(

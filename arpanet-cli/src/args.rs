@@ -103,6 +103,14 @@ pub(crate) enum Command {
         #[arg(long)]
         node: Option<NodeRef>,
     },
+    /// Copy an image to other nodes, without a registry
+    Push {
+        /// The tag of an image that any node has, such as web:1
+        image: String,
+        /// The nodes that get the image, by name or address [default: all nodes that can run it]
+        #[arg(value_name = "NODE")]
+        nodes: Vec<NodeRef>,
+    },
     /// List the containers of this node, or of the cluster
     Ps(commands::containers::PsArgs),
     /// Print the output of a container, or of a service

@@ -67,6 +67,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rm --node 0.2 web",
             "pull nginx:1",
             "pull --node node2 nginx:1",
+            "push web:1",
+            "push web:1 node2 node3",
             "attach web 10.2.0.0/16",
             "detach web 10.2.0.7",
         ],

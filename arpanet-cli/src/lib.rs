@@ -131,6 +131,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Deregister { id } => context.client()?.deregister(&id).await,
         Command::Run(args) => commands::run::run(context, *args).await,
         Command::Pull { image, node } => commands::pull::run(context, image, node).await,
+        Command::Push { image, nodes } => commands::push::run(context, &image, &nodes).await,
         Command::Ps(args) => commands::containers::ps(context, &args).await,
         Command::Logs(args) => commands::logs::run(context, &args).await,
         Command::Exec(args) => return commands::exec::run(context, args).await,

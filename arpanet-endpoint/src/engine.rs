@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
@@ -69,13 +70,20 @@ impl Engine {
         self.read_json(self.call(request).await?).await
     }
 
+    /// Same as [`json`](Self::json), for a route of the endpoint.
+    pub(crate) async fn typed<T: DeserializeOwned>(&self, request: ApiRequest) -> ApiResult<T> {
+        serde_json::from_value(self.json(request).await?).map_err(|error| self.invalid(&error))
+    }
+
+    fn invalid(&self, error: &serde_json::Error) -> ApiError {
+        ApiError::internal(format!("invalid response: {error}")).on_node(&self.name)
+    }
+
     pub(crate) async fn read_json(&self, response: Response) -> ApiResult<Value> {
         let body = read_body(response.into_body()).await;
         match body.map_err(|error| self.unreachable(&error))? {
             body if body.is_empty() => Ok(Value::Null),
-            body => serde_json::from_slice(&body).map_err(|error| {
-                ApiError::internal(format!("invalid response: {error}")).on_node(&self.name)
-            }),
+            body => serde_json::from_slice(&body).map_err(|error| self.invalid(&error)),
         }
     }
 

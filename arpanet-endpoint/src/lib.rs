@@ -22,9 +22,13 @@ mod query;
 mod request;
 mod response;
 mod router;
+mod shared;
+mod state_file;
 mod system;
 mod version;
 mod volumes;
 
 pub use self::context::EndpointConfig;
 pub use self::endpoint::Endpoint;
+#[cfg(any(test, fuzzing))]
+pub use self::images::fuzzing;

@@ -2,24 +2,22 @@
 //!
 //! A lock is held as long as the body of its request is open. So it ends with its holder's agent, and needs no lease.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
 use http_body_util::BodyExt;
-use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::error::ApiResult;
 use crate::inventory::stable_hash;
 use crate::request::ApiRequest;
 use crate::response::{self, Body, BodySender, Response};
+use crate::shared::SharedByName;
 
 pub(crate) const LOCK_PATH: &str = "/arpanet2/lock";
 
 /// The locks that this node grants.
-#[derive(Debug, Default)]
-pub(crate) struct LockTable(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) type LockTable = SharedByName<tokio::sync::Mutex<()>>;
 
 /// Locks that are released when this value is dropped.
 #[derive(Debug)]
@@ -60,16 +58,7 @@ fn rank(name: &str, node: NodeAddr) -> u64 {
 
 /// Responds when the lock is acquired, and releases it at the end of the request's body.
 pub(crate) async fn grant(context: &Context, request: ApiRequest) -> ApiResult<Response> {
-    let lock = {
-        let mut table = context.locks.0.lock();
-        table.retain(|_, lock| lock.strong_count() > 0);
-        let entry = table
-            .entry(request.query.get("name").to_owned())
-            .or_default();
-        let lock = entry.upgrade().unwrap_or_default();
-        *entry = Arc::downgrade(&lock);
-        lock
-    };
+    let lock = context.locks.get(request.query.get("name"));
     let guard = lock.lock_owned().await;
     let (sender, response) = response::json_stream();
     context.spawn(async move {

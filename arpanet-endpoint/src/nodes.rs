@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -73,6 +74,12 @@ pub(crate) struct Answers {
 }
 
 impl Answers {
+    /// Returns the responses of a route of the endpoints.
+    pub(crate) fn typed<T: DeserializeOwned>(self) -> Vec<(Engine, T)> {
+        let parse = |(engine, value)| Some((engine, serde_json::from_value(value).ok()?));
+        self.found.into_iter().filter_map(parse).collect()
+    }
+
     /// Returns the [sum](add_report) of all responses.
     pub(crate) fn total(self) -> Value {
         let mut total = Value::Null;

@@ -5,6 +5,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, HeaderValue, TRA
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::error::{ApiError, ApiResult};
@@ -99,11 +100,6 @@ impl ApiRequest {
         self
     }
 
-    pub(crate) const fn version(mut self, version: Option<ApiVersion>) -> Self {
-        self.version = version;
-        self
-    }
-
     pub(crate) fn body(mut self, content_type: &'static str, body: Body) -> Self {
         let content_type = HeaderValue::from_static(content_type);
         self.headers.insert(CONTENT_TYPE, content_type);
@@ -140,6 +136,12 @@ impl ApiRequest {
         }
     }
 
+    /// Takes the body of another endpoint's request.
+    pub(crate) async fn take_typed<T: DeserializeOwned>(&mut self) -> ApiResult<T> {
+        serde_json::from_value(self.take_json().await?)
+            .map_err(|error| ApiError::invalid(format!("invalid request: {error}")))
+    }
+
     pub(crate) fn into_http(self) -> ApiResult<hyper::Request<Body>> {
         let version = self.version.map(|version| format!("/v{version}"));
         let (version, query) = (version.unwrap_or_default(), self.query.encode());
@@ -163,8 +165,9 @@ mod tests {
 
     #[test]
     fn keeps_a_name_inside_of_the_path() {
-        let request = ApiRequest::get("/containers/a b?force=1#/json").param("q", "x&y");
-        let request = request.version(Some(ApiVersion(1, 41))).into_http();
+        let mut request = ApiRequest::get("/containers/a b?force=1#/json").param("q", "x&y");
+        request.version = Some(ApiVersion(1, 41));
+        let request = request.into_http();
         assert_eq!(
             request.unwrap().uri(),
             "/v1.41/containers/a%20b%3Fforce%3D1%23/json?q=x%26y"

@@ -33,7 +33,13 @@ pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiRes
         ("POST", TUNNEL_PATH, _) => proxy::tunnel(context, request).await,
         ("POST", LOCK_PATH, _) => locks::grant(context, request).await,
         ("POST", REFRESH_PATH, _) => inventory::refresh_volumes(context).await,
-        (_, _, "arpanet2") => images::route_peer(context, rest, request).await,
+        (_, _, "arpanet2") => images::route_peer(context, request).await,
+        ("POST", "/build" | "/grpc", _) => {
+            let shared = Arc::clone(context);
+            let update = async move { images::update_outdated(&shared).await };
+            context.complete(update).await?;
+            proxy::forward(context, &context.local, request).await
+        }
         _ => proxy::forward(context, &context.local, request).await,
     }
 }

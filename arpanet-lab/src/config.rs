@@ -1,5 +1,6 @@
 //! Configuration of a lab.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -56,6 +57,8 @@ pub struct LabConfig {
     pub supervisor: HostSupervisorCommand,
     /// The variant of the hosts' Docker engines.
     pub docker_variant: DockerVariant,
+    /// The variants of the hosts that differ from `docker_variant`, by host name.
+    pub host_docker_variants: BTreeMap<String, DockerVariant>,
     /// Whether each host has a Docker engine with the lab's image.
     pub docker: bool,
     /// The address families with which all hosts start.
@@ -69,6 +72,7 @@ impl LabConfig {
             directory: directory.into(),
             supervisor,
             docker_variant: DockerVariant::default(),
+            host_docker_variants: BTreeMap::new(),
             docker: false,
             family: IpFamily::Ipv4,
         }
@@ -78,6 +82,13 @@ impl LabConfig {
     #[must_use]
     pub fn docker_variant(mut self, variant: DockerVariant) -> Self {
         self.docker_variant = variant;
+        self
+    }
+
+    /// Sets the variant of one host's Docker engine. Hosts are named `node1`, `node2` and so on.
+    #[must_use]
+    pub fn host_docker_variant(mut self, host: impl Into<String>, variant: DockerVariant) -> Self {
+        self.host_docker_variants.insert(host.into(), variant);
         self
     }
 

@@ -110,6 +110,7 @@ impl Lab {
         let switch = host::start_supervisor(host::supervisor_command(&self.config, "switch"))?;
         let mut state = LabState {
             docker_variant: self.config.docker_variant.clone(),
+            host_docker_variants: self.config.host_docker_variants.clone(),
             switch: Some(switch),
             docker: self.config.docker,
             ..LabState::default()
@@ -150,7 +151,9 @@ impl Lab {
         if docker::engine_process(&init).is_some() {
             return Ok(());
         }
-        let variant = self.state()?.docker_variant;
+        let state = self.state()?;
+        let variant = state.host_docker_variants.get(name);
+        let variant = variant.unwrap_or(&state.docker_variant);
         let arguments = variant.command_line(&self.cgroup_name(name), Path::new("/var/lib/docker"));
         let log_path = self.config.directory.join(name).join("docker.log");
         let mut command = self.command(name, 0, &arguments)?;

@@ -24,6 +24,8 @@ pub(crate) struct LabState {
     pub(crate) hosts: BTreeMap<String, HostState>,
     #[serde(default)]
     pub(crate) docker_variant: DockerVariant,
+    #[serde(default)]
+    pub(crate) host_docker_variants: BTreeMap<String, DockerVariant>,
     /// Whether each host has a Docker engine.
     #[serde(default)]
     pub(crate) docker: bool,

@@ -22,6 +22,7 @@ pub(crate) mod networks;
 pub(crate) mod nodes;
 mod placement;
 pub(crate) mod pull;
+pub(crate) mod push;
 pub(crate) mod rejoin;
 pub(crate) mod restore;
 pub(crate) mod resume;

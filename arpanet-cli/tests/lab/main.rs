@@ -61,6 +61,7 @@ mod embedded;
 mod encryption;
 mod endpoint;
 mod endpoint_clients;
+mod endpoint_images;
 mod engine_restart;
 /// The simulated weave router of arpanet-weave's tests. It is this program, started again.
 #[path = "../../../arpanet-weave/tests/fake/mod.rs"]

@@ -153,6 +153,17 @@ impl TestLab {
         Self::create(hosts, Some(variant.with_containerd_image_store()))
     }
 
+    /// Starts `node1` with the installed Docker engine, `node2` with that of `ARPANET_DOCKER`, and `node3` with its containerd image store.
+    pub(crate) fn start_with_mixed_docker() -> Self {
+        let current = DockerVariant::new(Some(prerequisites::current_docker().unwrap()));
+        Self::create_with(3, |config| {
+            config
+                .docker(true)
+                .host_docker_variant("node2", current.clone())
+                .host_docker_variant("node3", current.with_containerd_image_store())
+        })
+    }
+
     /// Starts hosts that are configured for service discovery by Consul.
     pub(crate) fn start_with_consul(hosts: u8) -> Self {
         let program = consul_program();
@@ -201,11 +212,16 @@ impl TestLab {
     }
 
     fn create(hosts: u8, docker: Option<DockerVariant>) -> Self {
+        Self::create_with(hosts, |config| {
+            let config = config.docker(docker.is_some());
+            config.docker_variant(docker.unwrap_or_default())
+        })
+    }
+
+    fn create_with(hosts: u8, configure: impl FnOnce(LabConfig) -> LabConfig) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let supervisor = HostSupervisorCommand::new(PathBuf::from(BINARY), ["host-supervisor"]);
-        let config = LabConfig::new(directory.path().join("lab"), supervisor)
-            .docker(docker.is_some())
-            .docker_variant(docker.unwrap_or_default());
+        let config = configure(LabConfig::new(directory.path().join("lab"), supervisor));
         Self {
             hosts: block_on(|| Lab::up(config, hosts)).unwrap(),
             directory,

@@ -69,9 +69,9 @@ impl Survey {
             let object = format!("the path {path} of the client's host");
             ties.push(Tie::new(object, [context.local.node].into()));
         }
-        if !image.is_portable {
+        if !image.is_portable() {
             let object = format!("the image {}", container.image);
-            ties.push(Tie::new(object, image.holders.clone()));
+            ties.push(Tie::new(object, image.holders()));
         }
         let occupants = lists.found.iter().flat_map(|(engine, list)| {
             let others = list.items().iter().filter(|listed| {
@@ -137,16 +137,16 @@ impl Survey {
         if !self.responding.contains(&node.address) {
             return Some(node.absence().to_owned());
         }
-        let (info, architecture) = (node.info()?, &self.image.architecture);
+        let (info, architecture) = (node.info()?, self.image.architecture());
         if let Some(version) = version.filter(|version| !info.api.contains(*version)) {
             Some(format!(
                 "accepts the API versions {}, not {version}",
                 info.api
             ))
-        } else if self.image.holders.contains(&node.address) || architecture.is_empty() {
+        } else if self.image.is_on(node.address) || architecture.is_empty() {
             None
         } else {
-            (info.architecture != *architecture).then(|| {
+            (info.architecture != architecture).then(|| {
                 format!(
                     "has the architecture {}, not {architecture}",
                     info.architecture

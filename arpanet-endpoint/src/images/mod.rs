@@ -1,81 +1,150 @@
-//! Images, which stay on the engines that have them.
+//! Images without a registry. A tag means the image of its latest tagging, and a node gets a copy when it needs one.
+//!
+//! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and asks a node with the
+//! image to send it ([`copy`], [`transfer`], [`archive`]).
 
-use std::collections::BTreeSet;
+mod archive;
+mod copy;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
+mod lists;
+mod local;
+mod lookup;
+mod tags;
+mod transfer;
+
 use std::path::Path;
 use std::sync::Arc;
 
-use arpanet_core::NodeAddr;
-use serde_json::Value;
+use hyper::StatusCode;
+use serde_json::json;
 
+pub(crate) use self::copy::{provide, update_outdated};
+pub(crate) use self::local::on_event;
+pub(crate) use self::lookup::{ClusterImage, resolve};
+use self::tags::Tags;
+use self::transfer::Exports;
 use crate::context::Context;
-use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::proxy;
 use crate::request::ApiRequest;
-use crate::response::Response;
+use crate::response::{self, Response};
 
 /// The images' part of an endpoint.
 #[derive(Debug)]
-pub(crate) struct ImageState;
+pub(crate) struct ImageState {
+    tags: Tags,
+    exports: Exports,
+}
 
 impl ImageState {
-    pub(crate) async fn open(_state_dir: &Path) -> arpanet_core::Result<Self> {
-        Ok(Self)
+    pub(crate) async fn open(state_dir: &Path) -> arpanet_core::Result<Self> {
+        Ok(Self {
+            tags: Tags::open(state_dir.join("endpoint-tags.json")).await?,
+            exports: Exports::default(),
+        })
     }
 }
-
-/// The image that a name means in the cluster.
-#[derive(Debug)]
-pub(crate) struct ClusterImage {
-    /// The CPU architecture, in Go's spelling.
-    pub(crate) architecture: String,
-    /// The nodes on which the name already means this image.
-    pub(crate) holders: BTreeSet<NodeAddr>,
-    /// Whether [`provide`] can bring it to other nodes.
-    pub(crate) is_portable: bool,
-}
-
-/// Returns `None` if no reachable engine has the image.
-pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<ClusterImage>> {
-    let request = ApiRequest::get(format!("/images/{name}/json"));
-    let found = context.nodes().ask_all(&request).await?.found;
-    Ok(found.first().map(|(_, image)| ClusterImage {
-        architecture: image["Architecture"].text().to_owned(),
-        holders: found.iter().map(|(engine, _)| engine.node).collect(),
-        is_portable: false,
-    }))
-}
-
-/// Makes the name mean this image on an engine.
-pub(crate) async fn provide(
-    _context: &Arc<Context>,
-    image: &ClusterImage,
-    target: &Engine,
-) -> ApiResult<()> {
-    match image.holders.contains(&target.node) {
-        true => Ok(()),
-        false => Err(ApiError::not_found("No such image").on_node(&target.name)),
-    }
-}
-
-/// Handles an image event of the local engine. `None` means that events can have been missed.
-pub(crate) async fn on_event(_context: &Context, _event: Option<&Value>) {}
 
 /// Handles `/images/PATH`.
 pub(crate) async fn route(
     context: &Arc<Context>,
-    _path: &str,
+    path: &str,
     request: ApiRequest,
 ) -> ApiResult<Response> {
+    let method = request.method.clone();
+    match (method.as_str(), path, path.rsplit_once('/')) {
+        ("GET", "json", _) => lists::list(context, request).await,
+        ("POST", "prune", _) => lists::prune(context, request).await,
+        ("DELETE", ..) => lists::remove(context, path, request).await,
+        ("GET", "get", _) => {
+            let names = Vec::from_iter(request.query.all("names").map(str::to_owned));
+            save(context, &names, request).await
+        }
+        ("GET", _, Some((name, "get"))) => save(context, &[name.to_owned()], request).await,
+        ("POST", _, Some((name, "push"))) => {
+            let tagged = tags::with_tag(name, request.query.get("tag"));
+            let image = resolve(context, &tagged).await?;
+            let engine = image.as_ref().map_or(&context.local, |it| it.source().0);
+            proxy::forward(context, engine, request).await
+        }
+        (_, _, Some((name, action))) => call(context, name, action, request).await,
+        _ => proxy::forward(context, &context.local, request).await,
+    }
+}
+
+/// Sends a call to a node with the image.
+async fn call(
+    context: &Context,
+    name: &str,
+    action: &str,
+    mut request: ApiRequest,
+) -> ApiResult<Response> {
+    let image = lookup::require(context, name).await?;
+    let (engine, local) = image.source();
+    if local.is_alias {
+        request.path = format!("/images/{}/{action}", local.local_id);
+    }
+    match (request.method.as_str(), action) {
+        ("GET", "json") => {
+            let mut inspected = engine.json(request).await?;
+            *inspected.field_mut("Id") = image.latest.id.clone().into();
+            Ok(response::ok(&inspected))
+        }
+        ("POST", "tag") => {
+            let tag = tags::with_tag(request.query.get("repo"), request.query.get("tag"));
+            let tagging = context.images.tags.new_tagging(&image.latest.id);
+            local::set_tag_on(engine, &tag, &local.local_id, &tagging, false).await?;
+            Ok(response::empty(StatusCode::CREATED))
+        }
+        _ => proxy::forward(context, engine, request).await,
+    }
+}
+
+/// Uses a node that has all images. Without one, they are first copied to the entry node.
+async fn save(context: &Context, names: &[String], request: ApiRequest) -> ApiResult<Response> {
+    let mut images = Vec::new();
+    for name in names {
+        images.extend(resolve(context, name).await?);
+    }
+    let engines = images.iter().flat_map(|image| &image.copies);
+    let mut engines = engines.map(|(engine, _)| engine);
+    let complete = engines.find(|it| images.iter().all(|image| image.is_on(it.node)));
+    if let Some(engine) = complete {
+        return proxy::forward(context, engine, request).await;
+    }
+    for image in &images {
+        provide(context, image, &context.local).await?;
+    }
     proxy::forward(context, &context.local, request).await
 }
 
 /// Handles `/arpanet2/PATH`, for the paths that no other module serves.
 pub(crate) async fn route_peer(
-    _context: &Arc<Context>,
-    _path: &str,
-    _request: ApiRequest,
+    context: &Arc<Context>,
+    mut request: ApiRequest,
 ) -> ApiResult<Response> {
-    Err(ApiError::not_found("page not found"))
+    let (method, path) = (request.method.clone(), request.path.clone());
+    let answer = match (method.as_str(), path.as_str()) {
+        ("GET", local::INSPECT_PATH) => {
+            json!(local::inspect(context, request.query.get("name")).await?)
+        }
+        ("GET", local::TAGS_PATH) => json!(local::tags(context).await?),
+        ("POST", local::TAGS_PATH) => {
+            let (shared, tag) = (Arc::clone(context), request.take_typed().await?);
+            let change = async move { local::set_tag(&shared, tag).await };
+            context.complete(change).await?;
+            json!({})
+        }
+        ("POST", local::COMPARE_PATH) => {
+            json!(local::compare(context, &request.take_typed().await?).await?)
+        }
+        ("POST", transfer::SEND_PATH) => {
+            return Ok(transfer::send(context, request.take_typed().await?));
+        }
+        ("POST", copy::PUSH_PATH) => return copy::push(context, request).await,
+        _ => return Err(ApiError::not_found("page not found")),
+    };
+    Ok(response::ok(&answer))
 }

@@ -8,17 +8,13 @@ mod records;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arpanet_core::blocking::{PersistedValue, run_blocking};
+use arpanet_core::blocking::PersistedValue;
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::roster::NodePublicKey;
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
-use arpanet_util::file::replace_file_durably;
-use arpanet_util::input::{self, MAX_STATE_BYTES};
-use arpanet_util::state_format;
+use arpanet_core::{NodeAddr, Result, label};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -27,6 +23,7 @@ use self::records::Records;
 pub(crate) use self::records::stable_hash;
 use crate::context::Context;
 use crate::json::Json;
+use crate::state_file;
 use crate::version::ApiVersions;
 
 /// The limits of the labels in a summary, so that it fits into a record.
@@ -129,31 +126,15 @@ pub(crate) struct InventoryState {
 impl InventoryState {
     /// A damaged file counts as empty: no volume is then created while a node is down.
     pub(crate) async fn open(state_dir: &Path, local: NodeAddr) -> Result<Self> {
-        let path = state_dir.join("endpoint.json");
-        let failed = |action: &str, path: &Path, source: io::Error| {
-            let message = format!("could not {action} {}", path.display());
-            Error::new(ErrorKind::Internal, message).with_source(source)
-        };
-        let file = path.clone();
-        let read = run_blocking(move || match input::read(&file, MAX_STATE_BYTES) {
-            Ok(bytes) => Ok(state_format::decode(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(path = %file.display(), %error, "the inventories are damaged");
-                Default::default()
-            })),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Default::default()),
-            Err(error) => Err(failed("read", &file, error)),
-        });
-        let (state, unknown_fields): (StoredState, _) = read.await?;
+        let stored = state_file::open::<StoredState>(state_dir.join("endpoint.json")).await?;
+        let state = stored.get();
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
         inventory.removals.clone_from(&state.removals);
         Ok(Self {
             local: (inventory, Records::new()).into(),
-            stored: PersistedValue::new(state, move |state| {
-                let write = || replace_file_durably(&path, &unknown_fields.encode(state)?, 0o600);
-                write().map_err(|error| failed("write", &path, error))
-            }),
+            stored,
         })
     }
 

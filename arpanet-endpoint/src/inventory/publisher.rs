@@ -26,9 +26,8 @@ pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
-const ACTIONS: [&str; 11] = [
-    "create", "start", "die", "rename", "destroy", "tag", "untag", "pull", "load", "import",
-    "delete",
+const ACTIONS: [&str; 10] = [
+    "create", "start", "die", "rename", "destroy", "tag", "pull", "load", "import", "delete",
 ];
 
 pub(super) async fn run(context: Arc<Context>) {

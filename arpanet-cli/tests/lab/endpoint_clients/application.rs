@@ -69,6 +69,7 @@ fn second_up_recreates_nothing(shop: &Shop) {
 fn changed_source_reaches_all_containers(shop: &Shop, old: &BTreeSet<String>) {
     let database = shop.containers("db");
     // The engine of node2 lacks the base image.
+    shop.lab.arpanet2("node2", "push psql node2");
     shop.run("node2", &format!("sed -i s/hello/welcome/ web/page; {UP}"));
     let web = shop.expect_even_spread();
     assert!(web.is_disjoint(old), "{web:?}");

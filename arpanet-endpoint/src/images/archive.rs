@@ -1,0 +1,216 @@
+//! Reads the archive of `docker save`, and composes one for `docker load` without the lowest layers.
+//!
+//! Engines write two layouts: directories with `layer.tar` before Docker 25, and OCI's `blobs/` since. Both have a `manifest.json`. The
+//! composed archive has that file for the classic image store, and OCI's index for the containerd store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::json::Json;
+
+const BLOCK_BYTES: u64 = 512;
+const MAX_FILES: usize = 10_000;
+const MAX_JSON_BYTES: u64 = 8 << 20;
+const BLOB_DIRECTORY: &str = "blobs/sha256/";
+const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+
+/// A section of a composed archive.
+#[derive(Debug)]
+pub(super) enum Part {
+    Bytes(Bytes),
+    /// These bytes of the archive that was read.
+    Stored(Range<u64>),
+}
+
+impl Part {
+    pub(super) fn size(&self) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes.len() as u64,
+            Self::Stored(range) => range.end - range.start,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Layer {
+    /// The digest of the uncompressed content.
+    id: String,
+    /// The SHA-256 hash of the stored bytes.
+    hash: String,
+    /// The suffix of its media type.
+    compression: &'static str,
+    range: Range<u64>,
+}
+
+/// The first image of an archive.
+#[derive(Debug)]
+pub(super) struct Archive {
+    config: Bytes,
+    layers: Vec<Layer>,
+}
+
+impl Archive {
+    /// Reads the headers and the metadata, but not the layers.
+    pub(super) fn read(mut file: impl Read + Seek) -> io::Result<Self> {
+        let files = list_files(&mut file)?;
+        let mut read = |range: Range<u64>, limit: u64| {
+            let mut bytes = Vec::new();
+            file.seek(SeekFrom::Start(range.start))?;
+            let mut content = (&mut file).take(limit.min(range.end - range.start));
+            content.read_to_end(&mut bytes).map(|_| bytes)
+        };
+        let find = |path: &str| {
+            let range = files.get(path).cloned();
+            range.ok_or_else(|| io::Error::other(format!("the archive lacks {path:?}")))
+        };
+        let manifest = read(find("manifest.json")?, MAX_JSON_BYTES)?;
+        let manifest: Value = serde_json::from_slice(&manifest)?;
+        let config = read(find(manifest[0]["Config"].text())?, MAX_JSON_BYTES)?;
+        let settings: Value = serde_json::from_slice(&config)?;
+        let paths = manifest[0]["Layers"].items();
+        let ids = settings["rootfs"]["diff_ids"].items();
+        if paths.len() != ids.len() || ids.len() > MAX_FILES {
+            return Err(io::Error::other("the archive has a wrong number of layers"));
+        }
+        let mut layers = Vec::new();
+        for (own_path, id) in paths.iter().zip(ids) {
+            // Docker 20.10 stores a repeated layer as a link.
+            let equal = paths.iter().zip(ids).filter(|it| it.1 == id).map(|it| it.0);
+            let mut candidates = [own_path].into_iter().chain(equal).map(Json::text);
+            let path = candidates.find(|path| files.contains_key(*path));
+            let (path, id) = (path.unwrap_or(own_path.text()), id.text());
+            let range = find(path)?;
+            let hash = (path.strip_prefix(BLOB_DIRECTORY)).or(id.strip_prefix("sha256:"));
+            let hash = hash.filter(|it| it.len() == 64 && hex::decode(it).is_ok());
+            let hash = hash.ok_or_else(|| io::Error::other("a layer has no SHA-256 digest"))?;
+            layers.push(Layer {
+                id: id.to_owned(),
+                hash: hash.to_owned(),
+                compression: match read(range.clone(), 4)?[..] {
+                    [0x1f, 0x8b, ..] => "+gzip",
+                    [0x28, 0xb5, 0x2f, 0xfd] => "+zstd",
+                    _ => "",
+                },
+                range,
+            });
+        }
+        let config = config.into();
+        Ok(Self { config, layers })
+    }
+
+    pub(super) fn layer_ids(&self) -> Vec<&str> {
+        self.layers.iter().map(|layer| layer.id.as_str()).collect()
+    }
+
+    /// Returns the ids that the composed image gets in the containerd store and in the classic one.
+    pub(super) fn ids(&self) -> [String; 2] {
+        [self.manifest(), self.config.clone()].map(|bytes| format!("sha256:{}", hash(&bytes)))
+    }
+
+    fn manifest(&self) -> Bytes {
+        let layers = self.layers.iter().map(|layer| {
+            let kind = format!(
+                "application/vnd.oci.image.layer.v1.tar{}",
+                layer.compression
+            );
+            descriptor(&kind, &layer.hash, layer.range.end - layer.range.start)
+        });
+        let (kind, size) = (
+            "application/vnd.oci.image.config.v1+json",
+            self.config.len(),
+        );
+        encode(&json!({
+            "schemaVersion": 2,
+            "mediaType": MANIFEST_TYPE,
+            "config": descriptor(kind, &hash(&self.config), size as u64),
+            "layers": Vec::from_iter(layers),
+        }))
+    }
+
+    /// Composes an archive of the image, without tags and without the files of its lowest layers.
+    pub(super) fn parts(&self, skipped_layers: usize) -> Vec<Part> {
+        let blob = |hash: &str| format!("{BLOB_DIRECTORY}{hash}");
+        let (manifest, config_path) = (self.manifest(), blob(&hash(&self.config)));
+        let image = descriptor(MANIFEST_TYPE, &hash(&manifest), manifest.len() as u64);
+        let paths = Vec::from_iter(self.layers.iter().map(|layer| blob(&layer.hash)));
+        let classic = json!([{"Config": config_path, "RepoTags": null, "Layers": paths}]);
+        let metadata = [
+            (
+                "oci-layout",
+                encode(&json!({"imageLayoutVersion": "1.0.0"})),
+            ),
+            (
+                "index.json",
+                encode(&json!({"schemaVersion": 2, "manifests": [image]})),
+            ),
+            ("manifest.json", encode(&classic)),
+            (&blob(&hash(&manifest)), manifest.clone()),
+            (&config_path, self.config.clone()),
+        ];
+        let metadata = metadata.map(|(path, bytes)| (path, Part::Bytes(bytes)));
+        let layers = paths.iter().zip(&self.layers).skip(skipped_layers);
+        let layers = layers.map(|(path, it)| (path.as_str(), Part::Stored(it.range.clone())));
+        let (mut parts, mut written) = (Vec::new(), BTreeSet::new());
+        for (path, content) in metadata.into_iter().chain(layers) {
+            if written.insert(path) {
+                let size = content.size();
+                let padding = size.next_multiple_of(BLOCK_BYTES) - size;
+                parts.extend([header(path, size), content, zeros(padding)]);
+            }
+        }
+        parts.push(zeros(2 * BLOCK_BYTES));
+        parts.retain(|part| part.size() > 0);
+        parts
+    }
+}
+
+/// Returns the places of the regular files.
+fn list_files(mut file: impl Read + Seek) -> io::Result<BTreeMap<String, Range<u64>>> {
+    let (length, mut files) = (file.seek(SeekFrom::End(0))?, BTreeMap::new());
+    file.rewind()?;
+    for entry in tar::Archive::new(file).entries_with_seek()? {
+        let entry = entry?;
+        let (start, path) = (entry.raw_file_position(), entry.path_bytes());
+        let end = start.checked_add(entry.size()).filter(|end| *end <= length);
+        let end = end.ok_or_else(|| io::Error::other("the archive is truncated"))?;
+        if entry.header().entry_type().is_file() {
+            files.insert(String::from_utf8_lossy(&path).into_owned(), start..end);
+        }
+        if files.len() > MAX_FILES {
+            return Err(io::Error::other("the archive has too many files"));
+        }
+    }
+    Ok(files)
+}
+
+/// The path must have less than 100 bytes.
+fn header(path: &str, size: u64) -> Part {
+    let mut header = tar::Header::new_gnu();
+    header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+    header.set_entry_type(tar::EntryType::Regular);
+    header.set_mode(0o644);
+    header.set_size(size);
+    header.set_cksum();
+    Part::Bytes(Bytes::copy_from_slice(header.as_bytes()))
+}
+
+fn zeros(count: u64) -> Part {
+    Part::Bytes((0..count).map(|_| 0).collect())
+}
+
+fn descriptor(media_type: &str, hash: &str, size: u64) -> Value {
+    json!({"mediaType": media_type, "digest": format!("sha256:{hash}"), "size": size})
+}
+
+fn hash(bytes: &[u8]) -> String {
+    hex::encode(Sha256::digest(bytes))
+}
+
+fn encode(value: &Value) -> Bytes {
+    value.to_string().into()
+}

@@ -1,0 +1,300 @@
+//! What an endpoint tells the others about the images of its own engine.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::tags::{Tag, TagTable, Tagging, normalize};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::ApiResult;
+use crate::json::Json;
+use crate::request::ApiRequest;
+use crate::response::check_status;
+
+pub(super) const INSPECT_PATH: &str = "/arpanet2/images/inspect";
+pub(super) const TAGS_PATH: &str = "/arpanet2/images/tags";
+pub(super) const COMPARE_PATH: &str = "/arpanet2/images/compare";
+/// The fields of an image's configuration that affect its containers. Versions of the API differ in the others.
+const SETTINGS: [&str; 12] = [
+    "User",
+    "ExposedPorts",
+    "Env",
+    "Cmd",
+    "Entrypoint",
+    "Volumes",
+    "WorkingDir",
+    "Labels",
+    "StopSignal",
+    "Healthcheck",
+    "Shell",
+    "OnBuild",
+];
+const CONCURRENT_INSPECTIONS: usize = 4;
+/// Shorter texts are not looked up as the ids of other image stores.
+const MIN_ID_CHARS: usize = 4;
+
+/// What makes an image the same in both image stores.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Content {
+    pub(super) architecture: String,
+    /// The digests of the uncompressed layers.
+    pub(super) layers: Vec<String>,
+    settings: Value,
+}
+
+impl Content {
+    pub(super) fn of(image: &Value) -> Self {
+        let empty = [json!(null), json!(""), json!([]), json!({})];
+        let settings = SETTINGS.map(|name| (name, image["Config"][name].clone()));
+        let settings = settings.into_iter().filter(|it| !empty.contains(&it.1));
+        Self {
+            architecture: image["Architecture"].text().to_owned(),
+            layers: texts(&image["RootFS"]["Layers"]).collect(),
+            settings: settings.collect(),
+        }
+    }
+}
+
+/// The image that a name means on one engine.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct LocalImage {
+    pub(super) local_id: String,
+    /// The id that clients know.
+    pub(super) id: String,
+    /// The time of the [`Tagging`]. `None` if the name is an id or a digest.
+    pub(super) tagged: Option<u64>,
+    /// The name is the image's id in another image store, so this engine does not know it.
+    pub(super) is_alias: bool,
+    pub(super) tags: Vec<String>,
+    pub(super) registry_digests: Vec<String>,
+    pub(super) content: Content,
+}
+
+impl LocalImage {
+    pub(super) fn tagging(&self) -> Option<Tagging> {
+        let id = self.id.clone();
+        self.tagged.map(|time| Tagging { time, id })
+    }
+}
+
+fn texts(list: &Value) -> impl Iterator<Item = String> {
+    list.items().iter().map(|item| item.text().to_owned())
+}
+
+/// Returns the normalized tags of a listed or inspected image.
+pub(super) fn tags_of(image: &Value) -> Vec<String> {
+    let tags = texts(&image["RepoTags"]).filter(|tag| tag != "<none>:<none>");
+    tags.map(|tag| normalize(&tag)).collect()
+}
+
+/// Calls the engine. The endpoint that has asked adds this node's name to an error.
+async fn ask(context: &Context, request: ApiRequest) -> ApiResult<Value> {
+    let response = check_status(context.local.send(request).await?).await?;
+    context.local.read_json(response).await
+}
+
+async fn inspect_in_engine(context: &Context, name: &str) -> ApiResult<Value> {
+    ask(context, ApiRequest::get(format!("/images/{name}/json"))).await
+}
+
+pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalImage> {
+    let (tag, found) = (normalize(name), inspect_in_engine(context, name).await);
+    let mut table = context.images.tags.lock().await;
+    if !table.is_current {
+        reconcile(context, &mut table).await?;
+    }
+    let is_alias = found.is_err();
+    let mut image = match found {
+        Err(error) if error.is_not_found() => {
+            let local_id = find_alias(&table, name).ok_or(error)?;
+            inspect_in_engine(context, local_id).await?
+        }
+        found => found?,
+    };
+    let is_tag = tags_of(&image).contains(&tag);
+    if is_tag && table.get(&tag, image["Id"].text()).is_none() {
+        // The event has not arrived yet, or a copy has changed the tag before the lock was free.
+        image = inspect_in_engine(context, name).await?;
+        record(context, &mut table, &image, None).await;
+    }
+    let local_id = image["Id"].text();
+    let tagging = table.get(&tag, local_id).filter(|_| is_tag);
+    let tagging = tagging.map(|tag| &tag.tagging);
+    let id = tagging.map_or_else(|| table.reported_id(local_id), |it| &it.id);
+    Ok(LocalImage {
+        local_id: local_id.to_owned(),
+        id: id.to_owned(),
+        tagged: tagging.map(|it| it.time),
+        is_alias,
+        tags: tags_of(&image),
+        registry_digests: texts(&image["RepoDigests"]).collect(),
+        content: Content::of(&image),
+    })
+}
+
+fn find_alias<'a>(table: &'a TagTable, name: &str) -> Option<&'a str> {
+    let hex = name.strip_prefix("sha256:").unwrap_or(name);
+    let prefix = (hex.len() >= MIN_ID_CHARS).then(|| format!("sha256:{hex}"))?;
+    let mut tags = table.tags.values();
+    let tag = tags.find(|tag| tag.tagging.id.starts_with(&prefix))?;
+    Some(&tag.local_id)
+}
+
+/// Records the new tags of an image as set now. `repeated` names a tag that was set at that time, possibly to the same image as before.
+async fn record(
+    context: &Context,
+    table: &mut TagTable,
+    image: &Value,
+    repeated: Option<(&str, u64)>,
+) {
+    let (tags, local_id) = (&context.images.tags, image["Id"].text());
+    for name in tags_of(image) {
+        let is_repeated =
+            |tag: &Tag| repeated.is_some_and(|it| it.0 == name && it.1 > tag.recorded);
+        if table.get(&name, local_id).is_none_or(is_repeated) {
+            let tagging = tags.new_tagging(table.reported_id(local_id));
+            table.set(&name, local_id, tagging);
+        }
+    }
+    tags.store(table).await;
+}
+
+async fn reconcile(context: &Context, table: &mut TagTable) -> ApiResult<()> {
+    let (list, mut actual) = (list_images(context).await?, BTreeMap::new());
+    for image in list.items() {
+        let created = image["Created"].as_u64().unwrap_or_default();
+        let found = (image["Id"].text(), created.saturating_mul(1_000_000_000));
+        actual.extend(tags_of(image).into_iter().map(|name| (name, found)));
+    }
+    table.reconcile(&actual);
+    context.images.tags.store(table).await;
+    Ok(())
+}
+
+async fn list_images(context: &Context) -> ApiResult<Value> {
+    ask(context, ApiRequest::get("/images/json")).await
+}
+
+/// Handles an image event of the local engine. `None` means that events can have been missed.
+pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
+    let mut table = context.images.tags.lock().await;
+    let Some(event) = event else {
+        table.is_current = false;
+        return drop(reconcile(context, &mut table).await);
+    };
+    let (action, subject) = (event["Action"].text(), event["Actor"]["ID"].text());
+    let name = match action {
+        "tag" => normalize(event["Actor"]["Attributes"]["name"].text()),
+        "pull" => normalize(subject),
+        "load" | "import" => String::new(),
+        "delete" => return table.tags.retain(|_, tag| tag.local_id != subject),
+        _ => return,
+    };
+    if let Ok(image) = inspect_in_engine(context, subject).await {
+        let time = event["timeNano"].as_u64().unwrap_or_default();
+        record(context, &mut table, &image, Some((&name, time))).await;
+    }
+}
+
+/// Returns all tags of the engine.
+pub(super) async fn tags(context: &Context) -> ApiResult<BTreeMap<String, Tag>> {
+    let mut table = context.images.tags.lock().await;
+    if !table.is_current {
+        reconcile(context, &mut table).await?;
+    }
+    let (list, mut tags) = (list_images(context).await?, BTreeMap::new());
+    for image in list.items() {
+        let names = tags_of(image);
+        if (names.iter()).any(|name| table.get(name, image["Id"].text()).is_none()) {
+            record(context, &mut table, image, None).await;
+        }
+        for name in names {
+            tags.extend(table.tags.get(&name).cloned().map(|tag| (name, tag)));
+        }
+    }
+    table.tags.clone_from(&tags);
+    Ok(tags)
+}
+
+/// The request to set a tag.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct NewTag {
+    name: String,
+    local_id: String,
+    tagging: Tagging,
+    /// Whether this repeats an earlier tagging, and must not replace a later one.
+    is_inherited: bool,
+}
+
+pub(super) async fn set_tag_on(
+    engine: &Engine,
+    name: &str,
+    local_id: &str,
+    tagging: &Tagging,
+    is_inherited: bool,
+) -> ApiResult<()> {
+    let tag = NewTag {
+        name: name.to_owned(),
+        local_id: local_id.to_owned(),
+        tagging: tagging.clone(),
+        is_inherited,
+    };
+    let request = ApiRequest::post(TAGS_PATH).json(&json!(tag));
+    engine.json(request).await.map(drop)
+}
+
+pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
+    let (tags, name) = (&context.images.tags, normalize(&new.name));
+    let mut table = tags.lock().await;
+    tags.witness(&new.tagging);
+    let current = inspect_in_engine(context, &new.name).await.ok();
+    let current = current.and_then(|image| table.get(&name, image["Id"].text()));
+    if new.is_inherited && current.is_some_and(|tag| tag.tagging > new.tagging) {
+        return Ok(());
+    }
+    if !new.is_inherited || current.is_none_or(|tag| tag.local_id != new.local_id) {
+        let request = ApiRequest::post(format!("/images/{}/tag", new.local_id));
+        ask(context, request.param("repo", &new.name)).await?;
+    }
+    let tagging = match new.is_inherited {
+        true => new.tagging,
+        false => tags.new_tagging(&new.tagging.id),
+    };
+    table.set(&name, &new.local_id, tagging);
+    tags.store(&table).await;
+    Ok(())
+}
+
+/// How much of an image an engine has.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Overlap {
+    /// The number of its lowest layers. Engines share a layer only together with all below it.
+    pub(super) layers: usize,
+    /// The id of an image with the same content.
+    pub(super) equal_id: Option<String>,
+}
+
+pub(super) async fn compare(context: &Context, wanted: &Content) -> ApiResult<Overlap> {
+    let list = list_images(context).await?.into_items();
+    let inspect =
+        |image: Value| async move { inspect_in_engine(context, image["Id"].text()).await };
+    let mut images = stream::iter(list)
+        .map(inspect)
+        .buffer_unordered(CONCURRENT_INSPECTIONS);
+    let mut overlap = Overlap::default();
+    while let Some(image) = images.next().await {
+        // The image has been removed meanwhile.
+        let Ok(image) = image else { continue };
+        let content = Content::of(&image);
+        let pairs = content.layers.iter().zip(&wanted.layers);
+        overlap.layers = (overlap.layers).max(pairs.take_while(|it| it.0 == it.1).count());
+        if content == *wanted {
+            overlap.equal_id = Some(image["Id"].text().to_owned());
+            break;
+        }
+    }
+    Ok(overlap)
+}

@@ -1,0 +1,209 @@
+//! When each tag of the local engine was set. Engines do not record that.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
+
+use arpanet_core::blocking::PersistedValue;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::state_file;
+
+/// The act of setting a tag. A copy inherits it, and the greatest one in the cluster decides what the tag means.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Tagging {
+    /// Nanoseconds since 1970, and later than all taggings that the node had seen.
+    pub(super) time: u64,
+    /// The image's id on that node. Clients get it from all nodes, although another image store has another one.
+    pub(super) id: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tag {
+    pub(super) tagging: Tagging,
+    /// The image's id on this engine.
+    pub(super) local_id: String,
+    /// When this was recorded, in nanoseconds since 1970. Earlier events of the engine are no news.
+    pub(super) recorded: u64,
+}
+
+/// The content of `endpoint-tags.json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct TagTable {
+    /// By [normalized](normalize) names.
+    pub(super) tags: BTreeMap<String, Tag>,
+    /// Whether the table has been compared with the engine since the start.
+    #[serde(skip)]
+    pub(super) is_current: bool,
+}
+
+impl TagTable {
+    /// Returns the id that clients know for an image of this engine.
+    pub(super) fn reported_id<'a>(&'a self, local_id: &'a str) -> &'a str {
+        let tags = self.tags.values().filter(|tag| tag.local_id == local_id);
+        let latest = tags.map(|tag| &tag.tagging).max();
+        latest.map_or(local_id, |tagging| &tagging.id)
+    }
+
+    /// Returns a tag if it still refers to this image.
+    pub(super) fn get(&self, name: &str, local_id: &str) -> Option<&Tag> {
+        self.tags.get(name).filter(|tag| tag.local_id == local_id)
+    }
+
+    pub(super) fn set(&mut self, name: &str, local_id: &str, tagging: Tagging) {
+        let tag = Tag {
+            tagging,
+            local_id: local_id.to_owned(),
+            recorded: now(),
+        };
+        self.tags.insert(name.to_owned(), tag);
+    }
+
+    /// Replaces the names by those of the engine, with the ids and creation times of their images.
+    ///
+    /// Nobody has seen when the differences arose. An image's creation is the earliest possible time, so that an old image on a node that
+    /// joins or returns does not replace the current one.
+    pub(super) fn reconcile(&mut self, actual: &BTreeMap<String, (&str, u64)>) {
+        for (name, (local_id, created)) in actual {
+            if self.get(name, local_id).is_none() {
+                let replaced = self.tags.get(name).map(|tag| tag.tagging.time);
+                let tagging = Tagging {
+                    time: replaced.map_or(*created, |time| time.saturating_add(1).max(*created)),
+                    id: self.reported_id(local_id).to_owned(),
+                };
+                self.set(name, local_id, tagging);
+            }
+        }
+        self.tags.retain(|name, _| actual.contains_key(name));
+        self.is_current = true;
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Tags {
+    /// The same as in the file, unless the disk is full.
+    table: Mutex<TagTable>,
+    stored: PersistedValue<TagTable>,
+    latest_time: AtomicU64,
+}
+
+impl Tags {
+    pub(super) async fn open(path: PathBuf) -> arpanet_core::Result<Self> {
+        let stored = state_file::open::<TagTable>(path).await?;
+        let table = TagTable::clone(&stored.get());
+        let times = table.tags.values().map(|tag| tag.tagging.time);
+        Ok(Self {
+            latest_time: times.max().unwrap_or_default().into(),
+            table: table.into(),
+            stored,
+        })
+    }
+
+    /// The holder reads or changes the engine's tags together with the table, and then [stores](Self::store) it.
+    pub(super) async fn lock(&self) -> MutexGuard<'_, TagTable> {
+        self.table.lock().await
+    }
+
+    pub(super) async fn store(&self, table: &TagTable) {
+        let change = self.stored.change(|it| it.tags.clone_from(&table.tags));
+        if let Err(error) = change.await {
+            tracing::warn!(%error, "could not store the times of image tags");
+        }
+    }
+
+    /// Makes later taggings of this node greater than this one, whatever the clocks show.
+    pub(super) fn witness(&self, tagging: &Tagging) {
+        self.latest_time.fetch_max(tagging.time, Ordering::Relaxed);
+    }
+
+    pub(super) fn new_tagging(&self, id: &str) -> Tagging {
+        let seen = self.latest_time.load(Ordering::Relaxed);
+        let tagging = Tagging {
+            time: now().max(seen.saturating_add(1)),
+            id: id.to_owned(),
+        };
+        self.witness(&tagging);
+        tagging
+    }
+}
+
+fn now() -> u64 {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    elapsed.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
+/// Returns a name as engines list it: without the default registry, and with the default tag.
+pub(super) fn normalize(name: &str) -> String {
+    let registries = ["docker.io/", "index.docker.io/"];
+    let short = registries.iter().find_map(|it| name.strip_prefix(it));
+    let short = short.unwrap_or(name);
+    let official = short
+        .strip_prefix("library/")
+        .filter(|it| !it.contains('/'));
+    let short = official.unwrap_or(short);
+    match short.rsplit('/').next().is_some_and(|it| it.contains(':')) {
+        true => short.to_owned(),
+        false => format!("{short}:latest"),
+    }
+}
+
+/// Joins the two parameters by which clients name a tag. Like an engine, a tag replaces the one in the name.
+pub(super) fn with_tag(name: &str, tag: &str) -> String {
+    let tagged = name.rsplit_once(':').filter(|it| !it.1.contains('/'));
+    match tag {
+        "" => name.to_owned(),
+        _ => format!("{}:{tag}", tagged.map_or(name, |it| it.0)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn normalizes_names_like_an_engine() {
+        for (name, expected) in [
+            ("web", "web:latest"),
+            ("docker.io/library/web:1", "web:1"),
+            ("library/team/web", "library/team/web:latest"),
+            (
+                "registry.example:5000/web",
+                "registry.example:5000/web:latest",
+            ),
+        ] {
+            assert_eq!(normalize(name), expected);
+        }
+        assert_eq!(with_tag("host:5000/web", "2"), "host:5000/web:2");
+        assert_eq!(with_tag("host:5000/web:1", "2"), "host:5000/web:2");
+    }
+
+    #[test]
+    fn dates_unseen_changes_as_early_as_possible() {
+        let tagging = |time, id: &str| Tagging {
+            time,
+            id: id.to_owned(),
+        };
+        let mut table = TagTable::default();
+        for name in ["kept", "rolled-back", "removed"] {
+            table.set(name, "copy", tagging(50, "original"));
+        }
+        let actual = [
+            ("kept", ("copy", 10)),
+            ("rolled-back", ("old", 5)),
+            ("added", ("copy", 10)),
+        ];
+        table.reconcile(&actual.map(|(name, image)| (name.to_owned(), image)).into());
+        let tags = table.tags.iter();
+        assert_eq!(
+            Vec::from_iter(tags.map(|(name, tag)| (name.as_str(), tag.tagging.clone()))),
+            [
+                ("added", tagging(10, "original")),
+                ("kept", tagging(50, "original")),
+                ("rolled-back", tagging(51, "old")),
+            ]
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! Parses any bytes as an archive of `docker save`.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|bytes: &[u8]| arpanet_endpoint::fuzzing::image_archives(bytes));

@@ -172,21 +172,27 @@ fn rejects_bad_input(lab: &TestLab) {
 
 fn leaves_nothing_on_a_full_disk(lab: &TestLab) {
     build_large(lab, "node1", "large");
-    // The two image stores receive archives in these directories.
+    // The two image stores receive archives in these directories. The containerd store then unpacks them.
     for (host, directory) in [
         ("node2", "tmp"),
         (
             "node3",
-            "containerd/daemon/io.containerd.content.v1.content/ingest",
+            "containerd/daemon/io.containerd.content.v1.content",
+        ),
+        (
+            "node3",
+            "containerd/daemon/io.containerd.snapshotter.v1.overlayfs/snapshots",
         ),
     ] {
         let (before, directory) = (
             engine_images(lab, host),
             format!("/var/lib/docker/{directory}"),
         );
-        lab.run(
+        let size = format!("$(($(du -sk {directory} | cut -f1) + 1024))k");
+        let mount = format!("mount -t tmpfs -o size={size} tmpfs {directory}");
+        lab.shell(
             host,
-            &format!("mount -t tmpfs -o size=1m tmpfs {directory}"),
+            &format!("cd {directory} && {mount} && cp -a . {directory}"),
         );
         let create = format!("create --name full --label arpanet.node={host} large");
         let hint = format!("free disk space on {host}");
@@ -199,7 +205,7 @@ fn leaves_nothing_on_a_full_disk(lab: &TestLab) {
                 &hint,
             ],
         );
-        lab.run(host, &format!("umount {directory}"));
+        lab.run(host, &format!("umount -l {directory}"));
         assert_eq!(engine_images(lab, host), before);
         assert_eq!(docker(lab, host, "ps -aq --filter name=full"), "");
     }

@@ -96,6 +96,10 @@ fn replaces_the_containers_of_a_dead_host(shop: &Shop) {
 fn waits_for_the_host_with_the_volume(shop: &Shop) {
     let database = shop.containers_on("node1", "db");
     assert_eq!(database.len(), 1);
+    // The lab has no registry from which Compose could pull them.
+    for image in ["nginx", "redis", "postgres"] {
+        shop.lab.arpanet2("node1", &format!("push {image}"));
+    }
     kill_host(shop, "node1", "node2");
     for host in ["node2", "node3"] {
         let output = shop.try_run(host, UP_WITHOUT_BUILD);

@@ -94,10 +94,10 @@ impl Shop {
                 "{host}"
             );
             assert_eq!(self.volumes_on(host), "", "{host}");
-            let networks = "network ls --filter type=custom --format {{.Name}}";
+            let networks = "network ls --filter name=shop --format {{.Name}}";
             wait_for_eq("", || self.lab.docker(host, networks));
             let listed =
-                "docker ps -aq; docker volume ls -q; docker network ls -q --filter type=custom";
+                "docker ps -aq; docker volume ls -q; docker network ls -q --filter name=shop";
             wait_for_eq("", || self.run(host, listed));
         }
     }

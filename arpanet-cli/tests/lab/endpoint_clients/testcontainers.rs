@@ -17,6 +17,9 @@ fn starts_reaches_and_removes_containers() {
             "env",
             &format!("DOCKER_HOST={ENDPOINT}"),
             "TESTCONTAINERS_RYUK_DISABLED=true",
+            // These are the defaults on a host. The machine with the lab can itself be a container.
+            "TESTCONTAINERS_CONNECTION_MODE=docker_host",
+            "TESTCONTAINERS_HOST_OVERRIDE=localhost",
             &format!("{python}/bin/python"),
             "-c",
             include_str!("use_testcontainers.py"),
@@ -26,7 +29,7 @@ fn starts_reaches_and_removes_containers() {
     for host in HOSTS {
         assert_eq!(lab.docker(host, "ps -aq"), "", "{host}");
         wait_for_eq("", || {
-            lab.docker(host, "network ls -q --filter type=custom")
+            lab.docker(host, "network ls -q --filter driver=arpanet")
         });
     }
 }

@@ -60,6 +60,11 @@ demo-picture:
     cargo build --release --bin arpanet2
     (echo '$ sudo arpanet2 demo'; target/release/arpanet2 demo 2>/dev/null) | .ci/terminal-picture arpanet2 demo > docs/images/demo.svg
 
+# Draws the picture of Compose in README.md. Needs root, Docker, nginx, Redis and PostgreSQL.
+compose-picture:
+    cargo build --release --bin arpanet2
+    .ci/compose-picture target/release/arpanet2 "$(.ci/docker target/docker)" > docs/images/compose.svg
+
 # Starts and stops 200 containers, agents and engines at random for five minutes, then compares their state. Needs root and Docker.
 churn SEED="1":
     ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture

@@ -89,7 +89,7 @@ enum LabCommand {
         /// The host, nodeN
         host: String,
     },
-    /// Power on a host, and resume its node
+    /// Power on a host, and resume its node with the agent
     Start {
         /// The host, nodeN
         host: String,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
+use hyper::header::LOCATION;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -80,6 +81,10 @@ impl Engine {
     }
 
     pub(crate) async fn read_json(&self, response: Response) -> ApiResult<Value> {
+        // An engine redirects a path with `//` or `..`, which no valid name has.
+        if response.headers().contains_key(LOCATION) && response.status().is_redirection() {
+            return Err(ApiError::not_found("page not found"));
+        }
         let body = read_body(response.into_body()).await;
         match body.map_err(|error| self.unreachable(&error))? {
             body if body.is_empty() => Ok(Value::Null),

@@ -142,6 +142,17 @@ fn reaches_images_of_other_nodes(lab: &TestLab) {
     );
     docker(lab, "node1", "tag team/remote:1 team/remote:2");
     assert_eq!(image_id(lab, "node2", "team/remote:2"), id);
+    // A build uses the current image of a tag, although its node has an earlier one.
+    docker(lab, "node1", "tag base parent");
+    assert_contains(&engine_images(lab, "node1"), &[",parent"]);
+    docker(lab, "node1", "tag team/remote:1 parent");
+    let child =
+        format!("echo FROM parent | DOCKER_BUILDKIT=0 {DOCKER} {ENDPOINT} build -qt child -");
+    lab.shell("node2", &child);
+    assert_eq!(
+        docker(lab, "node2", "run --rm --network none child"),
+        "remote"
+    );
     assert_eq!(
         docker(lab, "node1", &format!("run --rm --network none {id}")),
         "remote"
@@ -166,8 +177,10 @@ fn rejects_bad_input(lab: &TestLab) {
     lab.expect_error("node1", "push Web", 2, &["must be lowercase"]);
     let push_id = format!("push {} node3", image_id(lab, "node1", "other"));
     lab.expect_error("node1", &push_id, 2, &["cannot be copied", "docker tag"]);
-    let missing = try_docker(lab, "node1", "image inspect nothing");
-    assert_contains(&missing.err, &["No such image: nothing"]);
+    for name in ["nothing", "team//web"] {
+        let missing = try_docker(lab, "node1", &format!("image inspect {name}"));
+        assert_contains(&missing.err, &[&format!("No such image: {name}")]);
+    }
 }
 
 fn leaves_nothing_on_a_full_disk(lab: &TestLab) {

@@ -90,12 +90,6 @@ impl Requirements {
             self.host_feature = Some("a device");
         }
         let endpoints = body.field("NetworkingConfig").field("EndpointsConfig");
-        let links = endpoints.entries().map(|(_, it)| it.field("Links"));
-        let lists = links.chain([host.field("Links"), host.field("VolumesFrom")]);
-        let names = lists
-            .flat_map(Json::items)
-            .filter_map(|it| it.text().split(':').next());
-        self.containers.extend(names.map(str::to_owned));
         let networks = endpoints.entries().map(|(name, _)| name.as_str());
         let networks = networks
             .chain([host.field("NetworkMode").text()])
@@ -103,6 +97,21 @@ impl Requirements {
                 !["", "default", "bridge", "host", "none"].contains(name) && !name.contains(':')
             });
         self.networks = networks.map(str::to_owned).collect();
+        let links = endpoints.entries().map(|(_, it)| it.field("Links"));
+        let links = links.chain([host.field("Links")]).flat_map(Json::items);
+        let links = links.filter(|link| self.networks.is_empty() || !self.is_in_dns(link.text()));
+        let tied = links.chain(host.field("VolumesFrom").items());
+        let names = tied.filter_map(|it| it.text().split(':').next());
+        let names = Vec::from_iter(names.map(str::to_owned));
+        self.containers.extend(names);
+    }
+
+    /// Whether the alias of a link is its target's name or service, which resolve on all nodes. Compose also adds `SERVICE-NUMBER`.
+    fn is_in_dns(&self, link: &str) -> bool {
+        let (target, alias) = link.split_once(':').unwrap_or((link, link));
+        let instance = target.strip_prefix(&format!("{}-", self.project));
+        let service = instance.and_then(|it| Some(it.rsplit_once('-')?.0));
+        [Some(target), instance, service].contains(&Some(alias))
     }
 
     fn add_ports(&mut self, host: &Value) {
@@ -153,7 +162,7 @@ mod tests {
                 "VolumesFrom": ["b:ro"],
                 "PortBindings": {"80/tcp": [{"HostPort": "8080"}], "53/udp": [{"HostPort": ""}]},
             },
-            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias"]}}},
+            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d", "shop-e-1:e", "shop-e-1:e-1"]}}},
         });
         let found = Requirements::of("0123456789ab_shop-web-1", &body).unwrap();
         assert_eq!(found.predecessor(), Some("0123456789ab"));

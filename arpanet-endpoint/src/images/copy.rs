@@ -75,7 +75,7 @@ async fn copy(
                 (Some(lock), load(image, target, progress).await?)
             }
         };
-        local::set_tag_on(target, name, &local_id, &tagging, true).await?;
+        local::set_tag_on(target, name, &local_id, &tagging).await?;
         Ok(bytes)
     };
     copied.await.map_err(|error: ApiError| {

@@ -225,8 +225,6 @@ pub(super) struct NewTag {
     name: String,
     local_id: String,
     tagging: Tagging,
-    /// Whether this repeats an earlier tagging, and must not replace a later one.
-    is_inherited: bool,
 }
 
 pub(super) async fn set_tag_on(
@@ -234,36 +232,31 @@ pub(super) async fn set_tag_on(
     name: &str,
     local_id: &str,
     tagging: &Tagging,
-    is_inherited: bool,
 ) -> ApiResult<()> {
     let tag = NewTag {
         name: name.to_owned(),
         local_id: local_id.to_owned(),
         tagging: tagging.clone(),
-        is_inherited,
     };
     let request = ApiRequest::post(TAGS_PATH).json(&json!(tag));
     engine.json(request).await.map(drop)
 }
 
+/// Does nothing if the tag has a later tagging here.
 pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
     let (tags, name) = (&context.images.tags, normalize(&new.name));
     let mut table = tags.lock().await;
     tags.witness(&new.tagging);
     let current = inspect_in_engine(context, &new.name).await.ok();
     let current = current.and_then(|image| table.get(&name, image["Id"].text()));
-    if new.is_inherited && current.is_some_and(|tag| tag.tagging > new.tagging) {
+    if current.is_some_and(|tag| tag.tagging > new.tagging) {
         return Ok(());
     }
-    if !new.is_inherited || current.is_none_or(|tag| tag.local_id != new.local_id) {
+    if current.is_none_or(|tag| tag.local_id != new.local_id) {
         let request = ApiRequest::post(format!("/images/{}/tag", new.local_id));
         ask(context, request.param("repo", &new.name)).await?;
     }
-    let tagging = match new.is_inherited {
-        true => new.tagging,
-        false => tags.new_tagging(&new.tagging.id),
-    };
-    table.set(&name, &new.local_id, tagging);
+    table.set(&name, &new.local_id, new.tagging);
     tags.store(&table).await;
     Ok(())
 }

@@ -93,13 +93,22 @@ async fn call(
             Ok(response::ok(&inspected))
         }
         ("POST", "tag") => {
-            let tag = tags::with_tag(request.query.get("repo"), request.query.get("tag"));
-            let tagging = context.images.tags.new_tagging(&image.latest.id);
-            local::set_tag_on(engine, &tag, &local.local_id, &tagging, false).await?;
-            Ok(response::empty(StatusCode::CREATED))
+            let name = tags::with_tag(request.query.get("repo"), request.query.get("tag"));
+            tag(context, &image, &name).await
         }
         _ => proxy::forward(context, engine, request).await,
     }
+}
+
+/// Sets a tag on all nodes that have the image.
+async fn tag(context: &Context, image: &ClusterImage, name: &str) -> ApiResult<Response> {
+    // This makes the new tagging later than the one that it replaces.
+    let _ = resolve(context, name).await;
+    let tagging = context.images.tags.new_tagging(&image.latest.id);
+    for (engine, local) in &image.copies {
+        local::set_tag_on(engine, name, &local.local_id, &tagging).await?;
+    }
+    Ok(response::empty(StatusCode::CREATED))
 }
 
 /// Uses a node that has all images. Without one, they are first copied to the entry node.

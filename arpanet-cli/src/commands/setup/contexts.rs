@@ -2,7 +2,7 @@
 //!
 //! Their certificates are symbolic links to files that the agent renews, and that only root can read.
 
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use arpanet_core::addr::DOCKER_TLS_PORT;
@@ -10,10 +10,10 @@ use arpanet_core::{NodeAddr, Result};
 use arpanet_node::Paths;
 use arpanet_node::files::{create_dir, file_error, remove_dir, remove_file, write_public};
 use arpanet_node::state_files::{read_json, write_json};
-use arpanet_util::file::sync_parent;
+use arpanet_util::file::{replace_file_durably, sync_parent};
 use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::context::CommandContext;
@@ -99,6 +99,7 @@ pub(super) fn write(contexts: &[DockerContext], paths: &Paths) -> Result<()> {
 pub(crate) fn remove(paths: &Paths) -> Result<()> {
     let written: Vec<PathBuf> = read_json(&paths.docker_contexts_file())?.unwrap_or_default();
     for directory in written {
+        deselect(&directory)?;
         remove_dir(&directory)?;
         // The parents are `meta` or `tls`, `contexts`, and the directory of the Docker client.
         for parent in directory.ancestors().skip(1).take(3) {
@@ -108,6 +109,33 @@ pub(crate) fn remove(paths: &Paths) -> Result<()> {
         }
     }
     remove_file(&paths.docker_contexts_file())
+}
+
+/// Makes the client return to its default context if it has selected the one in this directory. It would otherwise refuse all commands.
+fn deselect(directory: &Path) -> Result<()> {
+    let config = directory
+        .ancestors()
+        .nth(3)
+        .map(|it| it.join("config.json"));
+    let Some(config) = config.and_then(|file| file.canonicalize().ok()) else {
+        return Ok(());
+    };
+    let text = input::read_to_string(&config, MAX_SETTINGS_BYTES).unwrap_or_default();
+    let mut settings: Map<String, Value> = serde_json::from_str(&text).unwrap_or_default();
+    let selected = settings.shift_remove("currentContext").unwrap_or_default();
+    if !directory.ends_with(context_id(selected.as_str().unwrap_or_default())) {
+        return Ok(());
+    }
+    let replace = || {
+        let old = std::fs::metadata(&config)?;
+        replace_file_durably(&config, &serde_json::to_vec_pretty(&settings)?, old.mode())?;
+        chown(&config, Some(old.uid()), Some(old.gid()))
+    };
+    replace().map_err(file_error("write", &config))
+}
+
+fn context_id(name: &str) -> String {
+    format!("{:x}", Sha256::digest(name))
 }
 
 impl DockerContext {
@@ -121,7 +149,7 @@ impl DockerContext {
 
     /// The directories with its metadata and its certificates.
     fn directories(&self) -> [PathBuf; 2] {
-        let id = format!("{:x}", Sha256::digest(&self.name));
+        let id = context_id(&self.name);
         ["meta", "tls"].map(|kind| self.contexts_dir.join(kind).join(&id))
     }
 
@@ -174,6 +202,25 @@ impl DockerContext {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deselects_only_a_context_that_it_removes() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path().join("state"), root.path().join("run"));
+        let config = root.path().join("config.json");
+        let settings = |name: &str| json!({"auths": {"a": {}}, "currentContext": name});
+        for (selected, expected) in [
+            ("other", settings("other")),
+            ("arpanet2-0.2", json!({"auths": {"a": {}}})),
+        ] {
+            let context = DockerContext::new("0.2".parse().unwrap(), root.path());
+            write(&[context], &paths).unwrap();
+            std::fs::write(&config, settings(selected).to_string()).unwrap();
+            remove(&paths).unwrap();
+            let stored: Value = serde_json::from_slice(&std::fs::read(&config).unwrap()).unwrap();
+            assert_eq!(stored, expected);
+        }
+    }
 
     #[test]
     fn writes_contexts_once_and_removes_only_them() {

@@ -22,7 +22,7 @@ fn only_the_documented_results_differ() {
     });
     assert!(engine.len() > 300, "only {} tests pass", engine.len());
     // The page names each test as `CLASS::FUNCTION`.
-    let differences = engine.symmetric_difference(&endpoint);
+    let differences = engine.difference(&endpoint);
     let mut differences: Vec<&str> = differences
         .map(|test| test.split_once("::").unwrap().1)
         .collect();

@@ -34,12 +34,7 @@ pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiRes
         ("POST", LOCK_PATH, _) => locks::grant(context, request).await,
         ("POST", REFRESH_PATH, _) => inventory::refresh_volumes(context).await,
         (_, _, "arpanet2") => images::route_peer(context, request).await,
-        ("POST", "/build" | "/grpc", _) => {
-            let shared = Arc::clone(context);
-            let update = async move { images::update_outdated(&shared).await };
-            context.complete(update).await?;
-            proxy::forward(context, &context.local, request).await
-        }
+        ("POST", "/build" | "/grpc", _) => images::build(context, request).await,
         _ => proxy::forward(context, &context.local, request).await,
     }
 }

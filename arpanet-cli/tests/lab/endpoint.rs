@@ -306,6 +306,19 @@ fn hides_a_removed_container_that_still_runs(cluster: &Cluster) {
     wait_for_eq("", || lab.docker("node3", "ps -aq -f name=replaced"));
 }
 
+fn fails_a_creation_while_node3_dies(cluster: &Cluster) {
+    // The engine waits 15 s for the unknown plugin, after it has created the container's directory.
+    let options = "--name half -l arpanet.node=node3 --volume-driver unknown -v /v";
+    let directories = || cluster.0.run("node3", "ls /var/lib/docker/containers");
+    let before = directories();
+    thread::scope(|threads| {
+        let create = format!("docker create {options} {IDLE}");
+        threads.spawn(move || cluster.refuses("node1", &create, &["node3 is down", "hint: "]));
+        wait_for("the creation", directories, |now| *now != before);
+        cluster.0.power_off("node3");
+    });
+}
+
 #[test]
 #[arpanet_live::needs(docker)]
 fn keeps_the_data_of_a_lost_host() {
@@ -317,7 +330,7 @@ fn keeps_the_data_of_a_lost_host() {
     lab.shell("node1", &format!("{DOCKER} {events} >/run/events 2>&1 &"));
     cluster.run("node1", "db", &format!("{on_node3} -v data:/v"));
     cluster.sh("node1", "docker exec db sh -c 'echo kept > /v/f; sync'");
-    lab.power_off("node3");
+    fails_a_creation_while_node3_dies(&cluster);
 
     let list = |host| {
         cluster.sh(

@@ -177,6 +177,12 @@ fn rejects_bad_input(lab: &TestLab) {
     lab.expect_error("node1", "push Web", 2, &["must be lowercase"]);
     let push_id = format!("push {} node3", image_id(lab, "node1", "other"));
     lab.expect_error("node1", &push_id, 2, &["cannot be copied", "docker tag"]);
+    let create = format!("{DOCKER} {ENDPOINT} create --label arpanet.node=node1 web");
+    let refused = lab.try_run("node2", &format!("env DOCKER_API_VERSION=1.45 {create}"));
+    assert_contains(
+        &refused.err,
+        &["node1 accepts the API versions 1.12 to 1.41, not 1.45"],
+    );
     for name in ["nothing", "team//web"] {
         let missing = try_docker(lab, "node1", &format!("image inspect {name}"));
         assert_contains(&missing.err, &[&format!("No such image: {name}")]);
@@ -301,4 +307,25 @@ fn survives_the_death_of_a_node(lab: &TestLab) {
         lab.try_arpanet2("node3", "push large").err
     });
     lab.expect_error("node3", "push large node1", 1, &["node1 is down"]);
+
+    // The target dies during the copy for a container.
+    let (images, before) = (engine_images(lab, "node3"), received_bytes(lab, "node3"));
+    lab.run(
+        "node2",
+        "tc qdisc add dev eth0 root tbf rate 8mbit burst 32k limit 64k",
+    );
+    thread::scope(|threads| {
+        let create = "create --label arpanet.node=node3 larger";
+        let created = threads.spawn(|| try_docker(lab, "node2", create));
+        let received = || received_bytes(lab, "node3") - before;
+        wait_for("the copy", received, |bytes| *bytes > OVERHEAD_BYTES);
+        lab.power_off("node3");
+        let error = created.join().unwrap().err;
+        assert_contains(
+            &error,
+            &["could not copy the image larger:latest to node3: node3 is down"],
+        );
+    });
+    lab.reboot("node3");
+    assert_eq!(engine_images(lab, "node3"), images);
 }

@@ -36,14 +36,17 @@ pub(crate) async fn provide(
 }
 
 /// Updates the tags of the entry node before a build, whose base images the endpoint cannot see.
-pub(crate) async fn update_outdated(context: &Context) -> ApiResult<()> {
+///
+/// A failed copy is only logged: one image that this engine cannot load must not prevent all builds.
+pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     let (nodes, local) = (context.nodes(), &context.local);
     let info = nodes.0.get(&local.node).and_then(Node::info);
     for name in ClusterTags::read(context).await?.superseded(local.node) {
         if let Some(image) = resolve(context, name).await?
             && info.is_some_and(|info| info.architecture == image.architecture())
+            && let Err(error) = provide(context, &image, local).await
         {
-            provide(context, &image, local).await?;
+            tracing::warn!(%error, "a build can use an outdated image");
         }
     }
     Ok(())

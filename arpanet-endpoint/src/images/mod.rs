@@ -19,7 +19,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::json;
 
-pub(crate) use self::copy::{provide, update_outdated};
+pub(crate) use self::copy::provide;
 pub(crate) use self::local::on_event;
 pub(crate) use self::lookup::{ClusterImage, resolve};
 use self::tags::Tags;
@@ -27,9 +27,9 @@ use self::transfer::Exports;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
-use crate::proxy;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
+use crate::{networks, proxy};
 
 /// The images' part of an endpoint.
 #[derive(Debug)]
@@ -72,6 +72,18 @@ pub(crate) async fn route(
         (_, _, Some((name, action))) => call(context, name, action, request).await,
         _ => proxy::forward(context, &context.local, request).await,
     }
+}
+
+/// Builds on the entry node, because a client opens several connections for one build.
+pub(crate) async fn build(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
+    let shared = Arc::clone(context);
+    let update = async move { copy::update_outdated(&shared).await };
+    context.complete(update).await?;
+    let network = networks::name_of(context, request.query.get("networkmode"));
+    if !network.is_empty() {
+        request.query.set("networkmode", network);
+    }
+    proxy::forward(context, &context.local, request).await
 }
 
 /// Sends a call to a node with the image.

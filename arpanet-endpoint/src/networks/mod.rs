@@ -14,7 +14,9 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 pub(crate) use self::create::wait_on;
-pub(crate) use self::ids::{cluster_id, translate_container, translate_creation, translate_filter};
+pub(crate) use self::ids::{
+    cluster_id, name_of, translate_container, translate_creation, translate_filter,
+};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -80,7 +82,7 @@ async fn find(
     reference: &str,
     mut request: ApiRequest,
 ) -> ApiResult<Vec<(Engine, Value)>> {
-    request.path = format!("/networks/{}", ids::name_of(context, reference));
+    request.path = format!("/networks/{}", name_of(context, reference));
     let mut found = context.nodes().ask_all(&request).await?.found;
     found.sort_by_key(|(engine, _)| engine.node != context.local.node);
     match found.first() {
@@ -181,7 +183,7 @@ async fn connect(
     action: &str,
     mut request: ApiRequest,
 ) -> ApiResult<Response> {
-    let (mut body, name) = (request.take_json().await?, ids::name_of(context, network));
+    let (mut body, name) = (request.take_json().await?, name_of(context, network));
     let engine = match containers::engine_of(context, body.field("Container").text()).await {
         // `disconnect --force` also removes the endpoint of a container that no longer exists.
         Err(error) if error.is_not_found() => context.local.clone(),

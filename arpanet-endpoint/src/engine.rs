@@ -1,11 +1,15 @@
 //! The client for the engine and the endpoint of one node.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use hyper::header::LOCATION;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{ApiError, ApiResult};
@@ -16,6 +20,8 @@ use crate::version::ApiVersions;
 
 /// The prefix of the routes that an endpoint serves to other endpoints.
 pub(crate) const PEER_PREFIX: &str = "/arpanet2/";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A node that is up. Clones share their connections.
 #[derive(Debug, Clone)]
@@ -26,6 +32,7 @@ pub(crate) struct Engine {
     pub(crate) versions: Option<ApiVersions>,
     /// Cancelled when the node goes down, which ends all requests.
     pub(crate) down: CancellationToken,
+    is_stalled: Arc<AtomicBool>,
     engine: Arc<Pool>,
     endpoint: Arc<Pool>,
 }
@@ -41,6 +48,7 @@ impl Engine {
             node,
             name: name.into(),
             versions: None,
+            is_stalled: Arc::default(),
             engine: Arc::new(Pool::new(engine, down.clone())),
             endpoint: Arc::new(Pool::new(endpoint, down.clone())),
             down,
@@ -49,6 +57,9 @@ impl Engine {
 
     /// Sends a request to the engine, or to the endpoint if its path has [`PEER_PREFIX`]. An error status is no error here.
     pub(crate) async fn send(&self, mut request: ApiRequest) -> ApiResult<Response> {
+        if self.is_stalled.load(Ordering::Relaxed) {
+            return Err(self.unreachable(&"an earlier request has timed out"));
+        }
         if let (Some(version), Some(versions)) = (&mut request.version, self.versions) {
             *version = versions.nearest(*version);
         }
@@ -57,7 +68,32 @@ impl Engine {
             false => &self.engine,
         };
         let response = pool.send(request.into_http()?).await;
-        response.map_err(|error| self.unreachable(&error))
+        response.map_err(|error| {
+            if error.kind() == io::ErrorKind::TimedOut {
+                self.mark_stalled();
+            }
+            self.unreachable(&error)
+        })
+    }
+
+    /// Makes requests fail at once until the engine responds again. Otherwise, one frozen or hidden engine would delay every command.
+    pub(crate) fn mark_stalled(&self) {
+        if self.is_stalled.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let stalled = self.clone();
+        let probe = async move {
+            while let Ok(ping) = ApiRequest::get("/_ping").into_http() {
+                stalled.engine.close_idle();
+                stalled.endpoint.close_idle();
+                match timeout(PROBE_TIMEOUT, stalled.engine.send(ping)).await {
+                    Ok(Ok(_)) => break,
+                    _ => sleep(PROBE_INTERVAL).await,
+                }
+            }
+            stalled.is_stalled.store(false, Ordering::Relaxed);
+        };
+        tokio::spawn(self.down.clone().run_until_cancelled_owned(probe));
     }
 
     /// Sends a request. An error status becomes an error with the node's name.

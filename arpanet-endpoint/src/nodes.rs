@@ -118,7 +118,8 @@ impl Nodes {
         };
         let asked = self.iter().map(|node| async move {
             let engine = node.engine.as_ref()?;
-            let result = timeout(limit, engine.json(request.head())).await.ok()?;
+            let result = timeout(limit, engine.json(request.head())).await;
+            let result = result.inspect_err(|_| engine.mark_stalled()).ok()?;
             Some((engine.clone(), result))
         });
         let mut answers = Answers::default();

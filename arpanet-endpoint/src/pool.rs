@@ -124,7 +124,7 @@ impl Pool {
             match sent.await {
                 Ok(response) => return Ok(self.keep(sender, response.map(incoming_body))),
                 Err(mut error) => {
-                    self.idle.lock().clear();
+                    self.close_idle();
                     let again = error.take_message().or(copy);
                     request = again.ok_or_else(|| io::Error::other(error.into_error()))?;
                 }
@@ -139,6 +139,10 @@ impl Pool {
             sender,
             response.map_err(io::Error::other)?.map(incoming_body),
         ))
+    }
+
+    pub(crate) fn close_idle(&self) {
+        self.idle.lock().clear();
     }
 
     /// Makes a connection available again as soon as this response has ended.

@@ -26,7 +26,7 @@ const IMAGES: [(&str, &str); 4] = [
     ("POSTGRES", "postgres"),
 ];
 
-pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<Row> {
+pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<[Row; 2]> {
     // Swarm can neither build nor copy images, so all engines get them in advance.
     hosts.shell(1, &format!("{ENTER} && ./import-images"))?;
     run_client(hosts, &format!("{ENTER}; docker compose build"))?;
@@ -43,24 +43,33 @@ pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<Row> {
     swarm.create_cluster()?;
     (2..=HOST_COUNT).try_for_each(|host| swarm.join(host))?;
 
-    let up = format!("{ENTER}; docker compose up -d --scale web={WEB_CONTAINERS}");
+    let ups = ["", "-f compose.yaml -f without-order.yaml"]
+        .map(|files| format!("{ENTER}; docker compose {files} up -d --scale web={WEB_CONTAINERS}"));
     let deploy = format!(
         "{ENTER} && {variables} docker stack deploy --detach --resolve-image never -c stack.yaml stack"
     );
-    let (mut compose_times, mut swarm_times) = (Vec::new(), Vec::new());
+    let (mut compose_times, mut swarm_times) = ([Vec::new(), Vec::new()], Vec::new());
     for _ in 0..rounds {
-        compose_times.push(time(|| {
-            run_client(hosts, &up).and_then(|_| wait_for_pages(hosts))
-        })?);
-        run_client(hosts, &format!("{ENTER}; docker compose down -v"))?;
+        for (up, times) in ups.iter().zip(&mut compose_times) {
+            times.push(time(|| {
+                run_client(hosts, up).and_then(|_| wait_for_pages(hosts))
+            })?);
+            run_client(hosts, &format!("{ENTER}; docker compose down -v"))?;
+        }
         swarm_times.push(time(|| {
             hosts.shell(1, &deploy).and_then(|_| wait_for_pages(hosts))
         })?);
         remove_stack(hosts)?;
     }
     swarm.remove_cluster()?;
-    let row = Row::new("Start of the application, ms", &compose_times);
-    Ok(row.compared_with("`docker stack deploy`", median(&swarm_times)))
+    let rows = [
+        Row::new("Start of the application, ms", &compose_times[0]),
+        Row::new(
+            "The same without `depends_on`, as in Swarm, ms",
+            &compose_times[1],
+        ),
+    ];
+    Ok(rows.map(|row| row.compared_with("`docker stack deploy`", median(&swarm_times))))
 }
 
 /// Waits until each web container has responded through nginx. Its page needs Redis and PostgreSQL.

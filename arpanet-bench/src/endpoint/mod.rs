@@ -84,7 +84,7 @@ pub(crate) fn measure(
     progress.set_message("copying an image");
     let mut rows = images::measure(hosts, rounds)?;
     progress.set_message("starting the application");
-    rows.push(application::measure(hosts, rounds)?);
+    rows.extend(application::measure(hosts, rounds)?);
     progress.set_message("creating and listing containers");
     rows.extend(containers::measure(hosts, rounds)?);
 

@@ -83,6 +83,7 @@ fn serves_three_engines_as_one() {
     shares_networks(&cluster);
     gives_containers_the_endpoint(&cluster);
     hides_a_removed_container_that_still_runs(&cluster);
+    skips_an_engine_that_does_not_respond(&cluster);
 }
 
 fn routes_streams(cluster: &Cluster) {
@@ -304,6 +305,27 @@ fn hides_a_removed_container_that_still_runs(cluster: &Cluster) {
     assert_contains(&lab.arpanet2("node2", "services web"), &[":replaced:"]);
     lab.shell("node3", "kill -CONT $(cat /run/docker.pid)");
     wait_for_eq("", || lab.docker("node3", "ps -aq -f name=replaced"));
+}
+
+fn skips_an_engine_that_does_not_respond(cluster: &Cluster) {
+    cluster.0.arpanet2("node2", "hide docker");
+    cluster.wait_for_engines("node1", 2);
+    let id = cluster.0.docker("node2", "ps -q --no-trunc -f name=tool");
+    let create = format!("docker create -l arpanet.node=node2 {IDLE}");
+    cluster.refuses(
+        "node1",
+        &create,
+        &["node2 has an engine that does not respond"],
+    );
+    cluster.refuses(
+        "node1",
+        &format!("docker top {id}"),
+        &["node2, which is unreachable"],
+    );
+    let push = cluster.0.try_arpanet2("node1", "push arpanet2-lab node2");
+    assert_contains(&push.err, &["an earlier request has timed out"]);
+    cluster.0.arpanet2("node2", "expose docker");
+    cluster.wait_for_engines("node1", 3);
 }
 
 fn fails_a_creation_while_node3_dies(cluster: &Cluster) {

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::cluster::NodeStatus;
 use futures_util::future::try_join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::creations::{Creation, Occupant};
@@ -25,6 +26,8 @@ use crate::{labels, networks};
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+/// Time until the inventories have a new container.
+const INVENTORY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Survey {
@@ -34,7 +37,6 @@ pub(super) struct Survey {
     pub(super) needs: Needs,
     started: Instant,
     statuses: Vec<NodeStatus>,
-    responding: BTreeSet<NodeAddr>,
     occupants: Vec<Occupant>,
 }
 
@@ -43,16 +45,12 @@ impl Survey {
     /// If the name is in use, the image is missing, or something that the container uses is on an unreachable node.
     pub(super) async fn take(context: &Context, container: &Requirements) -> ApiResult<Self> {
         let (started, nodes) = (Instant::now(), context.nodes());
-        let mut list = ApiRequest::get("/containers/json").param("all", true);
-        if container.ports.is_empty() {
-            list = list.filter("label", [format!("{}={}", labels::GROUP, container.group)]);
-        }
         let volumes = container.volumes.iter();
         let volumes = Vec::from_iter(volumes.map(|name| VolumeLocation::find(context, name)));
-        let (image, (), lists, volumes, mut ties, predecessor, statuses) = tokio::try_join!(
+        let (image, (), occupants, volumes, mut ties, predecessor, statuses) = tokio::try_join!(
             images::resolve(context, &container.image),
             lookup::check_name_is_free(context, &container.name),
-            nodes.ask_all(&list),
+            occupants(context, container),
             try_join_all(volumes),
             other_ties(context, container),
             predecessor_node(context, container),
@@ -73,20 +71,13 @@ impl Survey {
             let object = format!("the image {}", container.image);
             ties.push(Tie::new(object, image.holders()));
         }
-        let occupants = lists.found.iter().flat_map(|(engine, list)| {
-            let others = list.items().iter().filter(|listed| {
-                (container.predecessor()).is_none_or(|id| !listed["Id"].text().starts_with(id))
-            });
-            others.map(|listed| occupant(engine.node, listed))
-        });
         let needs = Needs {
             constraint: container.constraint.clone(),
             ties,
             preferences: preferences(context, container, &volumes, predecessor),
         };
         Ok(Self {
-            occupants: occupants.collect(),
-            responding: lists.found.iter().map(|it| it.0.node).collect(),
+            occupants,
             nodes,
             image,
             volumes,
@@ -102,9 +93,13 @@ impl Survey {
         version: Option<ApiVersion>,
         creations: &[Creation],
     ) -> Vec<Candidate> {
-        // The lists have the creations that were complete before they were requested, unless these were removed since.
+        // The occupants include the earlier creations, unless these were removed since.
+        let delay = match container.ports.is_empty() {
+            true => INVENTORY_DELAY,
+            false => Duration::ZERO,
+        };
         let unlisted = (creations.iter())
-            .filter(|it| it.completed.is_none_or(|at| at >= self.started))
+            .filter(|it| it.completed.is_none_or(|at| at + delay >= self.started))
             .map(|it| &it.occupant);
         let occupants = self.occupants.iter().chain(unlisted);
         let occupants: BTreeMap<&str, &Occupant> = occupants.map(|it| (&*it.id, it)).collect();
@@ -134,7 +129,7 @@ impl Survey {
     }
 
     fn obstacle(&self, node: &Node, version: Option<ApiVersion>) -> Option<String> {
-        if !self.responding.contains(&node.address) {
+        if node.engine.is_none() || self.image.unreachable.contains(&node.address) {
             return Some(node.absence().to_owned());
         }
         let (info, architecture) = (node.info()?, self.image.architecture());
@@ -154,6 +149,30 @@ impl Survey {
             })
         }
     }
+}
+
+/// Returns the containers that affect the choice, without the one that Compose is replacing.
+///
+/// Engines are slow to list many containers, so only ports need their current state. The inventories are enough to spread a service.
+async fn occupants(context: &Context, container: &Requirements) -> ApiResult<Vec<Occupant>> {
+    let (nodes, mut occupants) = (context.nodes(), Vec::new());
+    let counts = |id: &str| (container.predecessor()).is_none_or(|old| !id.starts_with(old));
+    if container.ports.is_empty() {
+        for node in nodes.iter() {
+            for known in node.inventory.iter().flat_map(|it| it.containers.values()) {
+                if known.labels[labels::GROUP] == *container.group && counts(&known.id) {
+                    occupants.push(occupant(node.address, &json!({"Labels": known.labels})));
+                }
+            }
+        }
+    } else {
+        let list = ApiRequest::get("/containers/json").param("all", true);
+        for (engine, list) in nodes.ask_all(&list).await?.found {
+            let listed = list.items().iter().filter(|it| counts(it["Id"].text()));
+            occupants.extend(listed.map(|it| occupant(engine.node, it)));
+        }
+    }
+    Ok(occupants)
 }
 
 fn occupant(node: NodeAddr, listed: &Value) -> Occupant {

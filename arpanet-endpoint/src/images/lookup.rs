@@ -22,6 +22,8 @@ pub(crate) struct ClusterImage {
     pub(super) copies: Vec<(Engine, LocalImage)>,
     /// The engines on which the tag means an earlier image.
     pub(super) outdated: Vec<Engine>,
+    /// The nodes that have not responded.
+    pub(crate) unreachable: BTreeSet<NodeAddr>,
 }
 
 impl ClusterImage {
@@ -57,11 +59,9 @@ impl ClusterImage {
 /// Returns `None` if no reachable engine has the image.
 pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<ClusterImage>> {
     let request = ApiRequest::get(INSPECT_PATH).param("name", name);
-    let mut found = context
-        .nodes()
-        .ask_all(&request)
-        .await?
-        .typed::<LocalImage>();
+    let answers = context.nodes().ask_all(&request).await?;
+    let unreachable = answers.unreachable.iter().map(|it| it.address).collect();
+    let mut found = answers.typed::<LocalImage>();
     found.sort_by_key(|(engine, _)| engine.node != context.local.node);
     let images = found.iter().map(|(_, image)| image).rev();
     let latest = images.max_by_key(|image| (image.tagging(), image.local_id == image.id));
@@ -79,6 +79,7 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
     let outdated = others.into_iter().filter(|it| it.1.tagged.is_some());
     Ok(Some(ClusterImage {
         name,
+        unreachable,
         copies,
         outdated: outdated.map(|(engine, _)| engine).collect(),
         latest,

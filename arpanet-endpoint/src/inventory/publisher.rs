@@ -26,6 +26,8 @@ pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
+/// After more changes at once, all containers are listed.
+const MAX_LISTED_IDS: usize = 50;
 const ACTIONS: [&str; 10] = [
     "create", "start", "die", "rename", "destroy", "tag", "pull", "load", "import", "delete",
 ];
@@ -46,7 +48,7 @@ async fn follow(context: &Context) -> ApiResult<()> {
     let mut events = JsonLines::new(context.local.call(request).await?);
     let version = context.local.json(ApiRequest::get("/version")).await?;
     let info = engine_info(context, &version)?;
-    refresh(context, Some(info), Changes::ALL).await?;
+    refresh(context, Some(info), Changes::all()).await?;
     images::on_event(context, None).await;
     let (mut changes, mut deadline) = (Changes::default(), None);
     loop {
@@ -64,12 +66,12 @@ async fn follow(context: &Context) -> ApiResult<()> {
         };
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match event["Type"].text() {
-            "container" if attributes[labels::ID].is_string() => changes.containers = true,
+            "container" if attributes[labels::ID].is_string() => changes.add_container(id),
             "volume" if !is_anonymous(id) => changes.volumes = true,
             "image" => images::on_event(context, Some(&event)).await,
             _ => {}
         }
-        if changes.containers || changes.volumes {
+        if changes != Changes::default() {
             deadline.get_or_insert_with(|| Instant::now() + BATCH_TIME);
         }
     }
@@ -89,18 +91,27 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
     })
 }
 
-/// The lists that are outdated.
-#[derive(Debug, Clone, Copy, Default)]
+/// The parts of the inventory that are outdated.
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Changes {
-    containers: bool,
+    all_containers: bool,
+    container_ids: BTreeSet<String>,
     volumes: bool,
 }
 
 impl Changes {
-    const ALL: Self = Self {
-        containers: true,
-        volumes: true,
-    };
+    const fn all() -> Self {
+        Self {
+            all_containers: true,
+            container_ids: BTreeSet::new(),
+            volumes: true,
+        }
+    }
+
+    fn add_container(&mut self, id: &str) {
+        self.container_ids.insert(id.to_owned());
+        self.all_containers |= self.container_ids.len() > MAX_LISTED_IDS;
+    }
 }
 
 async fn refresh(context: &Context, info: Option<EngineInfo>, changes: Changes) -> ApiResult<()> {
@@ -110,13 +121,19 @@ async fn refresh(context: &Context, info: Option<EngineInfo>, changes: Changes) 
         let volumes = list["Volumes"].items().iter().filter_map(volume_summary);
         inventory.volumes = volumes.map(|it| (it.name.clone(), it)).collect();
     }
-    if changes.containers {
+    if changes.all_containers || !changes.container_ids.is_empty() {
         let request = ApiRequest::get("/containers/json").param("all", true);
-        let list = context.local.json(request.filter("label", [labels::ID]));
-        let list = list.await?;
-        let containers = list.items().iter();
-        let containers = containers.map(|it| container_summary(it, &inventory.volumes));
-        inventory.containers = containers.map(|it| (it.id.clone(), it)).collect();
+        let request = match changes.all_containers {
+            true => request.filter("label", [labels::ID]),
+            false => request.filter("id", &changes.container_ids),
+        };
+        let list = context.local.json(request).await?;
+        let is_current =
+            |id: &String| !changes.all_containers && !changes.container_ids.contains(id);
+        inventory.containers.retain(|id, _| is_current(id));
+        let listed = list.items().iter();
+        let listed = listed.map(|it| container_summary(it, &inventory.volumes));
+        (inventory.containers).extend(listed.map(|it| (it.id.clone(), it)));
     }
     inventory.info = info.or(inventory.info.take());
     publish(context, inventory, published).await
@@ -125,8 +142,8 @@ async fn refresh(context: &Context, info: Option<EngineInfo>, changes: Changes) 
 /// Returns when the other nodes have received the current volumes.
 pub(crate) async fn refresh_volumes(context: &Context) -> ApiResult<Response> {
     let changes = Changes {
-        containers: false,
         volumes: true,
+        ..Changes::default()
     };
     refresh(context, None, changes).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))

@@ -82,8 +82,12 @@ async fn add_addresses(
 ) -> Result<()> {
     let host = host.netlink()?;
     if let Some(ip) = state.ipv4() {
-        host.add_address(HOST_LINK, Ipv4Net::new_assert(ip, 24))
-            .await?;
+        let net = Ipv4Net::new_assert(ip, 24);
+        host.add_address(HOST_LINK, net).await?;
+        if !net.contains(&GATEWAY) {
+            host.set_route(&Route::new(GATEWAY.into()).link(HOST_LINK))
+                .await?;
+        }
         let default_route = Route::new(Ipv4Net::default()).link(HOST_LINK).via(GATEWAY);
         host.set_route(&default_route).await?;
     }

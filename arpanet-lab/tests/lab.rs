@@ -115,11 +115,11 @@ async fn a_killed_host_keeps_its_disk_only() {
     );
 
     lab.lab
-        .readdress("node2", "192.168.8.200".parse().unwrap())
+        .readdress("node2", "192.168.9.200".parse().unwrap())
         .await
         .unwrap();
     lab.lab.start("node2").await.unwrap();
-    assert!(lab.reaches("node1", "192.168.8.200") && lab.is_cut_off("node1", "192.168.8.121"));
+    assert!(lab.reaches("node1", "192.168.9.200") && lab.is_cut_off("node1", "192.168.8.121"));
     assert_eq!(
         lab.run("node2", "cat /var/lib/arpanet2/disk").stdout,
         b"kept\n"

@@ -162,7 +162,10 @@ fn places_containers(cluster: &Cluster) {
         ),
         (
             "-v /etc:/e --pid container:path",
-            &["node3 does not have the path /etc"],
+            &[
+                "node3 does not have the entry node's path /etc",
+                "the label arpanet.node=node1",
+            ],
         ),
     ] {
         cluster.refuses("node1", &format!("docker create {options} {IDLE}"), texts);
@@ -364,6 +367,7 @@ fn keeps_the_data_of_a_lost_host() {
     wait_for_text("die web", || lab.run("node1", "cat /run/events"));
     let lost = ["is on node3, which is unreachable"];
     cluster.refuses("node1", "docker exec web true", &lost);
+    assert_contains(&cluster.sh("node1", "docker logs web 2>&1"), &lost);
     cluster.refuses(
         "node1",
         "docker start db",

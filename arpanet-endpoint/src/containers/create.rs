@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use arpanet_core::label;
+use arpanet_core::{ErrorKind, label};
 use futures_util::future::try_join_all;
 use hyper::StatusCode;
 use serde_json::Value;
@@ -41,7 +41,12 @@ pub(super) async fn create(context: Arc<Context>, mut request: ApiRequest) -> Ap
     let (placement, target) = {
         let mut creations = context.creations.lock();
         let candidates = survey.candidates(&container, request.version, &creations);
-        let placement = place(&survey.needs, &candidates)?;
+        let placement = place(&survey.needs, &candidates).map_err(|error| {
+            match survey.remedy(&container, context.local.node) {
+                Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
+                _ => error,
+            }
+        })?;
         let target = survey.nodes.engine(placement.node);
         let target = target.ok_or_else(|| ApiError::internal("the chosen node has no engine"))?;
         creations.push(Creation {

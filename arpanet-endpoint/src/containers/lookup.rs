@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::lost::{lost_on, removed_placements};
+use super::lost::{lost_on, removed_placements, unreachable};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -20,10 +20,17 @@ pub(super) enum Found {
 }
 
 impl Found {
-    fn id_and_name(&self) -> (&str, &str) {
+    pub(super) fn id_and_name(&self) -> (&str, &str) {
         match self {
             Self::Live(_, it) => (it["Id"].text(), it["Name"].text().trim_start_matches('/')),
             Self::Lost(_, it) => (&it.id, &it.name),
+        }
+    }
+
+    pub(super) fn labels(&self) -> &Value {
+        match self {
+            Self::Live(_, it) => &it["Config"]["Labels"],
+            Self::Lost(_, it) => &it.labels,
         }
     }
 
@@ -39,7 +46,7 @@ impl Found {
     pub(super) fn into_engine(self) -> ApiResult<Engine> {
         match self {
             Self::Live(engine, _) => Ok(engine),
-            Self::Lost(node, it) => Err(node.unreachable(&format!("the container {} is", it.name))),
+            Self::Lost(node, it) => Err(unreachable(&node, &it)),
         }
     }
 }

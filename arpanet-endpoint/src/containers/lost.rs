@@ -13,14 +13,14 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::engine::Engine;
-use crate::error::ApiResult;
+use crate::error::{ApiError, ApiResult};
 use crate::inventory::{ContainerSummary, Removal, change_removals};
 use crate::json::Json;
 use crate::labels;
 use crate::nodes::Node;
 use crate::query::Filters;
 use crate::request::ApiRequest;
-use crate::response::{self, Response};
+use crate::response::{self, Response, full_body};
 
 /// The exit code that an engine reports for a container that ended with its host.
 pub(crate) const LOST_EXIT_CODE: u8 = 255;
@@ -124,11 +124,32 @@ pub(super) async fn respond(
             change_removals(context, |removals| removals.extend([removal])).await?;
             Ok(response::empty(StatusCode::NO_CONTENT))
         }
-        _ => Err(node.unreachable(&match &container.data {
-            Some(data) => format!("the container {} and {data} are", container.name),
-            None => format!("the container {} is", container.name),
-        })),
+        // An error would end `compose logs` for all containers.
+        "logs" => Ok(log_line(&unreachable(node, container).message)),
+        _ => Err(unreachable(node, container)),
     }
+}
+
+pub(super) fn unreachable(node: &Node, container: &ContainerSummary) -> ApiError {
+    let (name, place) = (&container.name, &node.name);
+    match &container.data {
+        Some(data) => node.unreachable(&format!("the container {name} and {data} are")),
+        None => ApiError::unavailable(format!(
+            "the container {name} is on {place}, which is unreachable"
+        ))
+        .with_hint(format!(
+            "start {place}, or replace the container: docker compose up, or docker rm {name}"
+        )),
+    }
+}
+
+/// Returns a log with one line on standard error.
+fn log_line(text: &str) -> Response {
+    let line = format!("arpanet2: {text}\n");
+    let length = u32::try_from(line.len()).unwrap_or_default().to_be_bytes();
+    Response::new(full_body(
+        [&[2, 0, 0, 0], &length, line.as_bytes()].concat(),
+    ))
 }
 
 /// Reports the containers that count as removed, and that their nodes still have.

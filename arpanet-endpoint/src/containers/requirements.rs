@@ -1,6 +1,6 @@
 //! Reads from the request for a container what decides its node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::label;
 use serde_json::Value;
@@ -26,8 +26,10 @@ pub(super) struct Requirements {
     /// The bind mounts that exist only on the entry node.
     pub(super) paths: Vec<String>,
     pub(super) networks: BTreeSet<String>,
-    /// The containers whose namespaces, volumes or links it uses.
+    /// The containers whose namespaces or volumes it uses.
     pub(super) containers: BTreeSet<String>,
+    /// The containers that it links to, and their names in it.
+    pub(super) links: BTreeMap<String, BTreeSet<String>>,
     /// The fixed ports of the host, such as `80/tcp`.
     pub(super) ports: BTreeSet<String>,
     /// Something for which the client expects the container on the entry node.
@@ -99,19 +101,26 @@ impl Requirements {
         self.networks = networks.map(str::to_owned).collect();
         let links = endpoints.entries().map(|(_, it)| it.field("Links"));
         let links = links.chain([host.field("Links")]).flat_map(Json::items);
-        let links = links.filter(|link| self.networks.is_empty() || !self.is_in_dns(link.text()));
-        let tied = links.chain(host.field("VolumesFrom").items());
-        let names = tied.filter_map(|it| it.text().split(':').next());
-        let names = Vec::from_iter(names.map(str::to_owned));
-        self.containers.extend(names);
+        for link in links.map(Json::text) {
+            let (target, alias) = link.split_once(':').unwrap_or((link, link));
+            let aliases = self.links.entry(target.to_owned()).or_default();
+            aliases.insert(alias.to_owned());
+        }
+        let sources = host.field("VolumesFrom").items().iter();
+        let sources = sources.filter_map(|it| it.text().split(':').next());
+        self.containers.extend(sources.map(str::to_owned));
     }
 
-    /// Whether the alias of a link is its target's name or service, which resolve on all nodes. Compose also adds `SERVICE-NUMBER`.
-    fn is_in_dns(&self, link: &str) -> bool {
-        let (target, alias) = link.split_once(':').unwrap_or((link, link));
-        let instance = target.strip_prefix(&format!("{}-", self.project));
-        let service = instance.and_then(|it| Some(it.rsplit_once('-')?.0));
-        [Some(target), instance, service].contains(&Some(alias))
+    /// Whether the container can be on another node than one that it links to, given the target's name and service.
+    ///
+    /// These resolve on all nodes of a network. Compose also adds the name without the project, which nobody needs.
+    pub(super) fn reaches_from_any_node(&self, target: &str, name: &str, service: &str) -> bool {
+        let instance = name.strip_prefix(&format!("{}-", self.project));
+        let known = [name, service, instance.unwrap_or(name)];
+        let mut aliases = self.links.get(target).into_iter().flatten();
+        !self.networks.is_empty()
+            && !self.containers.contains(target)
+            && aliases.all(|alias| known.contains(&alias.as_str()))
     }
 
     fn add_ports(&mut self, host: &Value) {
@@ -162,7 +171,7 @@ mod tests {
                 "VolumesFrom": ["b:ro"],
                 "PortBindings": {"80/tcp": [{"HostPort": "8080"}], "53/udp": [{"HostPort": ""}]},
             },
-            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d", "shop-e-1:e", "shop-e-1:e-1"]}}},
+            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d:db", "shop-e-1:e", "shop-e-1:e-1"]}}},
         });
         let found = Requirements::of("0123456789ab_shop-web-1", &body).unwrap();
         assert_eq!(found.predecessor(), Some("0123456789ab"));
@@ -170,9 +179,12 @@ mod tests {
             (found.group.as_str(), found.host_feature),
             ("shop/web", None)
         );
+        let links = [("c", "c"), ("d", "db"), ("shop-e-1", "e"), ("a", "a")];
+        let is_free = links.map(|(name, service)| found.reaches_from_any_node(name, name, service));
+        assert_eq!(is_free, [false, true, true, false]);
         assert_eq!(found.paths, ["/srv/a.conf"]);
         assert_eq!(Vec::from_iter(found.volumes), ["data"]);
-        assert_eq!(Vec::from_iter(found.containers), ["a", "b", "c"]);
+        assert_eq!(Vec::from_iter(found.containers), ["a", "b"]);
         assert_eq!(Vec::from_iter(found.networks), ["shop_back", "shop_front"]);
         assert_eq!(Vec::from_iter(found.ports), ["8080/tcp"]);
     }

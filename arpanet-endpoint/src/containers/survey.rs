@@ -64,7 +64,7 @@ impl Survey {
             ties.extend(volume.node().map(|node| Tie::new(object, [node].into())));
         }
         if let Some(path) = container.paths.first() {
-            let object = format!("the path {path} of the client's host");
+            let object = format!("the entry node's path {path}");
             ties.push(Tie::new(object, [context.local.node].into()));
         }
         if !image.is_portable() {
@@ -126,6 +126,29 @@ impl Survey {
             candidate
         };
         self.nodes.iter().map(candidate).collect()
+    }
+
+    /// Returns what resolves ties to different nodes, if the container has such ties.
+    pub(super) fn remedy(&self, container: &Requirements, entry: NodeAddr) -> Option<String> {
+        let ties = &self.needs.ties;
+        let has_all = |node: &Node| ties.iter().all(|tie| tie.nodes.contains(&node.address));
+        if self.nodes.iter().any(has_all) {
+            return None;
+        }
+        let homes = BTreeSet::from_iter(self.volumes.iter().filter_map(VolumeLocation::node));
+        let home = self.nodes.0.get(homes.first().unwrap_or(&entry))?;
+        let name = &home.name;
+        if homes.len() > 1 {
+            Some("copy the data of the volumes to one node".to_owned())
+        } else if home.address != entry && !container.paths.is_empty() {
+            Some(format!("run the command on {name}"))
+        } else if !container.containers.is_empty() || !container.links.is_empty() {
+            Some(format!(
+                "give the containers that it needs the label arpanet.node={name}"
+            ))
+        } else {
+            None
+        }
     }
 
     fn obstacle(&self, node: &Node, version: Option<ApiVersion>) -> Option<String> {
@@ -221,14 +244,16 @@ async fn other_ties(context: &Context, container: &Requirements) -> ApiResult<Ve
             ties.push(Tie::new(format!("the network {name}"), holders));
         }
     }
-    for name in &container.containers {
-        match lookup::engine_of(context, name).await {
-            Ok(engine) => ties.push(Tie::new(
-                format!("the container {name}"),
-                [engine.node].into(),
-            )),
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
+    for reference in container.containers.iter().chain(container.links.keys()) {
+        let found = match lookup::find(context, reference, ApiRequest::get("")).await {
+            Err(error) if error.is_not_found() => continue,
+            found => found?,
+        };
+        let name = found.id_and_name().1;
+        if !container.reaches_from_any_node(reference, name, found.labels()[labels::SERVICE].text())
+        {
+            let object = format!("the container {name}");
+            ties.push(Tie::new(object, [found.into_engine()?.node].into()));
         }
     }
     Ok(ties)

@@ -79,8 +79,10 @@ impl Term {
 impl Constraint {
     /// Rejects a misspelt name. A negated one would otherwise allow the very node that it should exclude.
     pub(super) fn check_names(&self, nodes: &[Candidate]) -> Result<()> {
-        let mut names = self.0.iter().filter(|term| term.value.is_none());
-        let Some(unknown) = names.find(|term| !nodes.iter().any(|node| term.matches(node))) else {
+        let is_known = |term: &&Term| {
+            (nodes.iter()).any(|node| term.matches(node) || node.labels.contains_key(&term.name))
+        };
+        let Some(unknown) = self.0.iter().find(|term| !is_known(term)) else {
             return Ok(());
         };
         let name = &unknown.name;

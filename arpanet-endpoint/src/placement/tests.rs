@@ -59,7 +59,15 @@ fn accepts_constraints_as_people_type_them() {
 
 #[test]
 fn rejects_unknown_and_malformed_constraints() {
-    for text in ["node4", "!nod2", "=ssd", "!", "node1 node2", "disk>1"] {
+    for text in [
+        "node4",
+        "!nod2",
+        "dsk!=ssd",
+        "=ssd",
+        "!",
+        "node1 node2",
+        "disk>1",
+    ] {
         let error = constrained(text).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{text}");
     }

@@ -55,7 +55,7 @@ impl VolumeLocation {
                 nodes.join(" and ")
             );
             return Err(ApiError::conflict(message).with_hint(format!(
-                "remove those that you do not need: arpanet2 docker NODE volume rm {name}"
+                "remove those that you do not need, after their containers: arpanet2 docker NODE volume rm {name}"
             )));
         }
         for node in &answers.unreachable {

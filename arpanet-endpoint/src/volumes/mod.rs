@@ -11,8 +11,10 @@ use serde_json::{Value, json};
 pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, announce, is_shared};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
+use crate::inventory::VolumeSummary;
 use crate::json::Json;
 use crate::locks::{self, HeldLocks};
+use crate::nodes::Node;
 use crate::proxy;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
@@ -27,11 +29,7 @@ pub(crate) async fn route(
         ("GET", "") => list(context, &request).await,
         ("POST", "create") => create(context, request).await,
         ("POST", "prune") => prune(context, &request).await,
-        ("GET", name) => {
-            let volume = shown(VolumeLocation::find(context, name).await?);
-            let missing = || ApiError::not_found(format!("get {name}: no such volume"));
-            Ok(response::ok(&volume.ok_or_else(missing)?))
-        }
+        ("GET", name) => inspect(context, name).await,
         ("DELETE", name) => remove(context, name, request).await,
         _ => proxy::forward(context, &context.local, request).await,
     }
@@ -64,6 +62,32 @@ fn present(mut volume: Value, node: &str) -> Value {
     volume
 }
 
+fn present_lost(volume: &VolumeSummary, node: &Node) -> Value {
+    json!({
+        "Name": volume.name, "Driver": "local", "Scope": "local", "Mountpoint": "",
+        "Labels": volume.labels, "Status": {"Node": node.name, "Lost": true},
+    })
+}
+
+/// A volume of an unreachable node still exists. Compose inspects all volumes of a project, even to repair a service that uses none.
+async fn inspect(context: &Context, name: &str) -> ApiResult<Response> {
+    let volume = match VolumeLocation::find(context, name).await {
+        Ok(location) => shown(location),
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            let lost = |node: &Node| {
+                Some(present_lost(
+                    node.inventory.as_ref()?.volumes.get(name)?,
+                    node,
+                ))
+            };
+            Some(context.nodes().iter().find_map(lost).ok_or(error)?)
+        }
+        Err(error) => return Err(error),
+    };
+    let missing = || ApiError::not_found(format!("get {name}: no such volume"));
+    Ok(response::ok(&volume.ok_or_else(missing)?))
+}
+
 async fn list(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let answers = context.nodes().ask_all(request).await?;
     let (mut volumes, mut requests, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
@@ -87,10 +111,7 @@ async fn list(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
                 && filters.allows_name(&volume.name)
                 && names.insert(volume.name.clone())
             {
-                volumes.push(json!({
-                    "Name": volume.name, "Driver": "local", "Scope": "local", "Mountpoint": "",
-                    "Labels": volume.labels, "Status": {"Node": node.name, "Lost": true},
-                }));
+                volumes.push(present_lost(volume, node));
             }
         }
     }

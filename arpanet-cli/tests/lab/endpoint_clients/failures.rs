@@ -106,6 +106,13 @@ fn waits_for_the_host_with_the_volume(shop: &Shop) {
         assert_eq!(output.code, Some(1), "{output:?}");
         assert_contains(&output.err, &["shop_data", "node1", "hint: "]);
     }
+    shop.run("node2", &format!("{UP_WITHOUT_BUILD} --no-deps web"));
+    let running = ["node2", "node3"].map(|host| shop.containers_on(host, "web").len());
+    assert_eq!(running.iter().sum::<usize>(), 6);
+    assert_contains(
+        &shop.run("node2", "docker compose logs 2>&1"),
+        &["listening on", "unreachable"],
+    );
     for host in ["node2", "node3"] {
         assert_eq!(shop.volumes_on(host), "", "{host}");
         assert_eq!(shop.lab.docker(host, "ps -aq --filter name=shop-db"), "");

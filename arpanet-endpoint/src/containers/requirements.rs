@@ -113,14 +113,17 @@ impl Requirements {
 
     /// Whether the container can be on another node than one that it links to, given the target's name and service.
     ///
-    /// These resolve on all nodes of a network. Compose also adds the name without the project, which nobody needs.
+    /// These resolve on all nodes of a network. Compose also adds `[PROJECT-]SERVICE-NUMBER` with the number of the linking container,
+    /// which does not identify the target.
     pub(super) fn reaches_from_any_node(&self, target: &str, name: &str, service: &str) -> bool {
-        let instance = name.strip_prefix(&format!("{}-", self.project));
-        let known = [name, service, instance.unwrap_or(name)];
+        let is_known = |alias: &String| {
+            let short = alias.strip_prefix(&format!("{}-", self.project));
+            let numbered = short.unwrap_or(alias).rsplit_once('-');
+            [name, service].contains(&alias.as_str())
+                || numbered.is_some_and(|it| it.0 == service && it.1.parse::<u32>().is_ok())
+        };
         let mut aliases = self.links.get(target).into_iter().flatten();
-        !self.networks.is_empty()
-            && !self.containers.contains(target)
-            && aliases.all(|alias| known.contains(&alias.as_str()))
+        !self.networks.is_empty() && !self.containers.contains(target) && aliases.all(is_known)
     }
 
     fn add_ports(&mut self, host: &Value) {
@@ -171,7 +174,7 @@ mod tests {
                 "VolumesFrom": ["b:ro"],
                 "PortBindings": {"80/tcp": [{"HostPort": "8080"}], "53/udp": [{"HostPort": ""}]},
             },
-            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d:db", "shop-e-1:e", "shop-e-1:e-1"]}}},
+            "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d:db", "d:db-2", "d:shop-db-2", "shop-e-1:e", "shop-e-1:e-1"]}}},
         });
         let found = Requirements::of("0123456789ab_shop-web-1", &body).unwrap();
         assert_eq!(found.predecessor(), Some("0123456789ab"));

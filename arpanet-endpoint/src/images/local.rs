@@ -1,4 +1,4 @@
-//! What an endpoint tells the others about the images of its own engine.
+//! Inspects, compares and tags the images of the local engine, for requests of other endpoints.
 
 use std::collections::BTreeMap;
 

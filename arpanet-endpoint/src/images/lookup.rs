@@ -44,7 +44,7 @@ impl ClusterImage {
     }
 
     pub(crate) fn is_on(&self, node: NodeAddr) -> bool {
-        self.holders().contains(&node)
+        (self.copies.iter()).any(|(engine, image)| engine.node == node && !image.is_alias)
     }
 
     /// Returns the engine that answers questions about the image. Only the original has its history and registry digests for certain.

@@ -3,12 +3,15 @@
 
 mod address;
 mod connection;
+mod conntrack;
 mod error;
 mod ipv6;
 mod link;
+mod listeners;
 mod monitor;
 mod namespace;
 mod neighbour;
+mod netfilter;
 pub mod nftables;
 mod port;
 mod preflight;
@@ -22,8 +25,10 @@ mod wireguard;
 
 pub use address::Address;
 pub use connection::Netlink;
+pub use conntrack::TrackedConnection;
 pub use ipv6::Ipv6Blackhole;
-pub use link::{Link, MacAddr, VethEnd};
+pub use link::{Link, MacAddr, VethEnd, container_bridges};
+pub use listeners::listening_sockets;
 pub use monitor::ChangeMonitor;
 pub use namespace::Namespace;
 pub use port::{TransportProtocol, process_using_address, process_using_port};

@@ -1,6 +1,7 @@
 //! Network links: their state and settings, and the creation of veth pairs and bridges.
 
 use std::fmt;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use arpanet_core::{ErrorKind, Result};
@@ -9,7 +10,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
-use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkWireguard};
+use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{IoContext, backend_error};
@@ -76,6 +77,18 @@ pub struct Link {
     pub master: Option<u32>,
     /// The interface alias, a free text (`ip link set alias`).
     pub alias: Option<String>,
+}
+
+/// Iterates over the bridges whose ports all lead to other network namespaces, such as those of Docker.
+pub fn container_bridges<'a>(
+    links: impl Iterator<Item = &'a Link> + Clone,
+) -> impl Iterator<Item = &'a Link> {
+    let leads_to_container =
+        |port: &Link| port.kind.as_deref() == Some("veth") && port.peer_in_other_namespace;
+    links.clone().filter(move |bridge| {
+        let mut ports = links.clone().filter(|it| it.master == Some(bridge.index));
+        bridge.kind.as_deref() == Some("bridge") && ports.all(leads_to_container)
+    })
 }
 
 /// The settings of one end of a new veth pair.
@@ -249,6 +262,25 @@ impl Netlink {
         check_link_name(name)?;
         let link = LinkWireguard::new(name).setns_by_fd(namespace.raw_fd());
         self.add_link(link.build(), &format!("WireGuard device {name}"))
+            .await
+    }
+
+    /// Creates a disabled VXLAN link without ARP that sends all frames to one address. Not idempotent.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] if the kernel does not have VXLAN, [`ErrorKind::AlreadyExists`] if the name exists.
+    pub async fn add_vxlan(
+        &self,
+        name: &str,
+        mac: MacAddr,
+        local: Ipv4Addr,
+        remote: SocketAddrV4,
+    ) -> Result<()> {
+        check_link_name(name)?;
+        let link = LinkVxlan::new(name, 1).local(local).remote(*remote.ip());
+        let link = link.port(remote.port()).learning(false).udp_csum(false);
+        let link = link.address(mac.0.to_vec()).arp(false);
+        self.add_link(link.build(), &format!("VXLAN link {name}"))
             .await
     }
 

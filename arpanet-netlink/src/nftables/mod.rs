@@ -1,24 +1,26 @@
 //! IPv4 tables of nftables, with the few statements that arpanet2 needs. The program `nft` is not required.
 //!
-//! A [`Table`] is always replaced as a whole, in one transaction. Tables of other programs are never changed.
+//! A [`Table`] is always changed as a whole, in one transaction. Tables of other programs are never changed.
 
+mod expression;
 mod message;
+mod value;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
 use arpanet_core::Result;
 use ipnet::Ipv4Net;
-use nix::sys::socket::{setsockopt, sockopt};
-use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer};
-use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use rtnetlink::sys::Socket;
 
+pub use self::value::{Field, Set, Value, concatenate};
 use crate::error::IoContext;
-use crate::{Namespace, TransportProtocol};
+use crate::{Namespace, TransportProtocol, netfilter};
 
-/// Largest transaction that certainly fits into a socket's default buffer, in bytes.
-const DEFAULT_BUFFER_BYTES: usize = 128 << 10;
+/// The name of the set of [`Table::address_set`].
+const SET_NAME: &str = "addresses";
 
 /// The type and hook of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,9 +99,29 @@ pub enum Statement {
     Accept,
     /// `drop`
     Discard,
+    /// `VALUE == BYTES`
+    Equals(Value, Vec<u8>),
+    /// `VALUE != BYTES`
+    Differs(Value, Vec<u8>),
+    /// `FIELDS @SET`
+    InSet(Vec<Field>, &'static str),
+    /// `FIELD set VALUE`
+    Assign(Field, Value),
+    /// `update @SET { FIELDS }`. The rule ends if the set is full.
+    Remember(Vec<Field>, &'static str),
+    /// `update @SET { FIELDS counter }`; see [`Table::counters`]
+    Count(Vec<Field>, &'static str),
+    /// `dnat ip addr . port to VALUE`
+    DnatTo(Value),
+    /// `snat to VALUE`
+    SnatTo(Value),
+    /// `reject`, for packets of this protocol, with the response of a closed port
+    Refuse(TransportProtocol),
+    /// `tcp option maxseg size set BYTES`
+    LimitSegmentSize(u16),
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Chain {
     chain_type: ChainType,
     priority: i32,
@@ -107,11 +129,12 @@ struct Chain {
 }
 
 /// A table with its chains and rules. All calls to the kernel block for some milliseconds.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     name: &'static str,
     chains: Vec<Chain>,
     address_set: Option<Vec<Ipv4Net>>,
+    sets: Vec<Set>,
 }
 
 /// A table that exists until this value is dropped or the process ends. Other programs can neither change nor flush it.
@@ -128,6 +151,7 @@ impl Table {
             name,
             chains: Vec::new(),
             address_set: None,
+            sets: Vec::new(),
         }
     }
 
@@ -142,6 +166,33 @@ impl Table {
     pub fn postrouting_filter(self, priority: i32, rules: Vec<Vec<Statement>>) -> Self {
         let chain_type = ("filter", "postrouting", libc::NF_INET_POST_ROUTING);
         self.with_chain(chain_type, priority, rules)
+    }
+
+    /// Adds a chain with `type filter hook forward`.
+    #[must_use]
+    pub fn forward_filter(self, priority: i32, rules: Vec<Vec<Statement>>) -> Self {
+        self.with_chain(
+            ("filter", "forward", libc::NF_INET_FORWARD),
+            priority,
+            rules,
+        )
+    }
+
+    /// Adds a chain with `type route hook output`. Packets are routed again if it changes their addresses or their mark.
+    #[must_use]
+    pub fn output_route(self, priority: i32, rules: Vec<Vec<Statement>>) -> Self {
+        self.with_chain(
+            ("route", "output", libc::NF_INET_LOCAL_OUT),
+            priority,
+            rules,
+        )
+    }
+
+    /// Adds a set or a map.
+    #[must_use]
+    pub fn set(mut self, set: Set) -> Self {
+        self.sets.push(set);
+        self
     }
 
     fn with_chain(
@@ -170,13 +221,46 @@ impl Table {
     /// # Errors
     /// Same as [`install`](Self::install).
     pub fn is_installed(&self, namespace: &Namespace) -> Result<bool> {
-        let request = message::list_rules(self);
-        let count = namespace.run(|| count_entries(&request))?.context(
-            "list",
-            format!("can't read the nftables table {}", self.name),
-        )?;
+        let mut count = 0;
+        self.query(namespace, &message::list_rules(self), |_| count += 1)?;
         let rules = self.chains.iter().map(|chain| chain.rules.len());
         Ok(count == rules.sum::<usize>())
+    }
+
+    /// Whether the kernel's table with this name has a chain. Changes nothing, unlike a query by `iptables`.
+    ///
+    /// # Errors
+    /// Same as [`install`](Self::install).
+    pub fn has_chain(&self, namespace: &Namespace, name: &str) -> Result<bool> {
+        let mut exists = false;
+        self.query(namespace, &message::get_chain(self, name), |_| {
+            exists = true
+        })?;
+        Ok(exists)
+    }
+
+    /// Returns the number of packets that [`Statement::Count`] has counted for each key of a set. Empty if the set does not exist.
+    ///
+    /// # Errors
+    /// Same as [`install`](Self::install).
+    pub fn counters(&self, namespace: &Namespace, set: &str) -> Result<BTreeMap<Vec<u8>, u64>> {
+        let (request, mut counters) = (message::list_elements(self, set), BTreeMap::new());
+        self.query(namespace, &request, |it| {
+            counters.extend(message::parse_counters(it))
+        })?;
+        Ok(counters)
+    }
+
+    /// Like [`install`](Self::install), but keeps the hooks and the [dynamic sets](Set::dynamic) of an existing table with the same layout.
+    ///
+    /// # Errors
+    /// Same as [`install`](Self::install).
+    pub fn update(&self, namespace: &Namespace) -> Result<()> {
+        match self.commit(namespace, "update", &message::update_table(self)) {
+            Ok(socket) => close_later(socket),
+            Err(_) => self.install(namespace)?,
+        }
+        Ok(())
     }
 
     /// Creates or replaces the table. It outlives the process.
@@ -185,8 +269,7 @@ impl Table {
     /// Those of the kernel, for example if it lacks nftables. Nothing has changed then.
     pub fn install(&self, namespace: &Namespace) -> Result<()> {
         let socket = self.commit(namespace, "install", &message::replace_table(self, false))?;
-        // The table is in effect. Closing the socket waits about 15 ms until the kernel has freed the previous one.
-        let _ = std::thread::Builder::new().spawn(move || drop(socket));
+        close_later(socket);
         Ok(())
     }
 
@@ -214,56 +297,34 @@ impl Table {
         operation: &'static str,
         batch: &[u8],
     ) -> Result<Socket> {
-        namespace.run(|| send_batch(batch))?.context(
+        let send = || {
+            let socket = netfilter::open()?;
+            netfilter::send_change(&socket, batch).map(|()| socket)
+        };
+        namespace.run(send)?.context(
             operation,
             format!("can't {operation} the nftables table {}", self.name),
         )
     }
-}
 
-/// Sends a transaction. The kernel completes it before `send_to` returns, and responds only with errors.
-fn send_batch(batch: &[u8]) -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    if batch.len() > DEFAULT_BUFFER_BYTES {
-        setsockopt(&socket, sockopt::SndBufForce, &batch.len())?;
-    }
-    socket.send_to(batch, &SocketAddr::new(0, 0), 0)?;
-    socket.set_non_blocking(true)?;
-    let response = match socket.recv_from_full() {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(socket),
-        result => result?.0,
-    };
-    let response = NetlinkBuffer::new_checked(&response).map_err(io::Error::other)?;
-    Err(to_error(response.message_type(), response.payload()))
-}
-
-/// Sends a request for a list, and returns the number of its entries.
-fn count_entries(request: &[u8]) -> io::Result<usize> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.send_to(request, &SocketAddr::new(0, 0), 0)?;
-    let mut count = 0;
-    loop {
-        let (datagram, _) = socket.recv_from_full()?;
-        let mut offset = 0;
-        while let Some(bytes) = datagram.get(offset..).filter(|bytes| !bytes.is_empty()) {
-            let entry = NetlinkBuffer::new_checked(bytes).map_err(io::Error::other)?;
-            match entry.message_type() {
-                NLMSG_DONE => return Ok(count),
-                NLMSG_ERROR => return Err(to_error(NLMSG_ERROR, entry.payload())),
-                _ => count += 1,
-            }
-            offset += (entry.length() as usize).next_multiple_of(4);
+    /// Something that does not exist has no entries.
+    fn query(
+        &self,
+        namespace: &Namespace,
+        request: &[u8],
+        receive: impl FnMut(&[u8]) + Send,
+    ) -> Result<()> {
+        match namespace.run(|| netfilter::query(request, receive))? {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.context(
+                "list",
+                format!("can't read the nftables table {}", self.name),
+            ),
         }
     }
 }
 
-fn to_error(message_type: u16, payload: &[u8]) -> io::Error {
-    match (message_type, payload.first_chunk()) {
-        (NLMSG_ERROR, Some(code)) => {
-            io::Error::from_raw_os_error(i32::from_ne_bytes(*code).saturating_abs())
-        }
-        _ => io::Error::other("the kernel sent an unexpected response"),
-    }
+/// Closing the socket of a transaction waits about 15 ms until the kernel has freed the previous rules.
+fn close_later(socket: Socket) {
+    let _ = std::thread::Builder::new().spawn(move || drop(socket));
 }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use arpanet_netlink::Link;
+use arpanet_netlink::{Link, container_bridges};
 use socket2::{SockFilter, SockRef};
 
 /// Opcodes of classic BPF (`linux/filter.h`).
@@ -18,23 +18,9 @@ const INCOMING_LINK: u32 = (-0x1000_i32 + 8).cast_unsigned();
 /// Returns the indexes of the links on which only this host and its containers can send: the loopback interface, and bridges whose
 /// ports all lead to containers.
 pub(crate) fn local_links(links: &[Link]) -> Vec<u32> {
-    let leads_to_container =
-        |port: &Link| port.kind.as_deref() == Some("veth") && port.peer_in_other_namespace;
-    let has_only_containers = |bridge: &Link| {
-        let mut ports = links
-            .iter()
-            .filter(|port| port.master == Some(bridge.index));
-        ports.all(leads_to_container)
-    };
-    let is_local = |link: &&Link| match link.kind.as_deref() {
-        Some("bridge") => has_only_containers(link),
-        _ => link.name == "lo",
-    };
-    links
-        .iter()
-        .filter(is_local)
-        .map(|link| link.index)
-        .collect()
+    let loopback = links.iter().filter(|link| link.name == "lo");
+    let local = loopback.chain(container_bridges(links.iter()));
+    local.map(|link| link.index).collect()
 }
 
 /// Drops all packets for a socket from other links. Replaces an earlier filter, but accepted TCP connections keep theirs.

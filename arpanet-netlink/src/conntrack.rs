@@ -1,0 +1,87 @@
+//! Deletes entries of connection tracking. Attribute numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
+
+use std::io;
+use std::net::SocketAddrV4;
+
+use arpanet_core::Result;
+use rtnetlink::packet_core::{NLA_F_NESTED, NLM_F_DUMP};
+
+use crate::error::IoContext;
+use crate::netfilter::{self, attributes, find};
+use crate::{Namespace, TransportProtocol};
+
+const IPCTNL_MSG_CT_GET: i32 = libc::NFNL_SUBSYS_CTNETLINK << 8 | 1;
+const IPCTNL_MSG_CT_DELETE: i32 = libc::NFNL_SUBSYS_CTNETLINK << 8 | 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+
+/// A tracked IPv4 connection or UDP flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TrackedConnection {
+    /// The protocol.
+    pub protocol: TransportProtocol,
+    /// The destination that the client has used.
+    pub destination: SocketAddrV4,
+    /// The destination after NAT.
+    pub server: SocketAddrV4,
+    /// Whether the server has sent a packet.
+    pub has_reply: bool,
+}
+
+impl TrackedConnection {
+    fn parse(entry: &[u8]) -> Option<Self> {
+        // `CTA_TUPLE_IP` with `CTA_IP_V4_{SRC,DST}`, and `CTA_TUPLE_PROTO` with `CTA_PROTO_{NUM,SRC_PORT,DST_PORT}`
+        let address = |tuple, side: u16| {
+            let ip: [u8; 4] = *find(entry, &[tuple, 1, side])?.first_chunk()?;
+            let port = *find(entry, &[tuple, 2, side + 1])?.first_chunk()?;
+            Some(SocketAddrV4::new(ip.into(), u16::from_be_bytes(port)))
+        };
+        let number = *find(entry, &[CTA_TUPLE_ORIG, 2, 1])?.first()?;
+        let mut protocols = [TransportProtocol::Tcp, TransportProtocol::Udp].into_iter();
+        let status = u32::from_be_bytes(*find(entry, &[CTA_STATUS])?.first_chunk()?);
+        Some(Self {
+            protocol: protocols.find(|protocol| protocol.number() == number)?,
+            destination: address(CTA_TUPLE_ORIG, 2)?,
+            server: address(CTA_TUPLE_REPLY, 1)?,
+            has_reply: status & IPS_SEEN_REPLY != 0,
+        })
+    }
+}
+
+impl Namespace {
+    /// Deletes the selected connections, so that their next packet passes the NAT rules again. Blocks while it reads all connections.
+    ///
+    /// # Errors
+    /// Those of the kernel, for example if it lacks the module `nf_conntrack_netlink`.
+    pub fn delete_connections(
+        &self,
+        is_selected: impl Fn(&TrackedConnection) -> bool + Send,
+    ) -> Result<()> {
+        let delete = move || -> io::Result<()> {
+            let mut requests = Vec::new();
+            let list = netfilter::message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &attributes());
+            netfilter::query(&list, |entry| {
+                // The tuple has the zone of its direction. Without a tuple, the kernel would delete all connections.
+                if TrackedConnection::parse(entry).is_some_and(|it| is_selected(&it))
+                    && let Some(tuple) = find(entry, &[CTA_TUPLE_ORIG])
+                {
+                    let body = attributes().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, tuple);
+                    requests.push(netfilter::message(IPCTNL_MSG_CT_DELETE, 0, &body));
+                }
+            })?;
+            let socket = netfilter::open()?;
+            for request in requests {
+                match netfilter::send_change(&socket, &request) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    result => result?,
+                }
+            }
+            Ok(())
+        };
+        self.run(delete)?
+            .context("delete connections", "can't delete tracked connections")
+    }
+}

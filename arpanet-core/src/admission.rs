@@ -25,6 +25,7 @@ pub use self::shared_records::SharedRecords;
 pub use self::token::{
     CreatedToken, JoinToken, TokenRequest, TokenState, TokenStatus, TokenVerifier,
 };
+use crate::ingress::LocalRecords;
 use crate::roster::{ClusterId, NodePublicKey, RecoveryConfirmation, Role, Roster, RosterEntry};
 use crate::{Error, ErrorKind, NodeAddr, NodeName, Result};
 
@@ -291,6 +292,9 @@ pub struct Membership {
     /// The node's labels, by key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// The public ports of the node's containers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) ingress: LocalRecords,
 }
 
 impl Membership {
@@ -314,6 +318,7 @@ impl Membership {
             shared_records: SharedRecords::default(),
             recovery: None,
             labels: BTreeMap::new(),
+            ingress: BTreeMap::new(),
         }
     }
 

@@ -50,7 +50,9 @@ pub fn labels(bytes: &[u8]) {
     let mut labels = std::collections::BTreeMap::new();
     while !input.is_empty() {
         labels.insert(
-            input.choose(&label::ALL).to_owned(),
+            input
+                .choose(&Vec::from_iter(label::parsed_labels()))
+                .to_owned(),
             input.text().to_owned(),
         );
     }

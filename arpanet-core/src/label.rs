@@ -11,6 +11,8 @@
 //! | `arpanet.check.interval`, `arpanet.check.timeout` | interval and time limit of the check; defaults: 10 s and 3 s | `500ms`, `5s`, `1m30s` |
 //! | `arpanet.check.rise`, `arpanet.check.fall` | consecutive passes or failures that change the status; defaults: 1 and 3 | `2` |
 //! | `arpanet.check.start` | time after the start in which failures are ignored; default: 30 s | `2m` |
+//! | `arpanet.ingress` | ports that all nodes forward to the container: `[PUBLIC:]PORT[/udp]` | `8080:80,53/udp` |
+//! | `arpanet.ingress.prefer` | `local` keeps connections on a node that has a passing instance; default: `any` | `local` |
 //! | `arpanet.plugin` | makes the container a plugin with this node's address in that block | `241` |
 //!
 //! The environment variable `WEAVE_CIDR` has the same format as in Weave: `10.1.0.5/16`, `ip:10.1.0.5/16` or
@@ -29,6 +31,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::addr::PluginBlock;
+use crate::ingress::IngressPort;
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};
 use crate::{AppNet, Error, ErrorKind, Result, ServiceName, Tag};
 
@@ -59,6 +62,10 @@ pub const CHECK_FALL: &str = "arpanet.check.fall";
 pub const CHECK_START: &str = "arpanet.check.start";
 /// The plugin subnet.
 pub const PLUGIN: &str = "arpanet.plugin";
+/// The public ports of a container. As a label of a node: the addresses at which it accepts them.
+pub const INGRESS: &str = "arpanet.ingress";
+/// Whether nodes prefer their `local` instances for the public ports, or use `any`.
+pub const INGRESS_PREFER: &str = "arpanet.ingress.prefer";
 /// The nodes on which the cluster endpoint may create the container.
 pub const NODE: &str = "arpanet.node";
 /// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, or that of its `engine`.
@@ -68,7 +75,10 @@ pub const PLACEMENT: &str = "arpanet.placement";
 /// Environment variable with Weave's network settings.
 pub const WEAVE_CIDR: &str = "WEAVE_CIDR";
 
-/// All labels that [`parse`] uses.
+/// Limits the reported problems of a list of ports.
+const MAX_PORT_PROBLEMS: usize = 8;
+
+/// The labels that [`parse`] uses, without those of ingress. [`is_parsed`] covers all.
 pub const ALL: [&str; 12] = [
     NET,
     IP,
@@ -83,6 +93,17 @@ pub const ALL: [&str; 12] = [
     CHECK_START,
     PLUGIN,
 ];
+
+/// Iterates over all labels that [`parse`] uses.
+pub(crate) fn parsed_labels() -> impl Iterator<Item = &'static str> {
+    ALL.into_iter().chain([INGRESS, INGRESS_PREFER])
+}
+
+/// Whether [`parse`] uses a label.
+#[must_use]
+pub fn is_parsed(name: &str) -> bool {
+    parsed_labels().any(|label| label == name)
+}
 
 /// Whether a label belongs to the cluster endpoint. It has no meaning for a container that exists.
 #[must_use]
@@ -102,6 +123,10 @@ pub struct LabelConfig {
     pub checks: Vec<Check>,
     /// The plugin subnet in which the container has this node's address.
     pub plugin: Option<PluginBlock>,
+    /// The ports that all nodes forward to the container.
+    pub ingress: Vec<IngressPort>,
+    /// See [`ContainerSpec::ingress_prefers_local`].
+    pub ingress_prefers_local: bool,
     /// A description of each invalid setting. The other settings remain valid.
     pub problems: Vec<String>,
     /// The problem that prevents a requested health check. Such a container counts as failing.
@@ -122,6 +147,8 @@ impl LabelConfig {
         spec.service = self.service;
         spec.checks = self.checks;
         spec.plugin = self.plugin;
+        spec.ingress = self.ingress;
+        spec.ingress_prefers_local = self.ingress_prefers_local;
         self.problems
     }
 }
@@ -154,6 +181,7 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         let block = text.parse().ok().and_then(PluginBlock::new);
         block.ok_or_else(|| invalid("a plugin subnet is a number from 241 to 252"))
     });
+    let (ingress, ingress_prefers_local) = parser.ingress();
     for label in labels.keys().filter_map(|name| unknown::find(name)) {
         if label.is_misspelling_of(CHECK) && check.is_none() {
             invalid_check.get_or_insert_with(|| label.to_string());
@@ -165,6 +193,8 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         service,
         checks: check.into_iter().collect(),
         plugin,
+        ingress,
+        ingress_prefers_local,
         problems: parser.problems,
         invalid_check,
     }
@@ -274,6 +304,38 @@ impl<'a> LabelParser<'a> {
         let mut service = ServiceRequest::new(name, port.unwrap_or(0));
         service.tags = tags;
         Some(service)
+    }
+
+    fn ingress(&mut self) -> (Vec<IngressPort>, bool) {
+        let mut ports = Vec::new();
+        let text = self.get(INGRESS).unwrap_or_default();
+        // Spaces separate ports, too, unless they are inside of one.
+        let parts = text
+            .split(',')
+            .map(|part| match part.parse::<IngressPort>() {
+                Ok(_) => part.to_owned(),
+                Err(_) => part.replace(char::is_whitespace, ","),
+            });
+        let text = Vec::from_iter(parts).join(",");
+        let known_problems = self.problems.len();
+        self.parse_list(INGRESS, &text, ',', |part| {
+            let port: IngressPort = part.parse()?;
+            if !ports.contains(&port) {
+                port.check_after(&ports)?;
+                ports.push(port);
+            }
+            Ok(())
+        });
+        self.problems.truncate(known_problems + MAX_PORT_PROBLEMS);
+        self.require(INGRESS, &[INGRESS_PREFER]);
+        let prefers_local = self.parse_one(INGRESS_PREFER, |text| {
+            match text.to_ascii_lowercase().as_str() {
+                "local" => Ok(true),
+                "any" => Ok(false),
+                _ => Err(invalid("the value must be local or any")),
+            }
+        });
+        (ports, prefers_local.unwrap_or_default())
     }
 
     fn check(&mut self, service: Option<&ServiceRequest>) -> Option<Check> {

@@ -11,6 +11,7 @@ mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod health;
+pub mod ingress;
 pub mod kv;
 pub mod label;
 #[cfg(feature = "mock")]

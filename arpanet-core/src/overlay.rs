@@ -2,7 +2,7 @@
 //!
 //! Backends implement the trait [`Overlay`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::addr::PluginBlock;
 use crate::admission::Membership;
+use crate::ingress::{IngressPlan, PublicPort};
 use crate::{AppAddr, ContainerName, EndpointId, Error, NodeAddr, Result, SystemSubnet};
 
 #[doc(hidden)]
@@ -37,10 +38,13 @@ pub struct OverlayCapabilities {
     /// Whether the backend creates links that the container engine moves into a container
     /// ([`Overlay::create_endpoint`]).
     pub container_endpoints: bool,
+    /// Whether the backend forwards public ports to containers ([`Overlay::set_ingress`]).
+    #[serde(default)]
+    pub ingress: bool,
 }
 
 impl OverlayCapabilities {
-    /// Enables all features.
+    /// Enables all features except ingress.
     #[must_use]
     pub const fn all() -> Self {
         Self {
@@ -49,7 +53,15 @@ impl OverlayCapabilities {
             attach: true,
             encryption: true,
             container_endpoints: true,
+            ingress: false,
         }
+    }
+
+    /// Enables ingress.
+    #[must_use]
+    pub const fn with_ingress(mut self) -> Self {
+        self.ingress = true;
+        self
     }
 
     /// Disables announcements.
@@ -394,6 +406,27 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     async fn allow_flat(&self, addrs: &[AppAddr]) -> Result<()> {
         let _ = addrs;
         Ok(())
+    }
+
+    /// Replaces the public ports and their destinations. Open TCP connections continue, and so does forwarding after
+    /// [`stop`](Overlay::stop).
+    ///
+    /// # Errors
+    /// Those that keep the containers of this node from receiving connections.
+    /// [`ingress_problems`](Overlay::ingress_problems) returns those of the host's ports.
+    async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {
+        let _ = plan;
+        Err(Error::unsupported(self.name(), "forward public ports"))
+    }
+
+    /// Returns the ports of the plan that this host does not forward, each with the reason and a hint.
+    async fn ingress_problems(&self) -> Result<BTreeMap<PublicPort, Error>> {
+        Ok(BTreeMap::new())
+    }
+
+    /// Returns the number of connections and UDP flows that this host has forwarded on each port of the plan.
+    async fn ingress_connections(&self) -> Result<BTreeMap<PublicPort, u64>> {
+        Ok(BTreeMap::new())
     }
 
     /// Returns the status of all peers.

@@ -7,6 +7,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use crate::addr::PluginBlock;
 use crate::admission::PasswordVerifier;
 use crate::cluster::EventId;
+use crate::ingress::{IngressPort, PublicPort};
 use crate::network::NetworkId;
 use crate::roster::NodeRef;
 use crate::runtime::{Mount, NetRequest, Probe, PublishedPort};
@@ -53,6 +54,8 @@ inline_schemas! {
     Probe: { "type": "string", "examples": ["http:/health", "tcp:5432", "cmd:pg_isready"] },
     Mount: { "type": "string", "examples": ["data:/var/lib/data", "/etc/web:/etc/nginx:ro"] },
     PublishedPort: { "type": "string", "examples": ["8080:80", "127.0.0.1:53:53/udp"] },
+    IngressPort: { "type": "string", "examples": ["8080:80", "53/udp"] },
+    PublicPort: { "type": "string", "examples": ["8080/tcp"] },
     PluginBlock: { "type": "integer", "minimum": 241, "maximum": 252 },
     PasswordVerifier: { "type": "array", "items": { "type": "integer", "minimum": 0, "maximum": 255 } },
 }

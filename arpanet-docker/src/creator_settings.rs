@@ -46,7 +46,7 @@ pub(crate) fn from_container(
     let inherited = labels.extract_if(.., |name, value| is_inherited(name, value));
     let mut ignored: Vec<String> = inherited.map(|(name, _)| name).collect();
     // Labels that only arpanet2 writes are not reported: an image that was committed from a container has them.
-    ignored.retain(|name| image.is_none() || label::ALL.contains(&name.as_str()));
+    ignored.retain(|name| image.is_none() || label::is_parsed(name));
 
     let mut weave_cidr = env_value(&config.env.unwrap_or_default(), WEAVE_CIDR).map(str::to_owned);
     if let Some(value) = &weave_cidr

@@ -131,6 +131,7 @@ impl ClusterBuilder {
                 address_change_lock: tokio::sync::Mutex::default(),
                 connected_peers: watch::Sender::default(),
                 foreign_subnets: watch::Sender::default(),
+                accepts_ports: watch::Sender::default(),
                 wake_reconciler,
                 checks_changed: Arc::new(Notify::new()),
                 probe_finished: Notify::new(),

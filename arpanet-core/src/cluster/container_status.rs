@@ -108,7 +108,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Removes the instances of a container of this node from lookups, so that it can be stopped without a failed request.
+    /// Removes the instances of a container of this node from lookups and ingress, so that it can be stopped without a failed request.
     ///
     /// Returns when the other nodes have the change. It lasts until the container is removed or this node restarts. A second call does
     /// nothing.
@@ -139,6 +139,8 @@ impl Cluster {
         }));
         let address_problems = self.address_problems(&container);
         container.problems.extend(address_problems);
+        let ingress_problems = self.node.ingress_problems(&container);
+        container.problems.extend(ingress_problems);
         // The spec has the addresses of the start, without later changes.
         container.spec.nets = Self::container_addresses(&container)
             .into_iter()

@@ -18,7 +18,7 @@ impl Cluster {
     /// with the same name and spec is running, nothing changes; if it has exited, it is replaced.
     ///
     /// # Errors
-    /// - [`ErrorKind::Conflict`] if the name, an address or a published port is in use
+    /// - [`ErrorKind::Conflict`] if the name, an address or a published port is in use, or if another service has an ingress port
     /// - [`ErrorKind::NotFound`] if a named network does not exist
     /// - [`ErrorKind::Exhausted`] if a network has no free address
     /// - [`ErrorKind::Unsupported`] if the runtime lacks mounts, published ports or limits, and the spec has them
@@ -42,6 +42,7 @@ impl Cluster {
         for request in &mut spec.nets {
             *request = node.view().resolve_net(request)?;
         }
+        node.check_ingress(&spec, &name)?;
         node.remove_if_failed(&name).await?;
         match runtime.inspect(&name).await {
             Ok(existing) if !is_made_from(&existing.spec, &spec) => {

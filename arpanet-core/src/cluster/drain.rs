@@ -52,7 +52,7 @@ impl NodeView {
 }
 
 impl Cluster {
-    /// Removes a node's instances from lookups until [`undrain`](Self::undrain). A second call does nothing.
+    /// Removes a node's instances from lookups and ingress until [`undrain`](Self::undrain). A second call does nothing.
     ///
     /// This includes the services of its containers and [registered](Self::register) instances. The containers keep running,
     /// and the node stays drained after a restart. The change is stored when this returns.

@@ -10,10 +10,11 @@
 //! | `ipam` | address ranges, assignment and reservations |
 //! | `networks` | named networks: their table, creation and isolation |
 //! | `health` | health checks of containers |
+//! | `ingress` | public ports: their records, and the table that all nodes derive from them |
 //! | `remote` | calls to other nodes |
 //! | `state_events` | the state of the whole cluster as a stream |
 //!
-//! `lifecycle` uses `reconcile`, which uses `ipam`, `networks` and `health`. There are no imports in the other direction.
+//! `lifecycle` uses `reconcile`, which uses `ipam`, `networks`, `health` and `ingress`. There are no imports in the other direction.
 //!
 //! # Lock order
 //!
@@ -48,6 +49,7 @@ mod event;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod health;
+mod ingress;
 mod ipam;
 mod lifecycle;
 mod local_containers;
@@ -166,6 +168,8 @@ struct NodeInner {
     connected_peers: watch::Sender<BTreeSet<NodeAddr>>,
     /// See [`SubsystemContext::foreign_subnets`].
     foreign_subnets: watch::Sender<BTreeSet<(NodeAddr, AppNet)>>,
+    /// Whether the overlay has public ports.
+    accepts_ports: watch::Sender<bool>,
     wake_reconciler: Arc<Notify>,
     /// Wakes the health-check task when the set of checks changes.
     checks_changed: Arc<Notify>,

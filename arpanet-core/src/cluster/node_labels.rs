@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use super::node_view::NodeView;
 use super::remote::Request;
 use super::{Cluster, NodeInner, record};
+use crate::ingress::accepting_addresses;
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
 const LABELS_KEY: &str = "labels";
@@ -75,7 +76,9 @@ pub fn check_labels(changes: &LabelChanges) -> Result<()> {
             );
         }
     }
-    Ok(())
+    let values = changes.iter();
+    let values = values.filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
+    accepting_addresses(&values.collect()).map(drop)
 }
 
 impl NodeView {
@@ -143,6 +146,12 @@ impl NodeInner {
                 .with_hint("remove one first: arpanet2 label NODE KEY-"));
         }
         self.publish_labels(&labels).await?;
+        {
+            let mut view = self.view();
+            view.ingress.labels = labels.clone();
+            view.records.ingress.has_changed = true;
+        }
+        self.wake_reconciler.notify_one();
         // `flush` retries a failed write, and returns its error.
         let _ = self.membership.update(
             |membership| membership.labels == labels,

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::app_records::AppRecords;
 use super::health::CheckScheduler;
+use super::ingress::IngressState;
 use super::ipam::{AllocatorState, ClaimState, FixedAddresses, SubnetStock};
 use super::local_containers::LocalContainers;
 use super::networks::BindingState;
@@ -69,6 +70,7 @@ pub(super) struct NodeView {
     /// The reports about this host that this process has published, by key.
     pub(super) published_reports: BTreeMap<String, Bytes>,
     pub(super) checks: CheckScheduler,
+    pub(super) ingress: IngressState,
     /// Members that have changed since the last reconciliation.
     changed_members: BTreeSet<NodeAddr>,
 }

@@ -41,6 +41,12 @@ pub(super) const HOST_PREFIXES_KEY: &str = "host-prefixes";
 /// Key of the networks in which a host's engine differs from the cluster.
 pub(super) const ENGINE_NETWORKS_KEY: &str = "engine-networks";
 
+/// Prefix of the records with the public ports of a container. Its name follows.
+pub(super) const INGRESS_PREFIX: &str = "ingress/";
+
+/// Key of the public ports that a host does not forward.
+pub(super) const INGRESS_PROBLEMS_KEY: &str = "ingress-problems";
+
 /// The limit of a record's value.
 pub(super) const MAX_VALUE_BYTES: usize = 16 * 1024;
 

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use ipnet::Ipv4Net;
 
+use super::ingress::IngressRecords;
 use super::multimap::{decrement, remove_from};
 use super::networks::{HostReports, NetworkTable, find_overlapping, is_legacy_key};
 use super::record;
@@ -93,6 +94,7 @@ pub(super) struct RecordIndex {
     logical_times: BTreeMap<u64, usize>,
     pub(super) networks: NetworkTable,
     pub(super) reports: HostReports,
+    pub(super) ingress: IngressRecords,
     /// Nodes that publish a shared key, for lookups by key.
     publishers: BTreeMap<RecordKey, BTreeSet<NodeAddr>>,
     /// Nodes with an open address request, by the requested owner.
@@ -156,6 +158,7 @@ impl RecordIndex {
         }
         self.merge_networks(&key, &record.value);
         self.reports.update(owner, &key, &record.value);
+        self.ingress.update(owner, &key, Some(&record));
         if is_shared(&key) {
             let nodes = self.publishers.entry(key.clone()).or_default();
             nodes.insert(owner);
@@ -191,6 +194,7 @@ impl RecordIndex {
         };
         self.mark_changed(owner, key);
         self.reports.update(owner, key, &[]);
+        self.ingress.update(owner, key, None);
         if is_shared(key) {
             remove_from(&mut self.publishers, key, &owner);
         }

@@ -40,6 +40,24 @@ fn ignores_other_labels() {
 }
 
 #[test]
+fn parses_ingress_ports() {
+    let config = parsed(&[
+        (INGRESS, "'8080:80 53/UDP,, 8080 : 80'"),
+        (INGRESS_PREFER, "Local"),
+    ]);
+    let ports = Vec::from_iter(config.ingress.iter().map(ToString::to_string));
+    assert_eq!(ports, ["8080:80", "53:53/udp"]);
+    assert!(config.ingress_prefers_local && config.problems.is_empty());
+    assert_last_is_invalid(&[(INGRESS, "http")]);
+    assert_last_is_invalid(&[(INGRESS, "80"), (INGRESS_PREFER, "near")]);
+    assert!(single_problem(&[(INGRESS, "80,80:81")]).contains("the same public port"));
+    assert!(single_problem(&[("arpanet.ingres", "80")]).contains(INGRESS));
+    let many = Vec::from_iter((1..=2000).map(|port| port.to_string())).join(",");
+    let config = parsed(&[(INGRESS, &many)]);
+    assert_eq!((config.ingress.len(), config.problems.len()), (512, 8));
+}
+
+#[test]
 fn parses_networks_and_addresses() {
     let both = parsed(&[(NET, "10.1.0.0/16, shop"), (IP, "10.3.0.9/24,10.4.0.2/8")]);
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{ALL, CHECK, NODE, SOCKET, is_for_endpoint, shorten};
+use super::{CHECK, NODE, SOCKET, is_for_endpoint, is_parsed, parsed_labels, shorten};
 
 const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
@@ -56,13 +56,13 @@ impl fmt::Display for UnknownLabel<'_> {
 pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let suffix = name.strip_prefix(PREFIX);
     let is_internal = suffix.is_some_and(|suffix| INTERNAL.contains(&suffix));
-    if ALL.contains(&name) || is_internal || is_for_endpoint(name) {
+    if is_parsed(name) || is_internal || is_for_endpoint(name) {
         return None;
     }
     let lower = shorten(name.trim()).to_ascii_lowercase();
     let rest = lower.strip_prefix("arpanet")?;
     let rest = rest.trim_start_matches(['2', '.', '_', '-', '/']);
-    let known = ALL.into_iter().chain([NODE, SOCKET]);
+    let known = parsed_labels().chain([NODE, SOCKET]);
     let (edits, nearest) = known
         .map(|label| (label.trim_start_matches(PREFIX), label))
         .chain(SYNONYMS)

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Check, Mount, PublishedPort, PullPolicy};
 use crate::addr::PluginBlock;
+use crate::ingress::IngressPort;
 use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 
 /// The lowest limits that Docker and the kernel accept.
@@ -177,6 +178,12 @@ pub struct ContainerSpec {
     /// Ports of the host that are forwarded to the container.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PublishedPort>,
+    /// Ports that all nodes forward to the healthy containers of the service. At most 512; they need a network.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ingress: Vec<IngressPort>,
+    /// Whether a node with a passing instance sends the connections of these ports to no other node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ingress_prefers_local: bool,
     /// The limit of memory in bytes, at least 6 MiB. The kernel kills a process that exceeds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
@@ -284,6 +291,13 @@ impl ContainerSpec {
     #[must_use]
     pub fn port(mut self, port: PublishedPort) -> Self {
         self.ports.push(port);
+        self
+    }
+
+    /// Publishes a port on all nodes.
+    #[must_use]
+    pub fn ingress(mut self, port: IngressPort) -> Self {
+        self.ingress.push(port);
         self
     }
 

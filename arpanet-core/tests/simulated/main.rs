@@ -14,6 +14,7 @@ mod failed_starts;
 mod fixed_addresses;
 mod fixtures;
 mod health_checks;
+mod ingress;
 mod key_rotation;
 mod layered;
 mod many_nodes;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::state::{HostHandle, WorldState};
 use super::underlay_state::HostIndex;
 use arpanet_core::admission::Membership;
+use arpanet_core::ingress::IngressPlan;
 use arpanet_core::overlay::{
     Announcement, AttachAddr, Attachment, Overlay, OverlayCapabilities, PeerSpec, PeerState,
     PeerStatus,
@@ -42,6 +43,7 @@ pub(super) struct OverlayProcess {
     membership: Membership,
     pub(super) announcement: Announcement,
     launched_at: Instant,
+    ingress: IngressPlan,
     pub(super) peers: BTreeMap<NodeAddr, ConfiguredPeer>,
     pub(super) enabled_subnets: BTreeSet<SystemSubnet>,
     pub(super) flat_ips: BTreeSet<Ipv4Addr>,
@@ -99,7 +101,9 @@ impl MemoryOverlay {
     pub(super) const fn new(handle: HostHandle) -> Self {
         Self {
             handle,
-            capabilities: OverlayCapabilities::all().without_container_endpoints(),
+            capabilities: OverlayCapabilities::all()
+                .without_container_endpoints()
+                .with_ingress(),
         }
     }
 
@@ -108,6 +112,15 @@ impl MemoryOverlay {
     pub const fn with_capabilities(mut self, capabilities: OverlayCapabilities) -> Self {
         self.capabilities = capabilities;
         self
+    }
+
+    /// Returns the public ports of the host, and the instances to which it would forward them. Empty unless the overlay is launched.
+    #[must_use]
+    pub fn ingress_plan(&self) -> IngressPlan {
+        let plan = self
+            .handle
+            .with_state(|state, host| Ok(process(state, host)?.ingress.clone()));
+        plan.unwrap_or_default()
     }
 
     fn with_state<R>(
@@ -181,6 +194,7 @@ impl Overlay for MemoryOverlay {
                 membership: membership.clone(),
                 announcement: announcement.clone(),
                 launched_at: Instant::now(),
+                ingress: IngressPlan::default(),
                 peers: BTreeMap::new(),
                 enabled_subnets: BTreeSet::new(),
                 flat_ips: BTreeSet::new(),
@@ -281,6 +295,15 @@ impl Overlay for MemoryOverlay {
             let changed = process.flat_ips != addrs;
             process.flat_ips = addrs;
             changed
+        })
+    }
+
+    async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {
+        if !self.capabilities.ingress {
+            return Err(Error::unsupported(BACKEND, "forward public ports"));
+        }
+        self.update("set the public ports", |process| {
+            std::mem::replace(&mut process.ingress, plan.clone()) != *plan
         })
     }
 

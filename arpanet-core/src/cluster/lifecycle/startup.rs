@@ -335,6 +335,8 @@ async fn run_startup_steps<'a>(
     {
         let mut view = node.view();
         view.ipam = membership.ipam.clone();
+        view.ingress.stored = membership.ingress.clone();
+        view.ingress.labels = membership.labels.clone();
         view.allocator.stored = membership.ipam.ranges.clone();
         view.subnets.pool = node.subnet_pool.clone();
         view.bindings.unnamed = membership.ipam.bound_networks.keys().copied().collect();

@@ -7,7 +7,7 @@ use rangemap::RangeInclusiveSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::{Cluster, record};
+use crate::cluster::{Cluster, NodeInner, record};
 use crate::network::{EngineDifference, HostPrefix};
 use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
 
@@ -104,8 +104,8 @@ impl Cluster {
                 .collect();
             prefix_len -= 1;
         }
-        self.publish_report(record::HOST_PREFIXES_KEY, &prefixes)
-            .await
+        let key = record::HOST_PREFIXES_KEY;
+        self.node.publish_report(key, &prefixes).await
     }
 
     /// Publishes the networks in which the container engine of this host differs from the cluster. New networks avoid their subnets.
@@ -120,26 +120,32 @@ impl Cluster {
         while !fits(&differences[..count]) {
             count -= count.div_ceil(10);
         }
-        self.publish_report(record::ENGINE_NETWORKS_KEY, &differences[..count])
-            .await
+        let key = record::ENGINE_NETWORKS_KEY;
+        self.node.publish_report(key, &differences[..count]).await
     }
+}
 
-    async fn publish_report(&self, key: &str, items: &[impl Serialize + Sync]) -> Result<()> {
-        let node = &self.node;
+impl NodeInner {
+    /// Publishes a list about this host, unless it is published already.
+    pub(crate) async fn publish_report(
+        &self,
+        key: &str,
+        items: &[impl Serialize + Sync],
+    ) -> Result<()> {
         let value = record::encode(&items)?;
         let is_current = {
-            let mut view = node.view();
+            let mut view = self.view();
             let previous = view.published_reports.get(key).cloned();
-            view.records.reports.update(node.addr, key, &value);
+            view.records.reports.update(self.addr, key, &value);
             match previous {
                 Some(previous) => previous == value,
                 // Discovery removes a record of the previous process unless it is published again.
-                None => items.is_empty() && view.records.get(node.addr, key).is_none(),
+                None => items.is_empty() && view.records.get(self.addr, key).is_none(),
             }
         };
-        if !is_current && node.discovery.capabilities().records {
-            node.discovery.publish(key, value.clone()).await?;
-            node.view().published_reports.insert(key.to_owned(), value);
+        if !is_current && self.discovery.capabilities().records {
+            self.discovery.publish(key, value.clone()).await?;
+            self.view().published_reports.insert(key.to_owned(), value);
         }
         Ok(())
     }

@@ -192,10 +192,10 @@ impl NodeInner {
         let mut reported = KnownProblems::default();
         let needs_retry = self.reconcile_and_report(&mut reported).await;
         self.containers_synced.send_replace(sources.are_connected());
-        let node = Arc::downgrade(self);
+        let (node, ingress_monitor) = (Arc::downgrade(self), self.spawn_ingress_monitor());
         let task = async move {
             run_reconciler(node, sources, reported, needs_retry).await;
-            drop(check_runner);
+            drop((check_runner, ingress_monitor));
         };
         Ok(tokio::spawn(task).abort_handle())
     }
@@ -233,6 +233,7 @@ impl NodeInner {
                 .label_problems()
                 .map(|(name, problem)| format!("container {name}: {problem}")),
         );
+        problems.extend(self.view().ingress.warnings(self.addr));
         if self.runtime.is_some() && !self.view().containers_known {
             let message = "the container engine is not available; existing containers keep their addresses and services";
             problems.insert(message.to_owned());

@@ -7,6 +7,7 @@ mod event_loop;
 mod external_containers;
 mod fixed_addresses;
 mod health;
+mod ingress;
 mod ranges;
 mod resolvers;
 mod scope;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 pub(super) use self::desired_state::is_made_from;
+use self::ingress::AppliedIngress;
 pub(super) use self::resolvers::ContainerResolvers;
 use self::scope::ContainerFootprint;
 use self::shared_records::PublishedRecords;
@@ -64,6 +66,7 @@ pub(crate) struct AppliedState {
     /// The container health that was last reported by an event.
     pub(crate) reported_health: BTreeMap<ContainerName, ContainerHealth>,
     shared: PublishedRecords,
+    ingress: AppliedIngress,
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
@@ -133,6 +136,7 @@ impl NodeInner {
         report.add_result(self.reconcile_fixed_addresses(&mut applied).await);
         self.reconcile_ranges(&mut applied, &mut report).await;
         self.reconcile_containers(&mut applied, &mut report).await;
+        self.reconcile_ingress(&mut applied, &mut report).await;
         self.publish_shared_records(&mut applied.shared, &mut report)
             .await;
         report
@@ -145,6 +149,7 @@ impl NodeInner {
         let members = view.take_changed_members();
         applied.roster_current &= members.is_empty();
         view.allocator.have_members_changed |= !members.is_empty();
+        view.records.ingress.has_changed |= !members.is_empty();
         view.allocator.needs_update |= !members.is_empty();
         applied.pending_nodes.extend(members);
         applied

@@ -1,0 +1,37 @@
+//! What a node publishes and stores about a container with public ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{IngressPort, InstanceState};
+use crate::{AppNet, ContainerName};
+
+/// The records of one node.
+pub(crate) type LocalRecords = BTreeMap<ContainerName, ContainerRecord>;
+
+/// The service of a container. As in DNS, a name stands for different services in different networks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ServiceKey {
+    pub(crate) name: String,
+    /// `None` stands for a flat address.
+    pub(crate) networks: BTreeSet<Option<AppNet>>,
+}
+
+impl ServiceKey {
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        self.name == other.name && !self.networks.is_disjoint(&other.networks)
+    }
+}
+
+/// The public ports of a running container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContainerRecord {
+    pub(crate) service: ServiceKey,
+    pub(crate) ip: Ipv4Addr,
+    /// The time since which the service requests each port. The service with the lowest time gets the port.
+    pub(crate) ports: BTreeMap<IngressPort, u64>,
+    pub(crate) state: InstanceState,
+    pub(crate) prefers_local: bool,
+}

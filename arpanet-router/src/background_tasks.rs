@@ -57,7 +57,10 @@ async fn run_maintenance<S: RunningTransport>(transport: Weak<S>) {
     loop {
         ticks.tick().await;
         match transport.upgrade() {
-            Some(transport) => transport.run_maintenance().await,
+            Some(transport) => {
+                transport.run_maintenance().await;
+                transport.router().refresh_ingress(false).await;
+            }
             None => return,
         }
     }
@@ -90,7 +93,11 @@ async fn repair_host<S: RunningTransport>(transport: Weak<S>) {
     loop {
         let start = Instant::now();
         let result = match transport.upgrade() {
-            Some(transport) => transport.repair().await,
+            Some(transport) => {
+                let result = transport.repair().await;
+                transport.router().refresh_ingress(true).await;
+                result
+            }
             None => return,
         };
         // A host can have a million routes. This limits the check to half of a processor core.

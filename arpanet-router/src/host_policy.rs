@@ -13,6 +13,7 @@ use arpanet_netlink::{
 use ipnet::Ipv4Net;
 
 use crate::config::RouterConfig;
+use crate::ingress::INGRESS_ADDRESS;
 use crate::router::{HOST_LINK, ROUTER_LINK};
 use crate::routing_policy::{lookup, mac_address_for, prohibit};
 
@@ -188,6 +189,17 @@ pub(crate) fn host_rules(
         rule.protocol = PROTOCOL_KERNEL;
     }
     rules
+}
+
+/// Returns the rule that lets the host forward the packets of ingress. It has the priority `first`.
+pub(crate) fn ingress_rule(first: u32) -> Rule {
+    let mut rule = lookup(first, TABLE_CLAIMED).to(INGRESS_ADDRESS.into());
+    rule.protocol = PROTOCOL_KERNEL;
+    rule
+}
+
+pub(crate) fn is_ingress_rule(rule: &Rule) -> bool {
+    *rule == ingress_rule(rule.priority)
 }
 
 /// Returns the priority of the first rule: the latest one at which all rules precede those of other programs that could divert

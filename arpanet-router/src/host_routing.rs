@@ -18,9 +18,9 @@ use crate::claims::PeerHost;
 use crate::router::{HOST_LINK, Router};
 use crate::routing_policy::removed_and_added;
 use crate::routing_state::RoutingState;
-use crate::{host_policy, leak_guard};
+use crate::{host_policy, ingress, leak_guard};
 
-/// Removes all changes of routers from the host: those in the undo log, their routing tables, and their nftables table. A second
+/// Removes all changes of routers from the host: those in the undo log, their routing tables, and their firewall rules. A second
 /// call does nothing.
 ///
 /// # Errors
@@ -36,11 +36,12 @@ pub async fn undo_host_changes(undo_log: &UndoLog, host: &Netlink) -> Result<()>
     let namespace = host.namespace().clone();
     let unguarded = run_blocking(move || {
         let empty = Table::new(leak_guard::TABLE_NAME);
-        match empty.delete(&namespace) {
+        let unguarded = match empty.delete(&namespace) {
             // A kernel without nftables has no table to delete, and cannot list one.
             Err(_) if empty.is_installed(&namespace).unwrap_or(true) => Ok(()),
             result => result,
-        }
+        };
+        unguarded.and(ingress::remove_from_host(&namespace))
     });
     undone.and(deleted).and(unguarded.await)
 }
@@ -138,7 +139,12 @@ impl Router {
         let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
         let max_user = host_policy::max_user_id(&uid_map);
         let first = host_policy::first_priority(&host.rules);
-        let rules = host_policy::host_rules(&self.config, self.node, max_user, first);
+        let mut rules = host_policy::host_rules(&self.config, self.node, max_user, first);
+        rules.extend(
+            state
+                .has_ingress_rule
+                .then(|| host_policy::ingress_rule(first)),
+        );
         let rules: Vec<_> = rules.into_iter().map(RecordedChange::AddRule).collect();
         let missing = rules.iter().filter(|rule| host.lacks(rule)).cloned();
         self.undo_log.apply_all(missing.collect::<Vec<_>>()).await?;
@@ -177,7 +183,7 @@ impl Router {
         let table = leak_guard::table(&self.config, self.node, &state.claims.all);
         let host = self.host_net.namespace().clone();
         let result =
-            self.guard_updates
+            self.table_updates
                 .run(move || match is_current && table.is_installed(&host)? {
                     true => Ok(()),
                     false => table.install(&host),
@@ -196,8 +202,8 @@ impl Router {
         state.guard_error = error;
     }
 
-    /// Waits until a cancelled repair can no longer change the guard.
+    /// Waits until a cancelled repair can no longer change nftables.
     pub(crate) async fn finish_guard_update(&self) {
-        let _ = self.guard_updates.run(|| Ok(())).await;
+        let _ = self.table_updates.run(|| Ok(())).await;
     }
 }

@@ -6,17 +6,19 @@
 use arpanet_core::NodeAddr;
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{
-    Accept, DestinationInSet, DestinationPort, Discard, InputLink, OutputLink, OutputLinkKind,
-    PacketMark, Source, SourceInSet, SourcePort,
+    Accept, Destination, DestinationInSet, DestinationPort, Discard, Equals, InputLink, OutputLink,
+    OutputLinkKind, PacketMark, Source, SourceInSet, SourcePort,
 };
-use arpanet_netlink::nftables::{Hook, Table};
+use arpanet_netlink::nftables::{Field, Hook, Table};
 use ipnet::Ipv4Net;
 
 use crate::config::RouterConfig;
 use crate::host_policy::UNDERLAY_MARK;
+use crate::ingress::INGRESS_ADDRESS;
 use crate::router::HOST_LINK;
 
 pub(crate) const TABLE_NAME: &str = "arpanet2-guard";
+const ICMP: u8 = 1;
 /// Before destination NAT, after which the hook's link is outdated.
 const BEFORE_NAT: i32 = -300;
 /// After source NAT, which gives replies from published ports the address 10.255.A.B.
@@ -45,6 +47,16 @@ pub(crate) fn table(config: &RouterConfig, node: NodeAddr, claimed: &[Ipv4Net]) 
     // With br_netfilter, this hook also receives the frames that bridges forward, such as those of weave and of virtual machines.
     // The output chain covers the host's own packets to bridges.
     let mut postrouting = vec![vec![OutputLinkKind("bridge"), Accept]];
+    // A client of ingress must not appear as a container or a node. The host's own ICMP errors carry the MTU of the client's link.
+    let to_ingress = Destination(INGRESS_ADDRESS..=INGRESS_ADDRESS);
+    let is_icmp = Equals(Field::Protocol.into(), vec![ICMP]);
+    postrouting.push(vec![
+        to_ingress.clone(),
+        Source(host..=host),
+        is_icmp,
+        Accept,
+    ]);
+    postrouting.push(vec![to_ingress, SourceInSet, Discard]);
     postrouting.extend(output.clone());
 
     // docker-proxy replies to any UDP source. With a forged one, a container could use it as a relay into the overlay.

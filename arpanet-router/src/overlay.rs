@@ -1,11 +1,13 @@
 //! The [`Overlay`] implementation that all packet transports share.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
 use arpanet_core::blocking::run_blocking;
+use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::network::HostPrefix;
 use arpanet_core::overlay::{
     Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink, Overlay,
@@ -271,7 +273,7 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     }
 
     fn capabilities(&self) -> OverlayCapabilities {
-        self.transport.capabilities()
+        self.transport.capabilities().with_ingress()
     }
 
     async fn preflight(&self, node: NodeAddr) -> Result<()> {
@@ -338,7 +340,12 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
 
     async fn attach(&self, attachment: &Attachment) -> Result<()> {
         self.run_operation("attach", async |transport| {
-            transport.router().attach(attachment).await
+            let router = transport.router();
+            router.attach(attachment).await?;
+            router
+                .refresh_instance(attachment.addr.ip(router.node))
+                .await;
+            Ok(())
         })
         .await
     }
@@ -381,6 +388,25 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     async fn allow_flat(&self, addrs: &[AppAddr]) -> Result<()> {
         self.run_operation("allow flat addresses", async |transport| {
             transport.router().allow_flat(addrs).await
+        })
+        .await
+    }
+
+    async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {
+        self.run_operation("set the public ports", async |transport| {
+            transport.router().set_ingress(plan).await
+        })
+        .await
+    }
+
+    async fn ingress_problems(&self) -> Result<BTreeMap<PublicPort, Error>> {
+        let transport = self.running_transport("check the public ports").await?;
+        Ok(transport.router().ingress_problems().await)
+    }
+
+    async fn ingress_connections(&self) -> Result<BTreeMap<PublicPort, u64>> {
+        self.run_operation("count connections", async |transport| {
+            transport.router().ingress_connections().await
         })
         .await
     }

@@ -14,6 +14,7 @@ use arpanet_netlink::{HostSnapshot, Namespace, Netlink, RecordedChange, Route, U
 use tokio::sync::Mutex;
 
 use crate::config::RouterConfig;
+use crate::ingress::IngressState;
 use crate::routing_state::RoutingState;
 use crate::uplink::{Uplink, UplinkKind, uplink_mac_address};
 use crate::{claims, container_links, host_policy, host_routing, routing_policy};
@@ -30,13 +31,15 @@ pub(crate) const LINK_UP_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Router {
     pub(crate) node: NodeAddr,
     pub(crate) config: RouterConfig,
-    uplink: Uplink,
+    pub(crate) uplink: Uplink,
     pub(crate) host_net: Netlink,
     pub(crate) router_net: Netlink,
     pub(crate) undo_log: Arc<UndoLog>,
+    /// Is locked before `state`.
+    pub(crate) ingress: Mutex<IngressState>,
     pub(crate) state: Mutex<RoutingState>,
-    /// Orders the changes of the nftables table, which continue after a cancellation.
-    pub(crate) guard_updates: SerialExecutor,
+    /// Orders the changes of nftables, which continue after a cancellation.
+    pub(crate) table_updates: SerialExecutor,
 }
 
 impl Router {
@@ -57,6 +60,7 @@ impl Router {
         let snapshot = host.snapshot().await?;
         let mut state = Self::read_kernel_state(node, &uplink, &router_net).await?;
         state.mtu = mtu;
+        state.has_ingress_rule = snapshot.rules.iter().any(host_policy::is_ingress_rule);
         state.claim_inputs.resolvers.clone_from(&config.resolvers);
         let claim_routes = snapshot
             .routes
@@ -72,8 +76,9 @@ impl Router {
             host_net: host,
             router_net,
             undo_log,
+            ingress: Mutex::default(),
             state: Mutex::new(state),
-            guard_updates: SerialExecutor::default(),
+            table_updates: SerialExecutor::default(),
         };
         router
             .sync_host(&mut *router.state.lock().await, &snapshot)

@@ -37,6 +37,8 @@ pub(crate) struct RoutingState {
     pub(crate) guarded: Option<Vec<Ipv4Net>>,
     /// The reason why that table could not be installed.
     pub(crate) guard_error: Option<String>,
+    /// Whether the host routes packets of ingress to the router.
+    pub(crate) has_ingress_rule: bool,
     /// Whether changes to the kernel have begun and not been completed.
     pub(crate) is_syncing: bool,
 }

@@ -13,6 +13,7 @@ pub struct Uplink {
     pub link: String,
     /// How packets reach the right peer.
     pub kind: UplinkKind,
+    pub(crate) has_client_prefixes: bool,
 }
 
 /// How a packet on the uplink reaches the right peer.
@@ -39,6 +40,7 @@ impl Uplink {
         Self {
             link: link.into(),
             kind: UplinkKind::Tunnel,
+            has_client_prefixes: false,
         }
     }
 
@@ -48,6 +50,15 @@ impl Uplink {
         Self {
             link: link.into(),
             kind: UplinkKind::Ethernet,
+            has_client_prefixes: false,
         }
+    }
+
+    /// Declares that the tunnel treats the [`client_prefix`](crate::client_prefix) of each peer like its addresses. TCP packets of
+    /// ingress then need no VXLAN.
+    #[must_use]
+    pub const fn with_client_prefixes(mut self) -> Self {
+        self.has_client_prefixes = true;
+        self
     }
 }

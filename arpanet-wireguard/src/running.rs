@@ -9,7 +9,7 @@ use std::time::Duration;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
-use arpanet_router::{PeerMonitor, Router, RunningTransport};
+use arpanet_router::{PeerMonitor, Router, RunningTransport, client_prefix};
 use async_trait::async_trait;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, interval_at};
@@ -135,7 +135,8 @@ impl RunningTransport for RunningWireGuard {
         {
             self.tunnel.remove_peer(&previous_peer.key)?;
         }
-        let allowed = addresses.into_iter().map(Into::into).collect();
+        let allowed = addresses.into_iter().map(Into::into);
+        let allowed = allowed.chain(client_prefix(spec.node)).collect();
         self.tunnel
             .set_peer(PeerConfig::new(key, endpoint, allowed))?;
         let is_new = previous.as_ref().is_none_or(|previous_peer| {

@@ -156,7 +156,9 @@ impl PacketTransport for WireGuardTransport {
     async fn launch(&self, context: LaunchContext) -> Result<RunningWireGuard> {
         // The port is the most likely conflict, so it is opened before anything is changed.
         let (socket, more_sockets) = self.open_sockets(context.host.namespace()).await?;
-        let router = context.launch_router(Uplink::tunnel(TUNNEL_LINK)).await?;
+        let router = context
+            .launch_router(Uplink::tunnel(TUNNEL_LINK).with_client_prefixes())
+            .await?;
         let (node, cluster) = (
             context.membership.local_node.node,
             context.membership.cluster,

@@ -148,9 +148,11 @@ async fn peer_may_use_its_system_plugin_and_container_addresses() {
             .map(|octet| Ipv4Addr::new(10, octet, 0, 2))
             .collect();
         expected.extend([ip("10.1.0.9"), ip("10.3.0.1")]);
+        let mut expected: Vec<ipnet::Ipv4Net> = expected.into_iter().map(Into::into).collect();
+        // The clients of ingress.
+        expected.push("0.2.0.0/16".parse().unwrap());
+        let mut allowed = peer.allowed_ips.clone();
         expected.sort();
-        let mut allowed: Vec<Ipv4Addr> = peer.allowed_ips.iter().map(|net| net.addr()).collect();
-        assert!(peer.allowed_ips.iter().all(|net| net.prefix_len() == 32));
         allowed.sort();
         assert_eq!(allowed, expected);
     })

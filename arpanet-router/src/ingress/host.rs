@@ -1,0 +1,151 @@
+//! Applies the host's part of ingress. All functions block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use arpanet_core::ingress::{IngressPlan, PublicPort};
+use arpanet_core::{NodeAddr, Result};
+use arpanet_netlink::nftables::Table;
+use arpanet_netlink::{HostSnapshot, Namespace, TrackedConnection, container_bridges};
+
+use super::forward_chain::Variant;
+use super::host_ports::{HostPorts, Problem};
+use super::keys::{self, TABLE_NAME};
+use super::{INGRESS_ADDRESS, host_table};
+use crate::config::RouterConfig;
+use crate::router::HOST_LINK;
+
+/// The host's part of ingress, as far as this process has applied it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct HostIngress {
+    /// The indexes of the bridges of containers.
+    bridges: BTreeSet<u32>,
+    addresses: BTreeSet<Ipv4Addr>,
+    /// The addresses that other hosts do not use.
+    private_addresses: BTreeSet<Ipv4Addr>,
+    used: HostPorts,
+    table: Option<Table>,
+    /// The addresses and ports for which the tracked flows are current.
+    destinations: Option<BTreeSet<(Ipv4Addr, PublicPort)>>,
+    /// A problem of all ports.
+    problem: Option<Problem>,
+}
+
+impl HostIngress {
+    /// Whether this process has no current table on the host.
+    pub(super) const fn is_new(&self) -> bool {
+        self.table.is_none()
+    }
+
+    /// Takes the links and addresses of the host.
+    pub(super) fn observe(&mut self, host: &HostSnapshot) {
+        let bridges = Vec::from_iter(container_bridges(host.links.iter()));
+        self.bridges = bridges.iter().map(|bridge| bridge.index).collect();
+        (self.addresses, self.private_addresses) = Default::default();
+        for address in &host.addresses {
+            if let IpAddr::V4(ip) = address.address.addr() {
+                self.addresses.insert(ip);
+                if address.link == HOST_LINK || bridges.iter().any(|it| it.name == address.link) {
+                    self.private_addresses.insert(ip);
+                }
+            }
+        }
+    }
+
+    /// Applies a plan, and keeps errors as a problem. With `verify`, it also restores what other programs have removed.
+    pub(super) fn apply(
+        &mut self,
+        (host, config, node): (&Namespace, &RouterConfig, NodeAddr),
+        plan: &IngressPlan,
+        verify: bool,
+    ) {
+        let verify = verify || self.is_new() || (self.problem.is_some() && !plan.ports.is_empty());
+        let mut apply = || {
+            self.used =
+                host.run(|| HostPorts::find(config, plan, &self.private_addresses, &self.used))?;
+            let table = host_table::table(node, plan, &self.used, &self.bridges);
+            let is_current = self.table.take().as_ref() == Some(&table);
+            if !is_current || (verify && !table.is_installed(host)?) {
+                table.update(host)?;
+                // Flows can have started while the table was missing.
+                self.destinations.take_if(|_| is_current);
+            }
+            self.table = Some(table);
+            if verify {
+                // Lets 127.0.0.1 be a client. The router forwards no other packets with that address.
+                host.set_sysctl(&format!("net.ipv4.conf.{HOST_LINK}.route_localnet"), "1")?;
+                Variant::Nftables.set_rules(host, true)?;
+            }
+            Variant::Legacy.set_rules(host, true)?;
+            self.move_flows(host, plan)?;
+            host.sysctl("net.ipv4.ip_forward")
+        };
+        let result = apply();
+        let is_accepting = |ip| plan.addresses.iter().any(|prefix| prefix.contains(ip));
+        self.problem = match result {
+            Ok(_) if !self.addresses.iter().any(is_accepting) => Some((
+                "its label arpanet.ingress has no address of its host".to_owned(),
+                "use an address that ip address shows there; behind NAT, that is the private one",
+            )),
+            Ok(forwards) if forwards != "0" => None,
+            Ok(_) => Some((
+                "the host forwards no packets".to_owned(),
+                "run sysctl -w net.ipv4.ip_forward=1 there, and add that setting to /etc/sysctl.d",
+            )),
+            Err(error) => Some((
+                error.message_with_causes(),
+                "ingress needs Linux 5.6 or later, with the modules of nftables",
+            )),
+        };
+    }
+
+    /// A UDP flow or a repeated SYN keeps the destination of its first packet for as long as the client sends.
+    fn move_flows(&mut self, host: &Namespace, plan: &IngressPlan) -> Result<()> {
+        let mut addresses = self.addresses.clone();
+        addresses.retain(|ip| plan.addresses.iter().any(|prefix| prefix.contains(ip)));
+        let ports = plan.ports.keys();
+        let ports = ports.filter(|port| !self.used.blocked.contains(port));
+        let all = ports.flat_map(|port| addresses.iter().map(|ip| (*ip, *port)));
+        let current: BTreeSet<_> = all.filter(|it| !self.used.excluded.contains(it)).collect();
+        if self.destinations.as_ref() != Some(&current) {
+            delete_misdirected_flows(host, &current)?;
+            self.destinations = Some(current);
+        }
+        Ok(())
+    }
+
+    pub(super) fn problems(&self, plan: &IngressPlan) -> BTreeMap<PublicPort, Problem> {
+        let problem_of = |port| self.used.problems.get(port).or(self.problem.as_ref());
+        let ports = plan.ports.keys();
+        ports
+            .filter_map(|port| Some((*port, problem_of(port)?.clone())))
+            .collect()
+    }
+}
+
+/// Deletes the UDP flows and unanswered SYNs that lead to the router and should not, or the reverse. Keeps the redirects of other programs.
+fn delete_misdirected_flows(
+    host: &Namespace,
+    redirected: &BTreeSet<(Ipv4Addr, PublicPort)>,
+) -> Result<()> {
+    host.delete_connections(|flow: &TrackedConnection| {
+        let port = keys::port(flow.protocol, flow.destination.port());
+        let is_misdirected = match redirected.contains(&(*flow.destination.ip(), port)) {
+            true => flow.server == flow.destination,
+            false => *flow.server.ip() == INGRESS_ADDRESS,
+        };
+        is_misdirected && (port.is_udp() || !flow.has_reply)
+    })
+}
+
+/// Removes the host's part of ingress, also that of another process. A second call does nothing.
+pub(crate) fn remove(host: &Namespace) -> Result<()> {
+    let rules = Variant::ALL.map(|variant| variant.set_rules(host, false));
+    let empty = Table::new(TABLE_NAME);
+    // A kernel without nftables cannot list the table.
+    if !empty.is_installed(host).unwrap_or(true) {
+        empty.delete(host)?;
+        delete_misdirected_flows(host, &BTreeSet::new())?;
+    }
+    rules.into_iter().collect()
+}

@@ -1,0 +1,143 @@
+//! The host's nftables table for ingress, as a pure function. It redirects the public ports to the router.
+//!
+//! Open connections need none of its rules, so they survive a reload of the firewall.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::ingress::IngressPlan;
+use arpanet_netlink::TransportProtocol::{Tcp, Udp};
+use arpanet_netlink::nftables::Statement::{
+    Accept, Destination, Discard, Dnat, Equals, InSet, Refuse, Snat, SnatTo, Source,
+};
+use arpanet_netlink::nftables::{Field, Hook, Set, Statement, Table};
+
+use super::INGRESS_ADDRESS;
+use super::host_ports::HostPorts;
+use super::keys::{DESTINATION, PORT, TABLE_NAME, destination_key, port_key, range};
+
+/// The address that an instance sees if a host connects to 127.0.0.1.
+const LOOPBACK_CLIENT: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
+const LOOPBACK_END: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 255);
+/// After the redirects of Docker and other programs, which therefore keep their ports.
+const LATE_DSTNAT: i32 = -90;
+/// Before Docker's masquerading.
+const EARLY_SRCNAT: i32 = 90;
+/// Before firewalls, which would turn a refusal into a timeout.
+const EARLY_FILTER: i32 = -10;
+const RTN_LOCAL: u32 = 2;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_CONFIRMED: u32 = 1 << 3;
+const IPS_DST_NAT: u32 = 1 << 5;
+
+/// Returns the table. `bridges` has the indexes of the bridges of containers.
+pub(super) fn table(
+    node: NodeAddr,
+    plan: &IngressPlan,
+    used: &HostPorts,
+    bridges: &BTreeSet<u32>,
+) -> Table {
+    let ports = || {
+        plan.ports
+            .iter()
+            .filter(|(port, _)| !used.blocked.contains(port))
+    };
+    let closed = ports().filter(|(_, all)| all.targets.is_empty());
+    let dead = ports().filter(|(_, all)| all.live.is_empty());
+    let excluded = used
+        .excluded
+        .iter()
+        .map(|(ip, it)| destination_key(*ip, *it));
+    let bridges = bridges.iter().map(|index| index.to_ne_bytes().to_vec());
+
+    let redirect = |exceptions: Vec<Vec<Statement>>| {
+        let mut rules = exceptions;
+        rules.push(vec![Destination(range(node.overlay())), Accept]);
+        rules.push(vec![InSet(DESTINATION.into(), "excluded"), Accept]);
+        rules.extend(plan.addresses.iter().map(|prefix| {
+            vec![
+                InSet(PORT.into(), "ports"),
+                Destination(range(*prefix)),
+                Equals(
+                    Field::DestinationType.into(),
+                    RTN_LOCAL.to_ne_bytes().into(),
+                ),
+                Dnat(SocketAddrV4::new(INGRESS_ADDRESS, 0)),
+            ]
+        }));
+        rules
+    };
+    let has_socket = Equals(Field::SocketIsTransparent.into(), vec![0]);
+    let received = redirect(vec![
+        // A program gets its port back at once, also while no agent runs.
+        vec![InSet(PORT.into(), "ports"), has_socket, Accept],
+        vec![
+            Destination(Ipv4Addr::new(127, 0, 0, 0)..=LOOPBACK_END),
+            Accept,
+        ],
+    ]);
+    let sent = redirect(vec![vec![
+        Destination(Ipv4Addr::new(127, 0, 0, 2)..=LOOPBACK_END),
+        Accept,
+    ]]);
+
+    let to_router = || Destination(range(INGRESS_ADDRESS));
+    let status = |mask: u32, bits: u32| {
+        let value = Field::ConnectionStatus.masked(mask.to_ne_bytes(), [0; 4]);
+        Equals(value, bits.to_ne_bytes().into())
+    };
+    let mut refusals = Vec::from([(Tcp, IPS_SEEN_REPLY), (Udp, IPS_CONFIRMED)].map(
+        |(protocol, is_open)| {
+            let is_new = status(is_open | IPS_DST_NAT, IPS_DST_NAT);
+            vec![
+                to_router(),
+                is_new,
+                InSet(PORT.into(), "closed"),
+                Refuse(protocol),
+            ]
+        },
+    ));
+    // Existing flows continue while a drained instance has them.
+    refusals.push(vec![to_router(), InSet(PORT.into(), "dead"), Refuse(Udp)]);
+    let mut forward = refusals.clone();
+    forward.extend([
+        vec![status(IPS_DST_NAT, IPS_DST_NAT), Accept],
+        vec![to_router(), Discard],
+        vec![Source(range(INGRESS_ADDRESS)), Discard],
+    ]);
+
+    // These sources have no meaning on other hosts, and a container can forge its own.
+    let from_container = InSet(vec![Field::InputLinkIndex], "bridges");
+    let hide_source = vec![
+        vec![
+            to_router(),
+            Source(Ipv4Addr::new(127, 0, 0, 0)..=LOOPBACK_END),
+            Snat(LOOPBACK_CLIENT),
+        ],
+        vec![
+            to_router(),
+            from_container,
+            SnatTo(Field::OriginalDestination.into()),
+        ],
+    ];
+    Table::new(TABLE_NAME)
+        .set(Set::new(
+            "ports",
+            &PORT,
+            ports().map(|(it, _)| port_key(*it)),
+        ))
+        .set(Set::new(
+            "closed",
+            &PORT,
+            closed.map(|(it, _)| port_key(*it)),
+        ))
+        .set(Set::new("dead", &PORT, dead.map(|(it, _)| port_key(*it))))
+        .set(Set::new("excluded", &DESTINATION, excluded))
+        .set(Set::new("bridges", &[Field::InputLinkIndex], bridges))
+        .chain(Hook::NatPrerouting, LATE_DSTNAT, received)
+        .chain(Hook::NatOutput, LATE_DSTNAT, sent)
+        .forward_filter(EARLY_FILTER, forward)
+        .chain(Hook::FilterOutput, EARLY_FILTER, refusals)
+        .chain(Hook::NatPostrouting, EARLY_SRCNAT, hide_source)
+}

@@ -1,5 +1,6 @@
 //! `arpanet2 lab`
 
+use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -148,8 +149,20 @@ fn parse_family(text: &str) -> Result<IpFamily> {
     })
 }
 
+/// Waits for other commands that change the state file of the lab. They would overwrite each other's changes.
+async fn lock_for(args: &LabArgs) -> Result<Option<File>> {
+    use LabCommand::{Engine, Exec, Status};
+    if matches!(args.command, Exec { .. } | Engine { .. } | Status) {
+        return Ok(None);
+    }
+    // The command itself reports a missing lab.
+    let directory = File::open(&args.dir).ok();
+    run_blocking(move || Ok(directory.filter(|directory| directory.lock().is_ok()))).await
+}
+
 pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitCode> {
     let supervisor = HostSupervisorCommand::new(host::current_program()?, ["host-supervisor"]);
+    let _lock = lock_for(&args).await?;
     let config = LabConfig::new(args.dir, supervisor);
     let lab = || Lab::open(config.clone());
     match args.command {

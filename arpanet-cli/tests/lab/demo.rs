@@ -77,3 +77,26 @@ fn explains_missing_permissions() {
     );
     assert_contains(&output.err, &["hint: run it with sudo"]);
 }
+
+#[arpanet_live::needs(root)]
+#[test]
+fn the_lab_starts_several_hosts_at_the_same_time() {
+    let directory = tempfile::tempdir().unwrap();
+    let lab = |line: &str| {
+        let mut command = std::process::Command::new(crate::test_lab::BINARY);
+        command.arg("lab").args(line.split(' '));
+        command.env("ARPANET2_LAB_DIR", directory.path().join("lab"));
+        command.output().unwrap().status.success()
+    };
+    assert!(lab("up --hosts 3"));
+    let results = ["kill HOST", "start HOST", "exec HOST true"].map(|line| {
+        std::thread::scope(|threads| {
+            let lines = ["node1", "node2", "node3"].map(|host| line.replace("HOST", host));
+            lines
+                .map(|line| threads.spawn(move || lab(&line)))
+                .map(|it| it.join().unwrap())
+        })
+    });
+    assert!(lab("down"));
+    assert_eq!(results, [[true; 3]; 3]);
+}

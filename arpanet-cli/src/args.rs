@@ -79,6 +79,10 @@ pub(crate) enum Command {
     Services(commands::services::ListArgs),
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
+    /// List the ports that all nodes forward, with their services and instances
+    ///
+    /// A container requests them with the label arpanet.ingress=8080:80, or with arpanet2 run --ingress.
+    Ingress,
     /// Print the addresses of a name, one per line
     Resolve {
         /// A service, or a full name such as web.service.consul or node1.node.consul
@@ -171,12 +175,12 @@ pub(crate) enum Command {
     ///
     /// The node must be running, and stores them. It can have 32. A key has up to 63 letters, digits and ._/-, and a value up to 200 bytes.
     Label(commands::label::LabelArgs),
-    /// Remove the services of a node from DNS, without stopping its containers
+    /// Remove the services of a node from DNS and ingress, without stopping its containers
     Drain {
         /// The name or the address of the node
         node: NodeRef,
     },
-    /// Return the services of a drained node to DNS
+    /// Return the services of a drained node to DNS and ingress
     Undrain {
         /// The name or the address of the node
         node: NodeRef,

@@ -85,6 +85,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "networks create shop",
             "networks create back 10.1.0.0/16",
             "networks rm shop",
+            "ingress",
         ],
     ),
     (

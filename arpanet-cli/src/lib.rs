@@ -125,6 +125,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
         Command::Networks(args) => commands::networks::run(context, args).await,
+        Command::Ingress => commands::ingress::run(context).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,
         Command::Why(args) => commands::why::run(context, args).await,
         Command::Register(args) => commands::services::register(context, args).await,

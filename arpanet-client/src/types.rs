@@ -1,6 +1,7 @@
 //! Requests and responses of the API, as JSON. Field names are part of the interface.
 
 mod cluster_wide;
+mod ingress;
 mod renamed_keys;
 mod status_details;
 
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::cluster_wide::{
     ClusterContainerList, NodeContainer, NodeDetails, RecordValue, UnreachableNode,
 };
+pub use self::ingress::ListedIngress;
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
 
@@ -325,7 +327,7 @@ pub struct NodeRemoval {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WhyQuery {
-    /// An address, a node, a service, or a container of the node.
+    /// An address, a node, a service, or a container of the node. `outside` is any client of a public port.
     pub from: String,
     /// The same, or any other name. It can have a port, as in `db:5432` and `dns:53/udp`, or be a URL.
     pub to: String,

@@ -9,6 +9,7 @@ mod embedded;
 mod firewall;
 mod host_dns;
 mod host_network;
+mod ingress;
 mod membership;
 mod underlay;
 mod weave;
@@ -162,6 +163,7 @@ pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
     }
     if context.client()?.is_running().await {
         findings.extend(cluster::findings(context).await);
+        findings.extend(ingress::findings(context).await.unwrap_or_default());
     }
     context.print(&findings, |findings| render(findings))?;
     Ok(match findings.iter().all(|finding| finding.ok) {

@@ -19,9 +19,9 @@ pub(crate) async fn run(context: &CommandContext, node: &NodeRef, drained: bool)
         &json!({ "address": address, "drained": drained }),
         |_| match drained {
             true => format!(
-                "node {node} is drained: its services leave DNS, and its containers keep running"
+                "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
             ),
-            false => format!("node {node} is not drained: its healthy services return to DNS"),
+            false => format!("node {node} is not drained: its healthy services return to DNS and ingress"),
         },
     )
 }

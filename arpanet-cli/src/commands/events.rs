@@ -77,7 +77,12 @@ fn describe(change: &StateChange) -> String {
             ..
         } => {
             let subject = format!("container {} on {node}", container.name);
-            (subject, removed, containers::state_name(container.state))
+            let state = [containers::state_name(container.state)];
+            (
+                subject,
+                removed,
+                [&state[..], &container.problems].concat().join("; "),
+            )
         }
         StateChange::Health {
             node,

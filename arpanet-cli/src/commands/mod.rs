@@ -13,6 +13,7 @@ pub(crate) mod events;
 pub(crate) mod exec;
 pub(crate) mod forget;
 pub(crate) mod hello;
+pub(crate) mod ingress;
 pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod lab;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::ingress::IngressPort;
 use arpanet_core::label::parse_duration;
 use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::{
@@ -65,6 +66,17 @@ pub(crate) struct RunArgs {
     /// Forward a port of the host to the container; requires Docker
     #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
     publish: Vec<PublishedPort>,
+    /// Forward a port of all nodes to the healthy containers of the service. Several are separated by commas
+    #[arg(
+        long,
+        value_name = "[PUBLIC:]PORT[/udp]",
+        value_delimiter = ',',
+        requires = "nets"
+    )]
+    ingress: Vec<IngressPort>,
+    /// Keep the connections to these ports on a node that has a passing instance
+    #[arg(long, requires = "ingress")]
+    ingress_prefer_local: bool,
     /// The limit of memory, such as 512m or 1.5g; requires Docker
     #[arg(short, long, value_name = "SIZE", value_parser = parse_bytes)]
     memory: Option<u64>,
@@ -125,6 +137,8 @@ impl RunArgs {
             });
         }
         spec.ports = self.publish;
+        spec.ingress = self.ingress;
+        spec.ingress_prefers_local = self.ingress_prefer_local;
         // As in Docker, 0 is no limit.
         spec.memory_bytes = self.memory.filter(|bytes| *bytes > 0);
         spec.millicpus = self.cpus.filter(|millicpus| *millicpus > 0);

@@ -10,7 +10,7 @@ use crate::output::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
-    /// A container of this host, a node, or an address. Without TO, a container of any node whose placement is explained
+    /// A container of this host, a node, an address, or "outside" for a client of an ingress port. Without TO, a container of any node whose placement is explained
     from: String,
     /// A name, a node or an address, optionally with a port (db:5432, dns:53/udp), or a URL
     to: Option<String>,
@@ -18,7 +18,11 @@ pub(crate) struct WhyArgs {
 
 pub(crate) async fn run(context: &CommandContext, args: WhyArgs) -> Result<()> {
     let Some(to) = args.to else {
-        return super::placement::explain(context, &args.from).await;
+        let explained = super::placement::explain(context, &args.from).await;
+        return explained.map_err(|error| match args.from.as_str() {
+            "outside" => error.with_hint("add a port of a node, as in why outside node1:8080"),
+            _ => error,
+        });
     };
     let query = WhyQuery {
         from: args.from,

@@ -70,6 +70,7 @@ mod fixed_addresses;
 mod footprint;
 mod health_checks;
 mod host_routes;
+mod ingress;
 mod ipv6;
 mod isolation;
 mod kernel_wireguard;

@@ -15,15 +15,15 @@ fn try_connect(lab: &TestLab, host: &str, ip: &str, port: u16) -> ProcessOutput 
     lab.try_run_args(host, &["timeout", "2", "bash", "-c", &connect])
 }
 
-/// Connects `node1` and `node2` by a link of their own, as 192.168.9.1 and 192.168.9.2. The lab's switch ignores next hops.
-fn connect_directly(lab: &TestLab) {
-    let hosts = ["node1", "node2"].map(|host| lab.namespace(host));
+/// Connects two hosts by a link of their own, as 192.168.9.1 and 192.168.9.2. The lab's switch ignores next hops.
+pub(crate) fn connect_directly(lab: &TestLab, names: [&str; 2]) {
+    let hosts = names.map(|host| lab.namespace(host));
     let [first, second] = hosts.each_ref().map(|host| VethEnd::new("lan0", host));
     block_on(|| async {
         let netlink = hosts[0].netlink().unwrap();
         netlink.add_veth(&first, &second).await.unwrap();
     });
-    for (host, number) in [("node1", 1), ("node2", 2)] {
+    for (host, number) in names.into_iter().zip(1..) {
         lab.run(host, &format!("ip addr add 192.168.9.{number}/24 dev lan0"));
         lab.run(host, "ip link set lan0 up");
     }
@@ -40,7 +40,7 @@ fn other_hosts_cannot_route_packets_into_the_overlay() {
     lab.run("node1", "busybox httpd -p 10.255.0.1:8080 -h /proc");
     assert!(try_connect(&lab, "node1", "10.255.0.1", 8080).is_success());
 
-    connect_directly(&lab);
+    connect_directly(&lab, ["node1", "node2"]);
     // The bridge of node2 has the same address.
     lab.run("node2", &format!("ip addr del {BRIDGE}/16 dev docker0"));
     for ip in [BRIDGE, "10.255.0.1", "10.253.0.1", "10.254.0.1"] {

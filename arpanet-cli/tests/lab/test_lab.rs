@@ -268,13 +268,13 @@ impl TestLab {
         self.shell(host, &script);
     }
 
-    /// Creates the cluster: `node1` is the boot node 0.1, `node2` the server 0.2, and `node3` the client 0.14.
+    /// Creates the cluster: `node1` is the boot node 0.1, `node2` the server 0.2, and `node3` the client 0.14. Further hosts stay outside.
     #[track_caller]
     pub(crate) fn create_cluster(&self) {
         let joins = [("node2", "server 0.2"), ("node3", "client 0.14")];
         self.arpanet2("node1", "boot 0.1 Apples");
         let hosts = self.hosts.status().unwrap().len();
-        for (host, role) in &joins[..hosts - 1] {
+        for (host, role) in joins.iter().take(hosts - 1) {
             self.arpanet2(host, &format!("{role} Apples 0.1 {SEED}"));
         }
     }

@@ -19,9 +19,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::{
-    Diagnosis, ErrorReport, HideableSubnet, KeyRotation, ListedNetwork, ListedNode, ListedService,
-    NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeRemoval, Registration,
-    ServerEvents, Shutdown, Status, StatusDetails, WhyQuery,
+    Diagnosis, ErrorReport, HideableSubnet, KeyRotation, ListedIngress, ListedNetwork, ListedNode,
+    ListedService, NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeRemoval,
+    Registration, ServerEvents, Shutdown, Status, StatusDetails, WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -250,6 +250,11 @@ impl NodeClient {
     /// Lists the application networks with their ids, settings and problems.
     pub async fn network_details(&self) -> Result<Vec<NetworkDetails>> {
         self.get("/v1/networks").await
+    }
+
+    /// Lists the public ports of the cluster with their instances and problems.
+    pub async fn ingress(&self) -> Result<Vec<ListedIngress>> {
+        self.get("/v1/ingress").await
     }
 
     /// Lists the conflicts of the host's network with the cluster, and its other problems.

@@ -10,9 +10,9 @@ use hyper::StatusCode;
 use serde_json::Value;
 
 use super::creations::{Creation, Occupant};
-use super::lookup;
 use super::requirements::Requirements;
 use super::survey::Survey;
+use super::{ingress, lookup};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -29,6 +29,7 @@ const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 pub(super) async fn create(context: Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
     let mut body = request.take_json().await?;
     networks::translate_creation(&context, &mut body);
+    ingress::remove_bindings(&mut body)?;
     let container = Requirements::of(request.query.get("name"), &body)?;
     if container.image.is_empty() {
         return context.local.send(request.json(&body)).await;

@@ -2,6 +2,7 @@
 
 mod create;
 mod creations;
+mod ingress;
 mod lookup;
 mod lost;
 mod requirements;
@@ -89,6 +90,7 @@ async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response>
                 continue;
             }
             networks::translate_container(context, &mut container);
+            ingress::show_ports(&mut container);
             *container.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
             let status = format!("{} on {}", container["Status"].text(), engine.name);
             container["Status"] = status.into();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
-use arpanet_core::{Error, ErrorKind, ServiceName};
+use arpanet_core::{Cluster, Error, ErrorKind, ServiceName};
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
@@ -164,11 +164,30 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         "Rejected datagrams, records and roster entries, by reason",
         gossip_rejections(&state),
     );
+    registry.register(
+        "ingress_connections",
+        "Connections and UDP flows that this node has forwarded, by public port and service",
+        ingress_connections(cluster).await?,
+    );
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|source| {
         Error::new(ErrorKind::Internal, "the metrics could not be encoded").with_source(source)
     })?;
     Ok(text)
+}
+
+async fn ingress_connections(cluster: &Cluster) -> Result<Family<Labels, Counter>, Error> {
+    let family = Family::<Labels, Counter>::default();
+    let counts = cluster.overlay().ingress_connections().await?;
+    for status in cluster.ingress() {
+        if let Some(count) = counts.get(&status.port) {
+            // The encoder does not escape values, and the name can come from any label of Compose.
+            let service = status.service.replace(['"', '\\', '\n'], "_");
+            let labels = vec![("port", status.port.to_string()), ("service", service)];
+            family.get_or_create(&labels).inc_by(*count);
+        }
+    }
+    Ok(family)
 }
 
 fn gossip_rejections(state: &NodeParts) -> Family<Labels, Counter> {

@@ -6,8 +6,8 @@ use axum::extract::{DefaultBodyLimit, FromRef};
 use axum::http::Method;
 
 use super::handlers::{
-    addresses, cluster, containers, events, images, keys, kv, networks, records, roles, services,
-    status, tokens, why,
+    addresses, cluster, containers, events, images, ingress, keys, kv, networks, records, roles,
+    services, status, tokens, why,
 };
 use super::metrics;
 use super::openapi::{self, Routes};
@@ -62,8 +62,8 @@ fn cluster() -> Routes<NodeParts> {
         .add(GET, "/v1/nodes", "list_nodes", cluster::list_nodes, "Lists the members with their labels and resources")
         .add(DELETE, "/v1/nodes/{node}", "remove_node", cluster::remove_node, "Removes a lost node, and rotates the cluster key if possible")
         .add(PATCH, "/v1/nodes/{node}/labels", "update_labels", cluster::update_labels, "Sets labels of a running node, removes those that are null, and returns all")
-        .add(POST, "/v1/nodes/{node}/drain", "drain_node", cluster::drain, "Removes the services of a node from DNS")
-        .add(DELETE, "/v1/nodes/{node}/drain", "undrain_node", cluster::undrain, "Returns the services of a node to DNS")
+        .add(POST, "/v1/nodes/{node}/drain", "drain_node", cluster::drain, "Removes the services of a node from DNS and ingress")
+        .add(DELETE, "/v1/nodes/{node}/drain", "undrain_node", cluster::undrain, "Returns the services of a node to DNS and ingress")
         .add(POST, "/v1/nodes/{node}/promote", "promote", roles::promote, "Makes a client a server")
         .add(POST, "/v1/nodes/{node}/demote", "demote", roles::demote, "Makes a server a client")
         .add(POST, "/v1/nodes/{node}/recover", "confirm_recovery", roles::recover, "Confirms that this client replaces the lost servers")
@@ -80,7 +80,7 @@ fn containers() -> Routes<NodeParts> {
         .add_for_any_node(GET, "/containers/{name}", "inspect_container", containers::inspect, "Returns a container, without the values of environment variables")
         .add_for_any_node(DELETE, "/containers/{name}", "remove_container", containers::remove, "Removes a container, and kills it if it is running")
         .add_for_any_node(POST, "/containers/{name}/stop", "stop_container", containers::stop, "Stops a container, and returns its exit code")
-        .add_for_any_node(POST, "/containers/{name}/drain", "drain_container", containers::drain, "Removes a container from DNS, until it is removed or its agent restarts")
+        .add_for_any_node(POST, "/containers/{name}/drain", "drain_container", containers::drain, "Removes a container from DNS and ingress, until it is removed or its agent restarts")
         .add_for_any_node(GET, "/containers/{name}/logs", "read_logs", containers::logs, "Reads the output of a container")
         .add_for_any_node(POST, "/containers/{name}/exec", "exec_command", containers::exec, "Runs a command in a container")
         .add_for_any_node(POST, "/containers/{name}/addresses", "attach_address", addresses::attach, "Adds an address, or any free one of a network, to a container")
@@ -98,6 +98,7 @@ fn services() -> Routes<NodeParts> {
     Routes::new("services")
         .add(GET, "/v1/services", "list_services", services::list, "Lists services with all instances, healthy or not")
         .add(GET, "/v1/summary", "summarize_services", services::summarize, "Counts the instances of each service")
+        .add(GET, "/v1/ingress", "list_ingress", ingress::list, "Lists the ports that all nodes forward, with their instances and problems")
         .add(GET, "/v1/resolve", "resolve_name", services::resolve, "Returns the addresses that DNS returns")
         .add(POST, "/v1/instances", "register_instance", services::register, "Registers an instance, which persists across restarts, and returns its id")
         .add(DELETE, "/v1/instances/{id}", "deregister_instance", services::deregister, "Removes a registered instance")

@@ -1,28 +1,53 @@
-//! Traefik's Docker provider receives the endpoint by mounting the engine's socket.
+//! The example of docs/guides/ingress.md: two replicas of Traefik behind ingress receive the endpoint by mounting the engine's socket.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::symlink;
 
 use super::project::{Compose, Project, conda_program};
 use super::{HOSTS, wait_for_all_engines};
+use crate::test_lab::assert_contains;
 use crate::waiting::{TIMEOUT, wait_for_within};
+
+const PAGE: &str = include_str!("../../../../docs/guides/ingress.md");
+/// Creates the guide's images on the engine. `$1` is the program of Traefik.
+const CREATE_IMAGES: &str = r#"
+unset DOCKER_HOST
+mkdir -p root/cgi-bin
+docker export "$(docker create --name base arpanet2-lab true)" | tar -xC root
+docker rm base
+printf '#!/bin/sh\necho Content-Type: text/plain\necho\necho $(hostname) $HTTP_X_FORWARDED_FOR\n' > root/cgi-bin/index.cgi
+chmod +x root/cgi-bin/index.cgi
+tar -cC root . | docker import -c 'CMD ["httpd", "-f"]' -c 'STOPSIGNAL SIGKILL' - traefik/whoami
+cp "$1" root/traefik
+install -D /lib64/ld-linux-x86-64.so.2 root/lib64/ld-linux-x86-64.so.2
+tar -cC root . | docker import -c 'ENTRYPOINT ["/traefik", "--global.checkNewVersion=false"]' - traefik:v3
+docker save -o image.tar traefik:v3
+"#;
 
 #[arpanet_live::needs(docker, current-docker, conda)]
 #[test]
 fn balances_over_three_hosts_and_follows_their_failures() {
     let project = Project::new(Compose::V5);
-    std::fs::write(project.path("compose.yaml"), include_str!("traefik.yaml")).unwrap();
-    symlink(conda_program("traefik"), project.path("traefik")).unwrap();
+    let example = PAGE.split("```yaml\n").nth(1).unwrap().split("```").next();
+    std::fs::write(project.path("compose.yaml"), example.unwrap()).unwrap();
+    let program = conda_program("traefik");
+    project.run(
+        "node1",
+        &format!("set -- {}; {CREATE_IMAGES}", program.display()),
+    );
+    // A copy over the overlay is slow without optimizations.
+    for host in &HOSTS[1..] {
+        project.run(host, "env -u DOCKER_HOST docker load -i image.tar");
+    }
     let expect_servers = |step: &str, hosts: &[&str], count: usize| {
         let containers = hosts
             .iter()
             .flat_map(|host| project.containers_on(host, "web"));
-        let expected: BTreeSet<String> = containers.collect();
+        let expected = BTreeSet::from_iter(containers.map(|id| format!("{id} 192.168.8.121")));
         assert_eq!(expected.len(), count, "{step}");
         wait_for_within(
             &format!("{step}: expected {expected:?}"),
             TIMEOUT * 2,
-            || project.responses("node1", "http://192.168.8.120:8080"),
+            || project.responses("node2", "http://192.168.8.120:8080"),
             |servers| *servers == expected,
         );
     };
@@ -33,6 +58,11 @@ fn balances_over_three_hosts_and_follows_their_failures() {
         [1; 3]
     );
     expect_servers("up", &HOSTS, 3);
+    assert_eq!(project.containers("traefik").len(), 2);
+    assert_contains(
+        &project.run("node3", "docker compose ps"),
+        &["0.0.0.0:8080->80/tcp"],
+    );
 
     // Without a health check, only the endpoint's events remove a server.
     project.lab.power_off("node3");
@@ -42,8 +72,13 @@ fn balances_over_three_hosts_and_follows_their_failures() {
 
     project.lab.reboot("node3");
     project.lab.restart_agent("node1");
+    project.lab.restart_agent("node2");
     wait_for_all_engines(&project.lab);
     project.run("node2", "docker compose up -d --scale web=4 web");
     assert_eq!(project.containers_on("node3", "web").len(), 1);
     expect_servers("restart of Traefik's agent", &HOSTS, 4);
+
+    // A fixed port no longer limits a service to one container per node.
+    project.run("node1", "docker compose up -d --scale traefik=4 traefik");
+    assert_eq!(project.containers("traefik").len(), 4);
 }

@@ -2,6 +2,7 @@
 //!
 //! For a sender on this host, a real lookup and real packets decide the result. The node's knowledge explains it.
 
+mod ingress;
 mod names;
 mod probe;
 mod sender;
@@ -53,6 +54,9 @@ async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
         roster: cluster.discovery().roster().await?,
         families: parts.family_table().await,
     };
+    if let Some(diagnosis) = ingress::diagnose(&state, &query.from, &target).await? {
+        return Ok(diagnosis);
+    }
     let sender = Sender::find(&state, &query.from).await?;
     let name = TargetName::new(&state, target.host);
     let (mut steps, addresses) = match parse_address(target.host) {

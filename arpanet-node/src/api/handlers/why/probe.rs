@@ -88,7 +88,7 @@ impl Probe<'_> {
         ))
     }
 
-    async fn test_port(&self) -> Option<TraceStep> {
+    pub(super) async fn test_port(&self) -> Option<TraceStep> {
         if let Some(port) = self.port {
             return Some(self.describe(port, self.send(port).await));
         }

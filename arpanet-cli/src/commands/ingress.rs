@@ -1,0 +1,62 @@
+//! `arpanet2 ingress`
+
+use std::iter::once;
+
+use arpanet_client::ListedIngress;
+use arpanet_core::Result;
+use arpanet_core::ingress::IngressProblem;
+use itertools::Itertools;
+
+use crate::context::CommandContext;
+use crate::output::{printable, table};
+
+const COLUMNS: [&str; 6] = ["PORT", "SERVICE", "NODE", "CONTAINER", "ADDRESS", "STATE"];
+
+pub(crate) async fn run(context: &CommandContext) -> Result<()> {
+    context.print(context.client()?.ingress().await?.as_slice(), render)
+}
+
+/// Formats a problem, with its container if it has one.
+pub(super) fn describe(problem: &IngressProblem) -> String {
+    printable(&match &problem.container {
+        Some(name) => format!("{name} on node {}: {}", problem.node, problem.message),
+        None => problem.message.clone(),
+    })
+}
+
+/// Formats the problems of one port. Those with the same hint are counted instead.
+fn warnings(problems: &[IngressProblem]) -> impl Iterator<Item = String> {
+    problems.iter().unique_by(|it| &it.hint).map(|first| {
+        let more = match problems.iter().filter(|it| it.hint == first.hint).count() {
+            1 => String::new(),
+            count => format!(" (and {} more like this; see --json)", count - 1),
+        };
+        format!(
+            "warning: {}{more}\nhint: {}",
+            describe(first),
+            printable(&first.hint)
+        )
+    })
+}
+
+/// Returns a row for each instance of each port, followed by the problems.
+fn render(ports: &[ListedIngress]) -> String {
+    let rows = ports.iter().flat_map(|ListedIngress { status, .. }| {
+        status.instances.iter().map(|instance| {
+            vec![
+                status.port.to_string(),
+                printable(&status.service),
+                instance.node.to_string(),
+                instance.container.to_string(),
+                instance.address.to_string(),
+                instance.state.to_string(),
+            ]
+        })
+    });
+    let problems = ports
+        .iter()
+        .flat_map(|listed| warnings(&listed.status.problems));
+    once(table(&COLUMNS, rows).trim_end().to_owned())
+        .chain(problems)
+        .join("\n")
+}

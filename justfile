@@ -69,7 +69,7 @@ compose-picture:
 churn SEED="1":
     ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture
 
-# Runs docker-py's integration tests on an engine, through the overlay API and through the cluster endpoint. Needs root, Docker, pip, python3-docker and python3-pytest-timeout.
+# Runs docker-py's integration tests on an engine, through the overlay API and through the cluster endpoint. Needs root, Docker, pip, python3-docker, python3-paramiko and python3-pytest-timeout.
 docker-py:
     pip download --quiet --no-deps --no-binary docker --dest target/docker-py docker==5.0.3
     tar -xzf target/docker-py/docker-5.0.3.tar.gz -C target/docker-py
@@ -82,6 +82,12 @@ bench *ARGS:
     ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
         target/release/arpanet-bench {{ARGS}}
     [ -n "{{ARGS}}" ] || ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint
+    [ -n "{{ARGS}}" ] || target/release/arpanet-bench --ingress
+
+# The part of `bench` that compares ingress with HAProxy. With `--print`, it does not change docs/performance.md. Needs HAProxy.
+bench-ingress *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench --ingress {{ARGS}}
 
 # The part of `bench` that measures the cluster endpoint. With `--print`, it does not change docs/performance.md. Needs nginx, Redis and PostgreSQL.
 bench-endpoint *ARGS:

@@ -1,18 +1,20 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation. `endpoint` measures the cluster endpoint, and has its own table.
+//! `table` and `chart` generate the documentation. `endpoint` and `ingress` have their own tables.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod arpanet2;
 mod benchmark;
 mod chart;
+mod comparison;
 mod consul;
 mod dns_load;
 mod dns_query;
 mod endpoint;
 mod failure;
+mod ingress;
 mod kernel_links;
 mod lab_hosts;
 mod labs;
@@ -64,6 +66,9 @@ struct Args {
     /// Measure the cluster endpoint instead, which has its own table in performance.md. Needs ARPANET_DOCKER
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems"])]
     endpoint: bool,
+    /// Compare ingress with HAProxy instead, which has its own table in performance.md
+    #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint"])]
+    ingress: bool,
     /// Number of samples for each result
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -87,13 +92,17 @@ fn main() -> ExitCode {
 }
 
 fn run(args: Args) -> Result<()> {
-    if args.endpoint {
-        let table = with_labs(async |labs| measure_endpoint(labs, args.rounds).await);
+    if args.endpoint || args.ingress {
+        let table = with_labs(async |labs| match args.ingress {
+            true => measure_ingress(labs, args.rounds).await,
+            false => measure_endpoint(labs, args.rounds).await,
+        });
         let table = arpanet_cli::block_on(table)?;
         if args.print {
             return print_result(&table);
         }
-        return page::replace_section(&args.docs.join("performance.md"), "endpoint", &table);
+        let section = if args.ingress { "ingress" } else { "endpoint" };
+        return page::replace_section(&args.docs.join("performance.md"), section, &table);
     }
     let results = args.docs.join("benchmark.json");
     if !args.redraw {
@@ -146,6 +155,15 @@ async fn measure_endpoint(labs: &mut Labs, rounds: u16) -> Result<String> {
     let hosts = labs.start_lab(true).await?;
     let measure = move || endpoint::measure(&hosts, &packages, &machine, rounds, &progress);
     let table = tokio::task::spawn_blocking(measure).await?;
+    table.map_err(|failure| Error::new(ErrorKind::Internal, failure.to_string()))
+}
+
+async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {
+    let machine = Machine::detect();
+    let _progress = spinner("measuring ingress");
+    let hosts = labs.start_lab(false).await?;
+    let table = tokio::task::spawn_blocking(move || ingress::measure(&hosts, &machine, rounds));
+    let table = table.await?;
     table.map_err(|failure| Error::new(ErrorKind::Internal, failure.to_string()))
 }
 

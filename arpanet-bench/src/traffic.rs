@@ -47,10 +47,17 @@ pub(crate) fn measure_tcp(
     duration: Duration,
 ) -> Outcome<TcpResult> {
     let connections = (0..connections).map(|_| connect_tcp(path));
-    let connections = connections.collect::<Outcome<Vec<_>>>()?;
+    measure_streams(&connections.collect::<Outcome<Vec<_>>>()?, duration)
+}
+
+/// Measures the total throughput from the first to the second end of each connection, and closes them.
+pub(crate) fn measure_streams(
+    connections: &[(TcpStream, TcpStream)],
+    duration: Duration,
+) -> Outcome<TcpResult> {
     let received = AtomicU64::new(0);
     thread::scope(|scope| {
-        for (client, server) in &connections {
+        for (client, server) in connections {
             scope.spawn(|| send_tcp(client));
             scope.spawn(|| receive_tcp(server, &received));
         }
@@ -60,7 +67,7 @@ pub(crate) fn measure_tcp(
         thread::sleep(duration);
         let bytes = received.load(Ordering::Relaxed) - received_before;
         let (elapsed, cpu_after) = (started.elapsed(), cpu_seconds());
-        for (client, server) in &connections {
+        for (client, server) in connections {
             // Fails if the connection is closed already.
             let _ = client.shutdown(Shutdown::Both);
             let _ = server.shutdown(Shutdown::Both);

@@ -11,53 +11,14 @@ use std::sync::Arc;
 use indicatif::ProgressBar;
 
 use crate::arpanet2::Arpanet2;
+use crate::comparison::{Row, format_table};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts};
-use crate::report::{Machine, format_value, median};
+use crate::report::Machine;
 use crate::system::{System, SystemKind};
 
 const ENDPOINT_SOCKET: &str = "run/arpanet2/docker.sock";
 const ENGINE_SOCKET: &str = "run/docker.sock";
-
-/// A line of the table: a median of the endpoint, and the value to compare it with.
-#[derive(Debug)]
-struct Row {
-    title: String,
-    value: f64,
-    reference: Option<(&'static str, f64)>,
-}
-
-impl Row {
-    fn new(title: impl Into<String>, samples: &[f64]) -> Self {
-        Self {
-            title: title.into(),
-            value: median(samples),
-            reference: None,
-        }
-    }
-
-    const fn compared_with(mut self, name: &'static str, value: f64) -> Self {
-        self.reference = Some((name, value));
-        self
-    }
-
-    fn format(&self) -> String {
-        let comparison = match self.reference {
-            Some((name, reference)) => format!(
-                "{name} | {} | {:+.1} | {:.2}",
-                format_value(reference),
-                self.value - reference,
-                self.value / reference
-            ),
-            None => "| | |".to_owned(),
-        };
-        format!(
-            "| {} | {} | {comparison} |\n",
-            self.title,
-            format_value(self.value)
-        )
-    }
-}
 
 /// Creates a cluster on the hosts, measures, and returns the table. `packages` is the directory that `.ci/docker` prints.
 pub(crate) fn measure(
@@ -88,10 +49,9 @@ pub(crate) fn measure(
     progress.set_message("creating and listing containers");
     rows.extend(containers::measure(hosts, rounds)?);
 
-    let rows: String = rows.iter().map(Row::format).collect();
     Ok(format!(
-        "| | endpoint | compared with | its value | difference | ratio |\n| --- | ---: | --- | ---: | ---: | ---: |\n{rows}\n\
-         Machine: {machine}. {rounds} rounds.\n\nVersions: arpanet2 {}, Docker {}, Compose {}.\n",
+        "{}\nVersions: arpanet2 {}, Docker {}, Compose {}.\n",
+        format_table("endpoint", &rows, machine, rounds),
         cluster.version()?,
         hosts.docker(1, "version --format {{.Server.Version}}")?,
         run_client(hosts, "docker compose version --short")?,
@@ -109,20 +69,4 @@ fn run_client(hosts: &LabHosts, script: &str) -> Outcome<String> {
 fn engine_process(hosts: &LabHosts, host: u8) -> Outcome<PathBuf> {
     let process = hosts.processes(host, &["dockerd "])?.pop();
     process.ok_or_else(|| Failure::new(format!("node{host} runs no Docker engine")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Row;
-
-    #[test]
-    fn a_row_has_the_median_and_its_comparison() {
-        let row = Row::new("ps, ms", &[90.0, 30.0, 20.0]);
-        assert_eq!(row.format(), "| ps, ms | 30.0 | | | | |\n");
-        let row = row.compared_with("engine", 20.0);
-        assert_eq!(
-            row.format(),
-            "| ps, ms | 30.0 | engine | 20.0 | +10.0 | 1.50 |\n"
-        );
-    }
 }

@@ -26,6 +26,7 @@ fn passes_in_a_virtual_machine() {
             "cluster::reset_restores_the_host::with_gossip",
             "ipv6::ipv6_only_hosts_form_a_cluster_and_resume_it",
         ],
+        &[],
     );
 }
 
@@ -38,16 +39,30 @@ fn passes_on_a_kernel_without_ipv6() {
             "cluster::lists_nodes_and_resolves_services_on_all_hosts::with_gossip",
             "kernel_wireguard::loses_no_packet_while_agents_restart",
         ],
+        &[],
     );
 }
 
-fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str]) {
+#[arpanet_live::needs(qemu)]
+#[test]
+fn forwards_public_ports_in_a_virtual_machine() {
+    let modules = "vxlan nf_conntrack_netlink nft_chain_nat nft_ct nft_fib_ipv4 nft_masq nft_nat nft_numgen nft_reject_ipv4 nft_socket";
+    let modules = Vec::from_iter(modules.split(' '));
+    run_in_virtual_machine(
+        "ipv6.disable=0",
+        &["ingress::overlays::forwards_over_wireguard"],
+        &modules,
+    );
+}
+
+fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str], modules: &[&str]) {
     let kernel = prerequisites::guest_kernel().unwrap();
     let tests = std::env::current_exe().unwrap();
     let guest = TestVm::new(kernel)
         .kernel_parameter(kernel_parameter)
         .memory(2048)
         .modules(["wireguard", "tun", "veth", "bridge", "overlay"])
+        .modules(modules.iter().copied())
         .program(&tests)
         .program(BINARY)
         .program("/usr/bin/ping")

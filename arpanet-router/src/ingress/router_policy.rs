@@ -53,6 +53,7 @@ const SYSTEM_ADDRESSES: std::ops::RangeInclusive<Ipv4Addr> =
     Ipv4Addr::new(10, 241, 0, 0)..=Ipv4Addr::new(10, 255, 255, 255);
 /// The zone of connections from this host. Those from another node have its address as their zone.
 const HOST_ZONE: [u8; 2] = [255, 255];
+const ICMP: u8 = 1;
 const TCP_SYN: u8 = 2;
 const TCP_RST: u8 = 4;
 const IPS_ASSURED: u32 = 1 << 2;
@@ -135,6 +136,13 @@ pub(super) fn table(node: NodeAddr, path: OverlayPath<'_>, plan: &IngressPlan) -
         vec![
             PacketMark(Mark::ToInstance.number()),
             Equals(Field::OutputLinkName.into(), link_key(uplink)),
+            Discard,
+        ],
+        // A connection can outlive its instance, whose address another container has now.
+        vec![InSet(DESTINATION.into(), "receivers"), Accept],
+        vec![
+            PacketMark(Mark::ToInstance.number()),
+            Differs(Field::Protocol.into(), vec![ICMP]),
             Discard,
         ],
     ];

@@ -9,7 +9,7 @@ use super::server::{Flow, connect, echo, greeting, read_greeting};
 use super::{start_cluster, start_instance, wait_for_greetings};
 use crate::neighbour::connect_directly;
 use crate::test_lab::{TestLab, assert_contains};
-use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_success, wait_for_text};
+use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_text};
 
 const NODES: [&str; 3] = ["192.168.8.120", "192.168.8.121", "192.168.8.122"];
 const OUTSIDE: &str = "192.168.8.123";
@@ -238,42 +238,4 @@ fn containers_gain_nothing(lab: &TestLab) {
     let overlay_ip = lab.container_ip("node2", "w2", "shop");
     let _ = bind(&instance, &format!("{overlay_ip}:0")).send_to(b"other network", address);
     expect_only_honest("a container of another network");
-}
-
-#[arpanet_live::needs(root)]
-#[test]
-fn forwards_over_weave_once_the_hosts_forward_packets() {
-    forwards_once_the_hosts_forward_packets(&TestLab::start_with_simulated_weave(2), "0.1");
-}
-
-/// The clients of such a node have no prefix in the tunnel.
-#[arpanet_live::needs(root)]
-#[test]
-fn forwards_from_a_node_whose_address_starts_with_ten() {
-    forwards_once_the_hosts_forward_packets(&TestLab::start(2), "10.1");
-}
-
-fn forwards_once_the_hosts_forward_packets(lab: &TestLab, first: &str) {
-    for host in ["node1", "node2"] {
-        lab.run(host, "sysctl -w net.ipv4.ip_forward=0");
-    }
-    lab.arpanet2("node1", &format!("boot {first} Apples"));
-    lab.arpanet2("node2", &format!("server 0.2 Apples {first} {}", NODES[0]));
-    let server = "busybox httpd -f -vv -p 80 -h /etc";
-    lab.arpanet2(
-        "node2",
-        &format!("run --name w --net 10.1.0.0/16 --ingress 8080:80 {server}"),
-    );
-    let listed = || lab.arpanet2("node2", "ingress");
-    let problem = format!("node {first} does not forward the port 8080/tcp");
-    wait_for_text(&problem, listed);
-    assert_contains(&listed(), &["sysctl -w net.ipv4.ip_forward=1"]);
-    lab.run("node1", "sysctl -w net.ipv4.ip_forward=1");
-    wait_for("no problem", listed, |text| !text.contains(&problem));
-    let fetch = "timeout 3 busybox wget -qO /dev/null http://192.168.8.120:8080/passwd";
-    wait_for_success(|| lab.try_run("node2", fetch));
-    wait_for_text("192.168.8.121", || {
-        let logs = lab.try_arpanet2("node2", "logs w");
-        logs.out + &logs.err
-    });
 }

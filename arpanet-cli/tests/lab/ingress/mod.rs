@@ -3,6 +3,7 @@
 mod conflicts;
 mod failures;
 mod forwarding;
+mod overlays;
 mod server;
 
 use std::collections::BTreeSet;

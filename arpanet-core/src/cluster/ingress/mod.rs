@@ -20,8 +20,8 @@ use crate::ingress::{
 use crate::runtime::{Container, ContainerSpec, ContainerState};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
 
-/// Limits the problems in the status of a container. [`Cluster::ingress`] has all.
-const MAX_CONTAINER_PROBLEMS: usize = 4;
+/// Limits the ports with a problem in the status of a container. [`Cluster::ingress`] has all.
+const MAX_CONTAINER_PROBLEMS: usize = 8;
 
 /// This node's part of ingress.
 #[derive(Debug, Default)]
@@ -137,13 +137,17 @@ impl NodeInner {
         let view = self.view();
         let ports = container.spec.ingress.iter();
         let entries = ports.filter_map(|port| view.ingress.table.get(&port.public()));
-        let is_relevant = |problem: &&IngressProblem| match &problem.container {
-            Some(name) => (problem.node, name) == (self.addr, &container.name),
-            None => true,
+        let is_own = |problem: &&IngressProblem| {
+            problem.node == self.addr && problem.container.as_ref() == Some(&container.name)
         };
-        let problems = entries.flat_map(|entry| &entry.status.problems);
+        // A problem of the hosts can repeat on each node.
+        let problems = entries.filter_map(|entry| {
+            let mut all = entry.status.problems.iter();
+            all.clone()
+                .find(is_own)
+                .or_else(|| all.find(|it| it.container.is_none()))
+        });
         problems
-            .filter(is_relevant)
             .take(MAX_CONTAINER_PROBLEMS)
             .map(describe)
             .collect()

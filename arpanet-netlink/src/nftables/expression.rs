@@ -147,10 +147,12 @@ impl Expressions {
                 self.read_all(key)
                     .push("dynset", &update_of(set).nested(7, &counter))
             }
-            Statement::DnatTo(value) => {
-                let nat = nat_of(libc::NFT_NAT_DNAT).number(5, FIRST_WORD + 1);
-                self.compute(value).push("nat", &nat)
-            }
+            Statement::DnatTo(value) => self.compute(value).dnat_to_register(),
+            // `NFTA_LOOKUP_FLAGS`
+            Statement::DnatUnlessIn(value, set) => self
+                .compute(value)
+                .push("lookup", &in_set(set).number(5, libc::NFT_LOOKUP_F_INV))
+                .dnat_to_register(),
             Statement::SnatTo(value) => {
                 self.compute(value).push("nat", &nat_of(libc::NFT_NAT_SNAT))
             }
@@ -257,6 +259,11 @@ impl Expressions {
             }
             _ => self.push("meta", &attributes()),
         }
+    }
+
+    /// `NFTA_NAT_REG_PROTO_MIN`
+    fn dnat_to_register(self) -> Self {
+        self.push("nat", &nat_of(libc::NFT_NAT_DNAT).number(5, FIRST_WORD + 1))
     }
 
     fn has_protocol(self, protocol: TransportProtocol) -> Self {

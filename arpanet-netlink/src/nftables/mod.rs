@@ -113,6 +113,8 @@ pub enum Statement {
     Count(Vec<Field>, &'static str),
     /// `dnat ip addr . port to VALUE`
     DnatTo(Value),
+    /// Like [`DnatTo`](Self::DnatTo), but ends the rule if the value is in this set. nft(8) has no equivalent.
+    DnatUnlessIn(Value, &'static str),
     /// `snat to VALUE`
     SnatTo(Value),
     /// `reject`, for packets of this protocol, with the response of a closed port

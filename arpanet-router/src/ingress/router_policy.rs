@@ -11,8 +11,9 @@ use arpanet_core::ingress::IngressPlan;
 use arpanet_core::{NodeAddr, SystemSubnet};
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{
-    Accept, Assign, Count, Destination, DestinationPort, Differs, Discard, DnatTo, Equals, InSet,
-    InputLink, LimitSegmentSize, NoTrack, PacketMark, Remember, SetPacketMark, Source,
+    Accept, Assign, Count, Destination, DestinationPort, Differs, Discard, DnatTo, DnatUnlessIn,
+    Equals, InSet, InputLink, LimitSegmentSize, NoTrack, PacketMark, Remember, SetPacketMark,
+    Source,
 };
 use arpanet_netlink::nftables::{Field, Hook, Set, Statement, Table, Value, concatenate};
 use arpanet_netlink::{Route, Rule, RuleAction, TABLE_MAIN};
@@ -58,8 +59,12 @@ const TCP_SYN: u8 = 2;
 const TCP_RST: u8 = 4;
 const IPS_ASSURED: u32 = 1 << 2;
 const IPS_DYING: u32 = 1 << 9;
-/// Covers the first repetition of a SYN, which follows after one second.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a client that an instance has refused is remembered. It covers the first repetitions of its SYN.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which new connections avoid an instance after a refusal.
+const AVOID_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of random choices after which a connection takes an avoided instance.
+const MAX_CHOICES: usize = 12;
 
 /// Kernel settings of the router. They require its table, which replaces the reverse path filter of the host's link.
 pub(super) const SYSCTLS: &[(&str, &str)] = &[
@@ -191,14 +196,17 @@ pub(super) fn table(node: NodeAddr, path: OverlayPath<'_>, plan: &IngressPlan) -
         .postrouting_filter(AFTER_SRCNAT, inline_form::encode(node))
 }
 
-/// The sender of a reply. The link proves the address.
+/// [`INSTANCE`] with the link that proves its address.
 const SENDER: [Field; 4] = [
     Field::InputLinkName,
     Field::Source,
     Field::Protocol,
     Field::SourcePort,
 ];
-const CLIENT: [Field; 2] = [Field::Destination, Field::DestinationPort];
+/// The sender of a reply.
+const INSTANCE: [Field; 2] = [Field::Source, Field::SourcePort];
+/// An instance that refuses a client.
+const REFUSAL: [Field; 3] = [Field::Source, Field::Destination, Field::DestinationPort];
 
 /// Returns a port with a random slot. Ports with different numbers of instances have different slots.
 const fn slot(instances: u32) -> [Field; 3] {
@@ -206,7 +214,7 @@ const fn slot(instances: u32) -> [Field; 3] {
     [PORT[0], PORT[1], Field::Random { first, count }]
 }
 
-fn sets(node: NodeAddr, plan: &IngressPlan) -> [Set; 6] {
+fn sets(node: NodeAddr, plan: &IngressPlan) -> [Set; 7] {
     let (mut targets, mut nodes) = (Vec::new(), BTreeMap::new());
     for (port, all) in &plan.ports {
         let slots = (all.targets.len() as u32) << 16..;
@@ -237,7 +245,7 @@ fn sets(node: NodeAddr, plan: &IngressPlan) -> [Set; 6] {
         .iter()
         .map(|(ip, port)| concatenate(&[&link_key(&link_name(*ip)), &destination_key(*ip, *port)]));
     [
-        Set::map("targets", &slot(1), &CLIENT, targets.into_iter()),
+        Set::map("targets", &slot(1), &INSTANCE, targets.into_iter()),
         Set::map(
             "nodes",
             &[Field::Destination],
@@ -247,7 +255,8 @@ fn sets(node: NodeAddr, plan: &IngressPlan) -> [Set; 6] {
         Set::new("receivers", &DESTINATION, receivers),
         Set::new("senders", &SENDER, senders),
         Set::dynamic(CONNECTIONS, &PORT, 1 << 17, None),
-        Set::dynamic("retried", &CLIENT, 1 << 16, Some(RETRY_TIMEOUT)),
+        Set::dynamic("retried", &REFUSAL, 1 << 16, Some(RETRY_TIMEOUT)),
+        Set::dynamic("avoided", &INSTANCE, 1 << 16, Some(AVOID_TIMEOUT)),
     ]
 }
 
@@ -308,21 +317,19 @@ fn mark_origin(node: NodeAddr, uplink: &str) -> Vec<Vec<Statement>> {
     ]
 }
 
-/// Has one rule for each number of instances, however many ports there are.
+/// Has rules for each number of instances, however many ports there are.
 fn choose_instance(plan: &IngressPlan) -> Vec<Vec<Statement>> {
     let from_host = || PacketMark(Mark::FromHost.number());
     let counts = plan.ports.values().map(|it| it.targets.len() as u32);
     let counts: BTreeSet<u32> = counts.filter(|count| *count > 0).collect();
-    let choose = |count| {
-        vec![
-            from_host(),
-            DnatTo(Value::Lookup(slot(count).into(), "targets")),
-        ]
-    };
-    let count = vec![from_host(), Count(PORT.into(), CONNECTIONS)];
-    std::iter::once(count)
-        .chain(counts.into_iter().map(choose))
-        .collect()
+    let mut rules = vec![vec![from_host(), Count(PORT.into(), CONNECTIONS)]];
+    for count in counts {
+        let instance = Value::Lookup(slot(count).into(), "targets");
+        let choice = vec![from_host(), DnatUnlessIn(instance.clone(), "avoided")];
+        rules.extend(vec![choice; if count > 1 { MAX_CHOICES } else { 0 }]);
+        rules.push(vec![from_host(), DnatTo(instance)]);
+    }
+    rules
 }
 
 /// Stores the other node in each new connection, and drops the packets that belong to none.
@@ -339,11 +346,15 @@ fn mark_destination(uplink: &str, select_inline: Vec<Vec<Statement>>) -> Vec<Vec
         has_direction(REPLY),
     ];
     let pass_second = [
-        InSet(CLIENT.into(), "retried"),
+        InSet(REFUSAL.into(), "retried"),
         SetPacketMark(Mark::ToHost.number()),
         Accept,
     ];
-    let drop_first = [Remember(CLIENT.into(), "retried"), Discard];
+    let drop_first = [
+        Remember(INSTANCE.into(), "avoided"),
+        Remember(REFUSAL.into(), "retried"),
+        Discard,
+    ];
     let mut rules = vec![
         vec![PacketMark(0), Accept],
         vec![

@@ -75,9 +75,8 @@ fn connections_follow_the_healthy_instances() {
     let unready = start_instance(&lab, "node1", "c1", "");
     wait_for_eq(seen("c1"), || greeting(&outside, TCP));
     drop(unready);
-    let lines = Vec::from_iter((0..12).map(|_| greeting(&outside, TCP)));
-    let refusals = lines.iter().filter(|line| *line == "connection refused");
-    assert!(refusals.count() < 8, "{lines:?}");
+    let lines = BTreeSet::from_iter((0..48).map(|_| greeting(&outside, TCP)));
+    assert_eq!(lines, ["b2", "b3"].map(seen).into());
     lab.docker("node1", "rm -f c1");
     wait_for_greetings(&outside, TCP, &[&seen("b2"), &seen("b3")]);
 

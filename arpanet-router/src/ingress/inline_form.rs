@@ -7,12 +7,11 @@ use std::net::Ipv4Addr;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::addr::OVERLAY;
-use arpanet_netlink::TransportProtocol::Tcp;
 use arpanet_netlink::nftables::Statement::{Accept, Assign, Differs, Discard, Equals};
 use arpanet_netlink::nftables::{Field, Statement, Value};
 use ipnet::Ipv4Net;
 
-use super::keys::link_key;
+use super::keys::{is_tcp, link_key};
 use super::marks::{Mark, ORIGINAL, REPLY, assign_zone, has_direction};
 
 const SOURCE_START: Field = Field::IpHeaderBytes {
@@ -38,10 +37,6 @@ const TCP_URG: u8 = 0x20;
 pub fn client_prefix(node: NodeAddr) -> Option<Ipv4Net> {
     let [a, b] = node.octets();
     (a != OVERLAY_OCTET).then(|| Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), 16))
-}
-
-fn is_tcp() -> Statement {
-    Equals(Field::Protocol.into(), vec![Tcp.number()])
 }
 
 /// Marks the tracked packets to other nodes that can have this form.

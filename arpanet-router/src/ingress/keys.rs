@@ -1,11 +1,11 @@
-//! The keys by which the tables of ingress look up ports.
+//! The keys and conditions that the tables of ingress share.
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use arpanet_core::ingress::PublicPort;
 use arpanet_netlink::TransportProtocol;
-use arpanet_netlink::nftables::{Field, concatenate};
+use arpanet_netlink::nftables::{Field, Statement, concatenate};
 use ipnet::Ipv4Net;
 
 /// The name of the tables on the host, in the router and in containers.
@@ -26,6 +26,13 @@ pub(super) fn port(protocol: TransportProtocol, number: u16) -> PublicPort {
         TransportProtocol::Udp => PublicPort::udp(number),
         _ => PublicPort::tcp(number),
     }
+}
+
+pub(super) fn is_tcp() -> Statement {
+    Statement::Equals(
+        Field::Protocol.into(),
+        vec![TransportProtocol::Tcp.number()],
+    )
 }
 
 /// Encodes [`PORT`].

@@ -9,7 +9,7 @@ use std::time::Duration;
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::ingress::IngressPlan;
 use arpanet_core::{NodeAddr, SystemSubnet};
-use arpanet_netlink::TransportProtocol::{Tcp, Udp};
+use arpanet_netlink::TransportProtocol::Udp;
 use arpanet_netlink::nftables::Statement::{
     Accept, Assign, Count, Destination, DestinationPort, Differs, Discard, DnatTo, DnatUnlessIn,
     Equals, InSet, InputLink, LimitSegmentSize, NoTrack, PacketMark, Remember, SetPacketMark,
@@ -20,7 +20,7 @@ use arpanet_netlink::{Route, Rule, RuleAction, TABLE_MAIN};
 use ipnet::Ipv4Net;
 
 use super::keys::{
-    self, DESTINATION, PORT, TABLE_NAME, destination_key, link_key, port_key, range,
+    self, DESTINATION, PORT, TABLE_NAME, destination_key, is_tcp, link_key, port_key, range,
 };
 use super::marks::{KIND_MASK, Mark, NODE_MASK, ORIGINAL, REPLY, assign_zone, has_direction};
 use super::{INGRESS_ADDRESS, TUNNEL_LINK, inline_form};
@@ -133,7 +133,7 @@ pub(super) fn table(node: NodeAddr, path: OverlayPath<'_>, plan: &IngressPlan) -
     let forward = vec![
         vec![PacketMark(0), Accept],
         vec![
-            Equals(Field::Protocol.into(), vec![Tcp.number()]),
+            is_tcp(),
             Equals(Field::TcpFlags.masked([TCP_SYN], [0]), vec![TCP_SYN]),
             LimitSegmentSize(mtu - TUNNEL_OVERHEAD - SEGMENT_OVERHEAD),
         ],
@@ -341,7 +341,7 @@ fn mark_destination(uplink: &str, select_inline: Vec<Vec<Statement>>) -> Vec<Vec
     let is_refusal = [
         Equals(status, IPS_DYING.to_ne_bytes().into()),
         Mark::Entry.is_in(Field::ConnectionMark),
-        Equals(Field::Protocol.into(), vec![Tcp.number()]),
+        is_tcp(),
         Equals(Field::TcpFlags.masked([TCP_RST], [0]), vec![TCP_RST]),
         has_direction(REPLY),
     ];

@@ -230,7 +230,7 @@ fn containers_gain_nothing(lab: &TestLab) {
         .unwrap();
     expect_only_honest("a datagram for the tunnel");
 
-    // Datagrams to others than its clients take an instance's ordinary routes.
+    // An instance uses its ordinary routes for datagrams that are not replies to a client.
     let listener = bind(&outside, "0.0.0.0:7001");
     receiver.send_to(b"own", (OUTSIDE, 7001)).unwrap();
     let (_, sender) = listener.recv_from(&mut [0; 8]).unwrap();

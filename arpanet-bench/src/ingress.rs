@@ -29,7 +29,9 @@ const HAPROXY_PORT: u16 = 8081;
 const PUBLIC_PORTS: u16 = 500;
 const CONCURRENT_CLIENTS: usize = 16;
 const MESSAGE: [u8; 64] = [0; 64];
-const DURATION: Duration = Duration::from_secs(3);
+/// The speed of a shared machine drifts within seconds. Short samples that alternate expose all routes to the same drift.
+const DURATION: Duration = Duration::from_millis(400);
+const SAMPLES_PER_ROUND: u16 = 8;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client and the address at which it reaches the server.
@@ -67,18 +69,25 @@ pub(crate) fn measure(hosts: &Arc<LabHosts>, machine: &Machine, rounds: u16) -> 
     let further_ports = format!("--net 10.9.0.3/8 --ingress {further_ports}");
     let mut rates: [Vec<f64>; 4] = Default::default();
     let mut throughputs: [[Vec<f64>; 3]; 2] = Default::default();
-    for _ in 0..rounds {
-        rates[0].push(ingress.connections_per_second()?);
+    let mut measure_throughput = |is_download: bool| -> Outcome<()> {
+        let samples = &mut throughputs[usize::from(!is_download)];
+        for (samples, route) in samples.iter_mut().zip([&ingress, &direct, &haproxy]) {
+            samples.push(route.gbit_per_second(is_download)?);
+        }
+        Ok(())
+    };
+    // The start and the removal of a container cause work in the background. It ends while the throughput is measured.
+    for _ in 0..rounds.saturating_mul(SAMPLES_PER_ROUND) {
         start_container(hosts, 2, "ports", &further_ports)?;
+        wait_for_ports(hosts, PUBLIC_PORTS)?;
+        measure_throughput(true)?;
         rates[1].push(ingress.connections_per_second()?);
         hosts.arpanet2(2, "rm -f ports")?;
+        wait_for_ports(hosts, 1)?;
+        measure_throughput(false)?;
+        rates[0].push(ingress.connections_per_second()?);
         rates[2].push(haproxy.connections_per_second()?);
         rates[3].push(direct.connections_per_second()?);
-        for (samples, is_download) in throughputs.iter_mut().zip([true, false]) {
-            for (samples, route) in samples.iter_mut().zip([&ingress, &direct, &haproxy]) {
-                samples.push(route.gbit_per_second(is_download)?);
-            }
-        }
     }
 
     let with_all_ports = format!("New connections per second with {PUBLIC_PORTS} public ports");
@@ -110,6 +119,17 @@ fn start_container(hosts: &LabHosts, host: u8, name: &str, options: &str) -> Out
     hosts.arpanet2(host, &format!("run --name {name} {options} sleep 36000"))?;
     let link = format!("exec {name} readlink /proc/self/ns/net");
     open_namespace(&hosts.arpanet2(host, &link)?)
+}
+
+/// Waits until the first host lists this number of public ports.
+fn wait_for_ports(hosts: &LabHosts, count: u16) -> Outcome<()> {
+    retry(TIMEOUT, || {
+        let listed = hosts.arpanet2(1, "ingress")?.matches("/tcp").count();
+        match listed == usize::from(count) {
+            true => Ok(()),
+            false => Err(Failure::new(format!("{listed} ports instead of {count}"))),
+        }
+    })
 }
 
 /// Starts HAProxy in TCP mode on the first host, and returns its version.

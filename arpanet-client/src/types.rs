@@ -19,7 +19,7 @@ use arpanet_core::{AppNet, InstanceId, NodeAddr, NodeName, ServiceName, Tag};
 use serde::{Deserialize, Serialize};
 
 pub use self::cluster_wide::{
-    ClusterContainerList, NodeContainer, NodeDetails, RecordValue, UnreachableNode,
+    ClusterContainerList, NodeContainer, NodeDetails, NodeLinks, RecordValue, UnreachableNode,
 };
 pub use self::ingress::ListedIngress;
 pub use self::status_details::StatusDetails;

@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     Diagnosis, ErrorReport, HideableSubnet, KeyRotation, ListedIngress, ListedNetwork, ListedNode,
-    ListedService, NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeRemoval,
-    Registration, ServerEvents, Shutdown, Status, StatusDetails, WhyQuery,
+    ListedService, NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeLinks,
+    NodeRemoval, Registration, ServerEvents, Shutdown, Status, StatusDetails, WhyQuery,
 };
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,6 +95,11 @@ impl NodeClient {
     /// Lists the nodes with their labels and resources.
     pub async fn node_details(&self) -> Result<Vec<NodeDetails>> {
         self.get("/v1/nodes").await
+    }
+
+    /// Asks each live node which others it does not reach over the overlay. Takes up to 4 s.
+    pub async fn links(&self) -> Result<Vec<NodeLinks>> {
+        self.get("/v1/links").await
     }
 
     /// Sets and removes labels of a node; see [`Cluster::update_labels`](arpanet_core::Cluster::update_labels).

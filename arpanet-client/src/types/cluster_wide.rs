@@ -1,9 +1,9 @@
 //! Lists that cover all nodes.
 
-use arpanet_core::NodeAddr;
 use arpanet_core::cluster::{
     ClusterContainers, ContainerStatus, NodeLabels, NodeResources, NodeStatus,
 };
+use arpanet_core::{NodeAddr, Result};
 use serde::{Deserialize, Serialize};
 
 use super::{ListedContainer, ListedNode};
@@ -44,6 +44,31 @@ impl From<NodeStatus> for NodeDetails {
             listed,
             labels: node.labels,
             resources: node.resources,
+        }
+    }
+}
+
+/// The overlay connections of one node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct NodeLinks {
+    /// The node's address.
+    pub node: NodeAddr,
+    /// The members that are alive, but do not reply to its pings.
+    pub disconnected: Vec<NodeAddr>,
+    /// The reason if the node has not responded. Its connections are then unknown.
+    pub error: Option<ErrorReport>,
+}
+
+impl NodeLinks {
+    /// Converts the response of a node.
+    #[must_use]
+    pub fn new(node: NodeAddr, disconnected: Result<Vec<NodeAddr>>) -> Self {
+        Self {
+            node,
+            error: disconnected.as_ref().err().map(ErrorReport::from),
+            disconnected: disconnected.unwrap_or_default(),
         }
     }
 }

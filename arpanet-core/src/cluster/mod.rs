@@ -52,6 +52,7 @@ mod health;
 mod ingress;
 mod ipam;
 mod lifecycle;
+mod links;
 mod local_containers;
 mod multimap;
 mod network_snapshot;

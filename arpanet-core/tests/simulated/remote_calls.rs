@@ -179,3 +179,20 @@ async fn only_a_side_with_more_than_half_of_all_nodes_has_a_quorum() {
     world.settle().await;
     assert!(nodes[1].has_quorum());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_learns_of_a_broken_link_between_two_others() {
+    let (world, nodes) = World::with_clusters(4).await;
+    let links = async || {
+        world.settle().await;
+        let all = nodes[0].disconnected_nodes_of_all().await.into_iter();
+        Vec::from_iter(all.map(|(_, disconnected)| disconnected.unwrap()))
+    };
+    world.cut_between("0.2", "0.3");
+    assert_eq!(
+        links().await,
+        [vec![], vec![addr("0.3")], vec![addr("0.2")], vec![]]
+    );
+    world.heal_all();
+    assert_eq!(links().await, [[]; 4]);
+}

@@ -60,6 +60,7 @@ fn cluster() -> Routes<NodeParts> {
         .add(GET, "/v1/events", "watch_events", events::watch, "Streams the changes of the whole cluster")
         .add(GET, "/v1/quorum", "has_quorum", cluster::has_quorum, "Returns whether more than half of all nodes are alive")
         .add(GET, "/v1/nodes", "list_nodes", cluster::list_nodes, "Lists the members with their labels and resources")
+        .add(GET, "/v1/links", "list_links", cluster::list_links, "Asks each live node which others it does not reach over the overlay, for up to 4 s")
         .add(DELETE, "/v1/nodes/{node}", "remove_node", cluster::remove_node, "Removes a lost node, and rotates the cluster key if possible")
         .add(PATCH, "/v1/nodes/{node}/labels", "update_labels", cluster::update_labels, "Sets labels of a running node, removes those that are null, and returns all")
         .add(POST, "/v1/nodes/{node}/drain", "drain_node", cluster::drain, "Removes the services of a node from DNS and ingress")

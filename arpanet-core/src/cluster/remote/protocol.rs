@@ -39,6 +39,7 @@ pub(crate) enum Request {
     SetResolver(ContainerName, Option<ResolverConfig>),
     BridgeAddress,
     UpdateNodeLabels(LabelChanges),
+    DisconnectedNodes,
     // A stream follows the reply to these.
     Watch,
     WatchStatuses,

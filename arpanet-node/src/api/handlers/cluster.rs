@@ -1,6 +1,6 @@
 //! Nodes of the cluster, and the end of the agent.
 
-use arpanet_client::{ErrorReport, NodeDetails, Shutdown};
+use arpanet_client::{ErrorReport, NodeDetails, NodeLinks, Shutdown};
 use arpanet_core::cluster::{LabelChanges, NodeLabels, RemovalReport};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
@@ -14,6 +14,14 @@ use crate::node::parts::NodeParts;
 pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<NodeDetails>> {
     let nodes = cluster.nodes().await?;
     Ok(Json(nodes.into_iter().map(NodeDetails::from).collect()))
+}
+
+pub(crate) async fn list_links(State(cluster): State<Cluster>) -> Json<Vec<NodeLinks>> {
+    let all = cluster.disconnected_nodes_of_all().await.into_iter();
+    Json(
+        all.map(|(node, result)| NodeLinks::new(node, result))
+            .collect(),
+    )
 }
 
 pub(crate) async fn has_quorum(State(cluster): State<Cluster>) -> Json<bool> {

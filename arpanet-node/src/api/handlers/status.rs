@@ -6,12 +6,10 @@ use arpanet_client::{
     ErrorReport, ListedNode, NodeDetails, NodeSummary, StackInfo, Status, StatusDetails,
 };
 use arpanet_core::discovery::MemberState;
-use arpanet_core::overlay::PeerState;
-use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_wireguard::TunnelKind;
 use axum::Json;
 use axum::extract::State;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::error::ApiResult;
@@ -20,8 +18,6 @@ use crate::node::parts::NodeParts;
 
 /// The status must be available while weave or Consul hang.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for a reply of a node whose last pings were lost.
-const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDetails> {
     let cluster = &state.cluster;
@@ -119,24 +115,8 @@ async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails>
         .filter_map(|node| Some((node.address, cluster.downtime(node.address)?.as_secs())))
         .collect();
     details.uptime_s = cluster.uptime().map(|uptime| uptime.as_secs());
-    details.disconnected_nodes = disconnected_nodes(cluster).await?;
+    details.disconnected_nodes = cluster.disconnected_nodes().await?;
     Ok(details)
-}
-
-/// Returns the live members that do not respond over the overlay. Tests them again, because they can have returned just now.
-async fn disconnected_nodes(cluster: &Cluster) -> Result<Vec<NodeAddr>> {
-    let nodes = cluster.nodes().await?.into_iter();
-    let tests = nodes
-        .filter(|node| node.state == MemberState::Alive)
-        .filter(|node| node.connection.is_some_and(|state| state != PeerState::Up))
-        .map(|node| async move {
-            let reply = cluster
-                .overlay()
-                .wait_reachable(node.address, RECHECK_TIMEOUT);
-            let has_replied = matches!(timeout(BACKEND_TIMEOUT, reply).await, Ok(Ok(_)));
-            (!has_replied).then_some(node.address)
-        });
-    Ok(join_all(tests).await.into_iter().flatten().collect())
 }
 
 pub(crate) async fn list_host_problems(

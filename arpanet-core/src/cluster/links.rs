@@ -1,0 +1,58 @@
+//! The overlay connections between the nodes.
+//!
+//! Gossip reaches a member through others. So two nodes can both be alive while their containers cannot reach each other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::Cluster;
+use super::remote::Request;
+use crate::discovery::MemberState;
+use crate::overlay::PeerState;
+use crate::{Error, ErrorKind, NodeAddr, Result};
+
+/// Time for a reply of a node whose last pings were lost.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl Cluster {
+    /// Returns the live members that do not respond over the overlay. Tests them again for up to a second, because they can have
+    /// returned just now.
+    ///
+    /// # Errors
+    /// Those of [`nodes`](Self::nodes).
+    pub async fn disconnected_nodes(&self) -> Result<Vec<NodeAddr>> {
+        let nodes = self.nodes().await?.into_iter();
+        let tests = nodes
+            .filter(|node| node.state == MemberState::Alive)
+            .filter(|node| node.connection.is_some_and(|state| state != PeerState::Up))
+            .map(|node| async move {
+                let reply = self.overlay().wait_reachable(node.address, RECHECK_TIMEOUT);
+                // The overlay's own process can hang.
+                let has_replied = matches!(timeout(2 * RECHECK_TIMEOUT, reply).await, Ok(Ok(())));
+                (!has_replied).then_some(node.address)
+            });
+        Ok(join_all(tests).await.into_iter().flatten().collect())
+    }
+
+    /// Asks each [live node](Self::live_nodes) for its [`disconnected_nodes`](Self::disconnected_nodes), for up to 4 s.
+    ///
+    /// A node that does not respond has an error of [`NodeRuntime`](super::NodeRuntime), or [`ErrorKind::Timeout`].
+    pub async fn disconnected_nodes_of_all(&self) -> BTreeMap<NodeAddr, Result<Vec<NodeAddr>>> {
+        let calls = self.live_nodes().into_iter().map(|node| async move {
+            let remote = self.on(node);
+            let call = remote.call_within(Request::DisconnectedNodes, CONNECT_TIMEOUT);
+            let result = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
+                let message = format!("node {node} did not respond within {CALL_TIMEOUT:?}");
+                Err(Error::new(ErrorKind::Timeout, message)
+                    .with_hint("run arpanet2 doctor on its host"))
+            });
+            (node, result)
+        });
+        join_all(calls).await.into_iter().collect()
+    }
+}

@@ -11,6 +11,10 @@ clippy:
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --all-features --locked
 
+# Checks the script of the web page. Needs Node.js.
+page:
+    cd arpanet-ui && npm ci --ignore-scripts --no-audit --no-fund && npm run check
+
 test:
     .ci/tests
 
@@ -65,6 +69,11 @@ compose-picture:
     cargo build --release --bin arpanet2
     .ci/compose-picture target/release/arpanet2 "$(.ci/docker target/docker)" > docs/images/compose.svg
 
+# Takes the screenshot of the web page in README.md. Needs what compose-picture needs, Chromium and the font Inter.
+ui-picture:
+    cargo build --release --bin arpanet2
+    .ci/ui-picture target/release/arpanet2 "$(.ci/docker target/docker)" docs/images/ui.png
+
 # Starts and stops 200 containers, agents and engines at random for five minutes, then compares their state. Needs root and Docker.
 churn SEED="1":
     ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture
@@ -93,6 +102,10 @@ bench-ingress *ARGS:
 bench-endpoint *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint {{ARGS}}
+
+# Measures the web page with a large simulated cluster, and prints the table of docs/performance.md. Needs Chromium and chromedriver.
+bench-ui:
+    cargo bench -p arpanet-ui --bench large_cluster
 
 # Measures idle costs and the cost of events. ARGS can name other builds to compare with, or `--page docs/performance.md`. Needs root and Docker.
 bench-costs *ARGS:

@@ -69,6 +69,10 @@ pub(crate) enum Command {
     Status(commands::status::StatusArgs),
     /// Find problems of this host that affect a node
     Doctor,
+    /// Serve a read-only web page that shows the cluster, until Ctrl-C
+    ///
+    /// Prints its address, which contains a random token, and the ssh command that reaches it from another computer.
+    Ui(commands::ui::UiArgs),
     /// List the nodes, with their capacity, use and labels
     Nodes,
     /// Print the changes of nodes, services, containers, health and networks as they happen
@@ -199,7 +203,11 @@ pub(crate) enum Command {
     /// Simulate several hosts on this machine, with network namespaces
     Lab(commands::lab::LabArgs),
     /// Show the main features on this machine, with three simulated hosts
-    Demo,
+    Demo {
+        /// Keep the cluster running until Ctrl-C, and serve the page of `arpanet2 ui` for it
+        #[arg(long)]
+        ui: bool,
+    },
     /// Print the completions for a shell
     Completions {
         /// The shell

@@ -39,6 +39,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "status --json",
             "status --check",
             "doctor",
+            "ui",
+            "ui --listen 127.0.0.1:8000",
             "why web db",
             "why web db:5432",
             "why web https://example.com",
@@ -126,6 +128,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Learn and test",
         &[
             "demo",
+            "demo --ui",
             "lab up --hosts 3",
             "lab exec node1 arpanet2 boot 0.1",
             "lab engine restart node1",

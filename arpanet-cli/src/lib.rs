@@ -90,7 +90,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
             return Err(Error::new(ErrorKind::InvalidInput, message)
                 .with_hint("run `just bench` in a clone of the repository"));
         }
-        Command::Demo => commands::demo::become_root()?,
+        Command::Demo { .. } => commands::demo::become_root()?,
         _ => {}
     }
     let context = CommandContext::new(cli.global)?;
@@ -120,6 +120,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::SaveRecords => volatile_records::save(context).await,
         Command::Status(args) => return commands::status::run(context, &args).await,
         Command::Doctor => return commands::doctor::run(context).await,
+        Command::Ui(args) => commands::ui::run(context, &args).await,
         Command::Nodes => commands::nodes::list(context).await,
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
@@ -152,7 +153,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Undrain { node } => commands::drain::run(context, &node, false).await,
         Command::Consul(args) => return commands::consul::run(context, &args).await,
         Command::Kv(args) => return commands::kv::run(context, args).await,
-        Command::Demo => commands::demo::run(context).await,
+        Command::Demo { ui } => commands::demo::run(context, ui).await,
         Command::Fetch { url } => commands::hello::fetch(&url).await,
         Command::Hello { port } => commands::hello::serve(port).await,
         Command::Lab(args) => return commands::lab::run(context, args).await,

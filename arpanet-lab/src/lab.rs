@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 
 use arpanet_core::{Error, ErrorKind, Result};
@@ -234,6 +234,15 @@ impl Lab {
     /// [`ErrorKind::NotFound`] if the host does not exist, [`ErrorKind::Unavailable`] if it is powered off.
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
         switch::namespace_of(&self.init_process(name)?)
+    }
+
+    /// Returns the path at which this process reaches a file of a host, until the host is powered off.
+    ///
+    /// # Errors
+    /// Same as [`namespace`](Self::namespace).
+    pub fn host_path(&self, name: &str, path: &Path) -> Result<PathBuf> {
+        let root = format!("/proc/{}/root", self.init_process(name)?.pid);
+        Ok(Path::new(&root).join(path.strip_prefix("/").unwrap_or(path)))
     }
 
     /// Opens the network namespace of the switch, which forwards all packets between hosts.

@@ -6,7 +6,7 @@
 use proc_macro::TokenStream;
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 15] = [
     "root",
     "docker",
     "current-docker",
@@ -15,6 +15,7 @@ const NAMES: [&str; 14] = [
     "clients",
     "conda",
     "python",
+    "browser",
     "systemd",
     "previous",
     "faketime",

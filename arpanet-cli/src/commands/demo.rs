@@ -1,5 +1,7 @@
 //! `arpanet2 demo`: shows the main features with three simulated hosts, in a few seconds.
 
+mod ui;
+
 use std::fs::{OpenOptions, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -36,7 +38,7 @@ struct DemoReport {
     total_ms: f64,
 }
 
-pub(crate) async fn run(context: &CommandContext) -> Result<()> {
+pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
     let started_at = Instant::now();
     let program = host::current_program()?;
     let config = LabConfig::new(
@@ -58,7 +60,7 @@ pub(crate) async fn run(context: &CommandContext) -> Result<()> {
     let result = match steps.run("lab", text, Lab::up(config.clone(), 3)).await {
         Ok(lab) => {
             Demo { lab, program }
-                .run_until_interrupted(&mut steps)
+                .run(&mut steps, has_ui.then_some(context))
                 .await
         }
         Err(error) => Err(error),
@@ -70,6 +72,9 @@ pub(crate) async fn run(context: &CommandContext) -> Result<()> {
             .await?;
     }
     result?;
+    if has_ui {
+        return Ok(());
+    }
     let report = DemoReport {
         steps: steps.steps,
         total_ms: milliseconds(started_at.elapsed()),
@@ -149,6 +154,13 @@ pub(crate) fn become_root() -> Result<()> {
     })
 }
 
+async fn until_interrupted(work: impl Future<Output = Result<()>>) -> Result<()> {
+    tokio::select! {
+        result = work => result,
+        _ = tokio::signal::ctrl_c() => Err(Error::new(ErrorKind::Unavailable, "interrupted")),
+    }
+}
+
 /// Rounded to 10 microseconds.
 fn milliseconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e5).round() / 1e2
@@ -194,14 +206,24 @@ struct Demo {
 }
 
 impl Demo {
-    async fn run_until_interrupted(&self, steps: &mut StepLog) -> Result<()> {
-        tokio::select! {
-            result = self.run(steps) => result,
-            _ = tokio::signal::ctrl_c() => Err(Error::new(ErrorKind::Unavailable, "interrupted")),
+    /// Runs all steps. With a context, the page replaces the last one.
+    async fn run(&self, steps: &mut StepLog, page: Option<&CommandContext>) -> Result<()> {
+        until_interrupted(self.show_features(steps)).await?;
+        if let Some(context) = page {
+            let text = "the hosts start a small shop";
+            until_interrupted(steps.run("shop", text, self.start_shop())).await?;
+            return self.serve_page(context).await;
         }
+        let reset = async {
+            for host in ["node3", "node2", "node1"] {
+                self.exec(host, "reset --yes").await?;
+            }
+            Ok(())
+        };
+        until_interrupted(steps.run("reset", "arpanet2 reset on all hosts", reset)).await
     }
 
-    async fn run(&self, steps: &mut StepLog) -> Result<()> {
+    async fn show_features(&self, steps: &mut StepLog) -> Result<()> {
         let line = "boot 0.1";
         let text = format!("node1 creates a cluster as 0.1: arpanet2 {line}");
         steps.run("boot", &text, self.exec("node1", line)).await?;
@@ -242,16 +264,7 @@ impl Demo {
         let text = "node3 is connected again: DNS returns web";
         self.lab.heal(None).await?;
         steps.run("heal", text, self.wait_for_dns(true)).await?;
-
-        let reset = async {
-            for host in ["node3", "node2", "node1"] {
-                self.exec(host, "reset --yes").await?;
-            }
-            Ok(())
-        };
-        steps
-            .run("reset", "arpanet2 reset on all hosts", reset)
-            .await
+        Ok(())
     }
 
     /// Starts a container on node2 in this network.
@@ -280,8 +293,12 @@ impl Demo {
 
     /// Runs this program on a host, and returns its output. The argument `arpanet2` stands for the path of this program.
     async fn exec(&self, host: &str, line: &str) -> Result<String> {
+        self.exec_args(host, line.split(' ')).await
+    }
+
+    async fn exec_args(&self, host: &str, words: impl Iterator<Item = &str>) -> Result<String> {
         let mut args = vec![self.program.as_os_str()];
-        args.extend(line.split(' ').map(|word| match word {
+        args.extend(words.map(|word| match word {
             PROGRAM_NAME => self.program.as_os_str(),
             word => word.as_ref(),
         }));

@@ -35,5 +35,6 @@ pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod token;
+pub(crate) mod ui;
 pub(crate) mod upgrade;
 pub(crate) mod why;

@@ -103,6 +103,7 @@ mod tcp_stream;
 mod test_lab;
 mod thirty_hosts;
 mod tokens;
+mod ui;
 mod upgrade;
 mod upgrade_alone;
 mod upgrade_first_release;

@@ -1,0 +1,129 @@
+// The JSON that the server sends. Its Rust types are in src/, arpanet-client and arpanet-core.
+
+export interface ErrorReport {
+  kind: string;
+  message: string;
+  hint?: string | null;
+}
+
+export interface Member {
+  address: string;
+  name: string;
+  role: string;
+  state: "alive" | "suspect" | "down";
+  drained?: boolean;
+  labels?: Record<string, string>;
+}
+
+export interface Resources {
+  cpus: number;
+  cpu_used_percent: number;
+  memory_bytes: number;
+  memory_used_bytes: number;
+  disk_bytes: number;
+  disk_used_bytes: number;
+}
+
+export interface NodeDetails extends Member {
+  endpoint?: string | null;
+  version?: string | null;
+  rtt_ms?: number | null;
+  path_mtu?: number | null;
+  resources?: Resources | null;
+}
+
+export interface Instance {
+  id: string;
+  service: string;
+  node: string;
+  ip: string;
+  port: number;
+  tags: string[];
+  health: "passing" | "starting" | "critical" | "suspended";
+}
+
+export interface ShownContainer {
+  name: string;
+  id: string;
+  image: string | null;
+  program: string | null;
+  state: "created" | "running" | { exited: { code: number } };
+  engine_health: string | null;
+  created: number;
+  addresses: { ip: string; net: string | null; names: string[] }[];
+  service: string | null;
+  checks: { probe: string; interval_s: number; fall: number }[];
+  ports: string[];
+  ingress: string[];
+  constraint: string | null;
+  placement: string | null;
+  labels: Record<string, string>;
+  problems: string[];
+}
+
+export interface Health {
+  state: "passing" | "starting" | "failing";
+  why?: string | null;
+}
+
+export interface NetworkDetails {
+  name: string;
+  net: string;
+  driver?: string | null;
+  removed?: boolean;
+  problems?: { message: string; hint: string }[];
+}
+
+export interface IngressPort {
+  port: string;
+  service: string;
+  connections?: number | null;
+  prefers_local: boolean;
+  instances: { node: string; container: string; address: string; state: string }[];
+  problems: { node: string; container?: string | null; message: string; hint: string }[];
+}
+
+export interface Details {
+  node: { address: string; name: string };
+  stack: { overlay: string; discovery: string; runtime: string };
+  nodes: NodeDetails[];
+  stopped_nodes: NodeDetails[];
+  disconnected_nodes: string[];
+  downtimes_s: Record<string, number>;
+  is_catalog_stale: boolean;
+  is_removed: boolean;
+  networks: NetworkDetails[];
+  ingress: IngressPort[];
+  notices: { is_failure: boolean; message: string; hint: string }[];
+}
+
+export interface NodeLinks {
+  node: string;
+  disconnected: string[];
+  error?: ErrorReport | null;
+}
+
+export type Message =
+  | { type: "resync" }
+  | { type: "synced" }
+  | ({ type: "member"; removed: boolean } & Member)
+  | { type: "service"; instance: Instance; removed: boolean }
+  | { type: "container"; node: string; container: ShownContainer; removed: boolean }
+  | { type: "health"; node: string; container: string; health: Health; removed: boolean }
+  | ({ type: "details" } & Details)
+  | { type: "links"; links: NodeLinks[] }
+  | { type: "lost"; error: ErrorReport };
+
+export interface Step {
+  stage: string;
+  outcome: "passes" | "stops" | "unknown";
+  finding: string;
+  hint?: string | null;
+}
+
+export interface Diagnosis {
+  from: string;
+  to?: string | null;
+  is_reachable: boolean;
+  steps: Step[];
+}

@@ -1,0 +1,261 @@
+// Joins the parts of the state, and gives each item the status that all views show.
+
+import { byOrder, sortKey } from "./format.js";
+import { path } from "./routes.js";
+
+/** @import { Details, ErrorReport, Health, IngressPort, Instance, NetworkDetails, NodeDetails, ShownContainer } from "./messages.d.ts" */
+/** @import { State } from "./state.js" */
+
+/** @typedef {"ok" | "pending" | "warning" | "failure" | "unknown" | "off"} Level */
+/** @typedef {{ level: Level, label: string }} Status */
+/** @typedef {{ name: string, href: string, order: string, status: Status }} Item */
+/**
+ * @typedef {object} NodeFields
+ * @property {boolean} isLocal Whether the data comes from its agent.
+ * @property {boolean} isUp
+ * @property {boolean} isCurrent Whether the state of its containers and its load are known.
+ * @property {Set<Node>} disconnected The nodes that are up, and have no link to it.
+ * @property {ErrorReport | null} [callError] The reason if it does not report its links and containers.
+ * @property {Container[]} containers
+ */
+/** @typedef {Item & NodeDetails & NodeFields} Node */
+/** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, networks: Network[] }} Container */
+/** @typedef {Item & NetworkDetails & { containers: Container[] }} Network */
+/** @typedef {{ instance: Instance, status: Status, node?: Node, container?: Container }} Provider */
+/** @typedef {Item & { providers: Provider[], isBuiltIn: boolean }} Service */
+/** @typedef {Item & IngressPort} Port */
+/**
+ * @typedef {object} Model
+ * @property {Details} details
+ * @property {boolean} hasLinks Whether the nodes have been asked for their links.
+ * @property {Map<string, Node>} nodeAt The nodes by address.
+ * @property {Map<string, Container>} containerAt The containers by IP address.
+ * @property {Node[]} nodes
+ * @property {Container[]} containers
+ * @property {Service[]} services
+ * @property {Network[]} networks
+ * @property {Port[]} ingress
+ */
+
+/** The exit codes after success, SIGKILL and SIGTERM. `docker stop` causes one of them. */
+const ORDINARY_EXIT_CODES = [0, 137, 143];
+
+/** @type {(level: Level, label: string) => Status} */
+const status = (level, label) => ({ level, label });
+
+/**
+ * @param {State} state
+ * @param {Details} details
+ * @returns {Model}
+ */
+export function buildModel(state, details) {
+  const nodeAt = buildNodes(state, details);
+  const networks = details.networks.map(toNetwork);
+  const containers = buildContainers(state, nodeAt, networks);
+  /** @type {Map<string, Container>} */
+  const containerAt = new Map();
+  for (const container of containers) {
+    // A stopped container keeps its address in its settings, while another one can use it.
+    const isPreferred = container.shown.state === "running" && container.node.isCurrent;
+    for (const { ip } of container.shown.addresses) if (isPreferred || !containerAt.has(ip)) containerAt.set(ip, container);
+  }
+  return {
+    details,
+    hasLinks: state.links !== undefined,
+    nodeAt,
+    containerAt,
+    nodes: [...nodeAt.values()].sort(byOrder),
+    containers,
+    services: buildServices(state, nodeAt, containerAt),
+    networks: networks.sort(byOrder),
+    ingress: details.ingress.map(toPort).sort(byOrder),
+  };
+}
+
+/**
+ * @param {State} state
+ * @param {Details} details
+ * @returns {Map<string, Node>}
+ */
+function buildNodes(state, details) {
+  /** @type {Map<string, Node>} */
+  const nodeAt = new Map();
+  const detailsAt = new Map(details.nodes.map((node) => [node.address, node]));
+  // Events are newer than the details.
+  for (const member of [...details.stopped_nodes, ...state.members.values()]) {
+    const { address } = member;
+    const isUp = member.state !== "down";
+    nodeAt.set(address, {
+      ...detailsAt.get(address),
+      ...member,
+      href: path("nodes", address),
+      order: sortKey(address),
+      status: state.members.has(address) ? status("failure", "down") : status("off", "stopped"),
+      isLocal: address === details.node.address,
+      isUp,
+      isCurrent: isUp && !details.disconnected_nodes.includes(address),
+      disconnected: new Set(),
+      containers: [],
+    });
+  }
+  const others = (state.links ?? []).filter((links) => links.node !== details.node.address);
+  for (const links of [...others, { node: details.node.address, disconnected: details.disconnected_nodes, error: null }]) {
+    const node = nodeAt.get(links.node);
+    if (!node?.isUp) continue;
+    node.callError = links.error;
+    for (const peer of links.disconnected.map((address) => nodeAt.get(address))) {
+      if (!peer?.isUp) continue;
+      node.disconnected.add(peer);
+      peer.disconnected.add(node);
+    }
+  }
+  for (const node of nodeAt.values()) if (node.isUp) node.status = statusOfLiveNode(node);
+  return nodeAt;
+}
+
+/**
+ * @param {Node} node
+ * @returns {Status}
+ */
+function statusOfLiveNode(node) {
+  if (node.state === "suspect") return status("pending", "suspect");
+  if (node.disconnected.size > 0) return status("warning", "link down");
+  return node.drained ? status("off", "drained") : status("ok", "alive");
+}
+
+/**
+ * @param {NetworkDetails} network
+ * @returns {Network}
+ */
+function toNetwork(network) {
+  const ordinary = network.removed ? status("off", "removed") : status("ok", "ready");
+  return {
+    ...network,
+    href: path("networks", network.name),
+    order: sortKey(network.name),
+    status: network.problems?.length ? status("warning", "conflict") : ordinary,
+    containers: [],
+  };
+}
+
+/**
+ * @param {State} state
+ * @param {Map<string, Node>} nodeAt
+ * @param {Network[]} networks Receives the networks that have no name.
+ * @returns {Container[]}
+ */
+function buildContainers(state, nodeAt, networks) {
+  const networkAt = new Map(networks.map((network) => [network.net, network]));
+  /** @type {Container[]} */
+  const containers = [];
+  for (const [key, { node: address, order, shown }] of state.containers) {
+    const node = nodeAt.get(address);
+    if (!node) continue;
+    const health = state.health.get(key);
+    containers.push({
+      name: shown.name,
+      // Addresses and container names need no escaping.
+      href: `/containers/${key}`,
+      order,
+      status: node.isCurrent ? statusOfContainer(shown, health) : status("unknown", "unknown"),
+      node,
+      shown,
+      health,
+      project: shown.labels["com.docker.compose.project"],
+      networks: [],
+    });
+  }
+  for (const container of containers.sort(byOrder)) {
+    container.node.containers.push(container);
+    for (const { net } of container.shown.addresses) {
+      if (!net) continue;
+      const network = networkAt.get(net) ?? networks[networks.push(toNetwork({ name: net, net })) - 1];
+      networkAt.set(net, network);
+      if (container.networks.includes(network)) continue;
+      network.containers.push(container);
+      container.networks.push(network);
+    }
+  }
+  return containers;
+}
+
+/**
+ * @param {ShownContainer} shown
+ * @param {Health | undefined} health
+ * @returns {Status}
+ */
+function statusOfContainer({ state, engine_health, problems }, health) {
+  if (typeof state === "object") {
+    return status(ORDINARY_EXIT_CODES.includes(state.exited.code) ? "off" : "warning", `exited (${state.exited.code})`);
+  }
+  if (state !== "running") return status("off", state);
+  if (engine_health === "paused") return status("off", "paused");
+  if (health?.state === "failing") return health.why === "drained" ? status("off", "drained") : status("failure", "failing");
+  if (problems.length > 0) return status("warning", "warning");
+  if (health?.state === "starting") return status("pending", "starting");
+  return status("ok", health ? "healthy" : "running");
+}
+
+/**
+ * @param {State} state
+ * @param {Map<string, Node>} nodeAt
+ * @param {Map<string, Container>} containerAt
+ * @returns {Service[]}
+ */
+function buildServices(state, nodeAt, containerAt) {
+  /** @type {Map<string, Provider[]>} */
+  const byName = new Map();
+  for (const instance of state.instances.values()) {
+    const node = nodeAt.get(instance.node);
+    const holder = containerAt.get(instance.ip);
+    const container = holder?.node === node ? holder : undefined;
+    const isDrained = Boolean(node?.drained) || container?.health?.why === "drained";
+    const provider = { instance, node, container, status: statusOfInstance(instance.health, isDrained) };
+    if (!byName.get(instance.service)?.push(provider)) byName.set(instance.service, [provider]);
+  }
+  const services = [...byName].map(([name, providers]) => {
+    // Each node registers its agent and its Docker API. Consul registers its servers.
+    const isOwn = ["arpanet2", "docker"].includes(name) && providers.every(({ instance }) => instance.id === `${instance.node}:${name}`);
+    const isBuiltIn = isOwn || name === "consul";
+    const order = `${Number(isBuiltIn)} ${sortKey(name)}`;
+    return { name, href: path("services", name), order, status: summarize(providers.map((it) => it.status)), providers, isBuiltIn };
+  });
+  return services.sort(byOrder);
+}
+
+/**
+ * @param {string} health That of a service instance, or the state of an ingress instance.
+ * @param {boolean} isDrained
+ * @returns {Status}
+ */
+export function statusOfInstance(health, isDrained) {
+  if (health === "passing") return status("ok", "passing");
+  if (health === "starting") return status("pending", "starting");
+  if (health === "suspended" || health === "unreachable") return status("unknown", "unreachable");
+  return isDrained || health === "drained" ? status("off", "drained") : status("failure", "failing");
+}
+
+/**
+ * @param {Status[]} instances
+ * @returns {Status}
+ */
+function summarize(instances) {
+  const has = (/** @type {Level} */ level) => instances.some((it) => it.level === level);
+  if (!has("ok")) return has("pending") ? status("pending", "starting") : status("failure", "unavailable");
+  return has("failure") || has("unknown") ? status("warning", "degraded") : status("ok", "healthy");
+}
+
+/**
+ * @param {IngressPort} port
+ * @returns {Port}
+ */
+function toPort(port) {
+  const ofInstances = summarize(port.instances.map((it) => statusOfInstance(it.state, false)));
+  return {
+    ...port,
+    name: port.port,
+    href: `/ingress?q=${encodeURIComponent(port.port)}`,
+    order: sortKey(port.port),
+    status: port.problems.length > 0 && ofInstances.level !== "failure" ? status("warning", "conflict") : ofInstances,
+  };
+}

@@ -1,0 +1,29 @@
+// One service with its instances.
+
+import { h } from "../dom.js";
+import { byOrder, sortKey } from "../format.js";
+import { withQuery } from "../routes.js";
+import { badge, button, itemHeader, link, mono, row, section, table } from "../widgets.js";
+
+/** @import { Children } from "../dom.js" */
+/** @import { Service } from "../model.js" */
+/** @import { Problem } from "../problems.js" */
+
+/**
+ * @param {Service} service
+ * @param {Problem[]} problems
+ * @returns {Children}
+ */
+export function serviceView(service, problems) {
+  const providers = service.providers.map((it) => ({ ...it, order: it.container?.order ?? sortKey(it.instance.id) })).sort(byOrder);
+  const instances = table(["Address", "State", "Container", "Node", "Tags"], providers, ({ instance, status, container, node }) => [
+    instance.id,
+    mono(instance.port ? `${instance.ip}:${instance.port}` : instance.ip),
+    [badge(status), status.level === "failure" && container?.health?.why && h("p", { class: "reason" }, container.health.why)],
+    container && link(container),
+    node ? link(node) : instance.node,
+    row(instance.tags.map((tag) => h("span", { class: "tag" }, tag))),
+  ]);
+  const trace = button(withQuery("/why", { to: service.name }), "Trace a connection");
+  return [itemHeader(["Services", "/services"], service, problems, trace), section("Instances", instances)];
+}

@@ -1,0 +1,115 @@
+//! The parts of a container that the page shows.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::UNIX_EPOCH;
+
+use arpanet_core::runtime::{Container, ContainerState, EngineHealth};
+use arpanet_core::{AppNet, Cluster, NodeAddr, label};
+use serde::Serialize;
+
+/// The page shows the effects of these labels instead.
+const OWN_LABEL_PREFIX: &str = "arpanet.";
+
+/// A container without its environment. It also lacks the arguments of commands, into which Compose copies variables.
+#[derive(Debug, Serialize)]
+pub(crate) struct ShownContainer {
+    name: String,
+    id: String,
+    image: Option<String>,
+    program: Option<String>,
+    state: ContainerState,
+    engine_health: Option<EngineHealth>,
+    /// In seconds since 1970.
+    created: u64,
+    addresses: Vec<Address>,
+    service: Option<String>,
+    checks: Vec<ShownCheck>,
+    /// The ports of its own host.
+    ports: Vec<String>,
+    ingress: Vec<String>,
+    /// The condition that its node had to meet.
+    constraint: Option<String>,
+    /// The reasons for which the cluster endpoint has chosen its node.
+    placement: Option<String>,
+    labels: BTreeMap<String, String>,
+    problems: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Address {
+    ip: Ipv4Addr,
+    /// `None` for flat and plugin addresses.
+    net: Option<AppNet>,
+    names: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownCheck {
+    probe: String,
+    interval_s: f64,
+    fall: u32,
+}
+
+impl ShownContainer {
+    pub(crate) fn new(node: NodeAddr, container: &Container) -> Self {
+        let spec = &container.spec;
+        let addresses = Cluster::container_addresses(container).into_iter();
+        let addresses = addresses.map(|address| (address.ip(), address.net()));
+        let addresses = addresses.chain(spec.plugin.map(|block| (node.plugin(block), None)));
+        let checks = spec.checks.iter().map(|check| ShownCheck {
+            probe: without_arguments(&check.probe.to_string()),
+            interval_s: check.interval().as_secs_f64(),
+            fall: check.fall(),
+        });
+        let mut labels = spec.labels.clone();
+        labels.retain(|name, _| !name.starts_with(OWN_LABEL_PREFIX));
+        Self {
+            name: container.name.to_string(),
+            id: container.id.clone(),
+            image: spec.image.clone(),
+            program: spec.command.first().map(|first| without_arguments(first)),
+            state: container.state,
+            engine_health: container.health,
+            created: container
+                .created
+                .duration_since(UNIX_EPOCH)
+                .map_or(0, |it| it.as_secs()),
+            addresses: Vec::from_iter(addresses.map(|(ip, net)| Address {
+                ip,
+                net,
+                names: names(container, ip),
+            })),
+            service: spec
+                .service
+                .as_ref()
+                .map(|service| service.name.to_string()),
+            checks: checks.collect(),
+            ports: to_texts(&spec.ports),
+            ingress: to_texts(&spec.ingress),
+            constraint: spec.labels.get(label::NODE).cloned(),
+            placement: spec.labels.get(label::PLACEMENT).cloned(),
+            labels,
+            problems: container.problems.clone(),
+        }
+    }
+}
+
+/// Returns the DNS names of one address, without the name of the service.
+fn names(container: &Container, ip: Ipv4Addr) -> Vec<String> {
+    let exact = container.exact_names_by_ip.get(&ip).map(|it| to_texts(it));
+    let names = exact.or_else(|| container.names_by_ip.get(&ip).map(|it| to_texts(it)));
+    [names.unwrap_or_default(), to_texts(&container.spec.aliases)].concat()
+}
+
+/// Shortens a command line to its program, and a path to the part before its query.
+fn without_arguments(line: &str) -> String {
+    match line.find([' ', '\t', '\n', '?', '=']) {
+        Some(end) => format!("{} …", &line[..end]),
+        None => line.to_owned(),
+    }
+}
+
+fn to_texts(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}

@@ -1,0 +1,8 @@
+//! The server and the page, with a simulated agent. `arpanet-cli/tests/lab/ui` has the tests with real clusters.
+
+#![allow(clippy::unwrap_used)]
+
+mod browser;
+mod page;
+mod server;
+mod simulated_agent;

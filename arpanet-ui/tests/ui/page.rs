@@ -1,0 +1,155 @@
+//! The page in a browser, in situations that a lab cannot create.
+
+use std::sync::atomic::Ordering;
+
+use serde_json::json;
+
+use crate::browser::{Browser, ENTER, TAB};
+use crate::simulated_agent::{SimulatedAgent, container_events};
+
+fn open(nodes: usize) -> (SimulatedAgent, Browser) {
+    let (agent, browser) = (SimulatedAgent::start(nodes), Browser::start());
+    browser.open(&agent.url);
+    browser.expect("h1", &["Everything is well"]);
+    (agent, browser)
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
+fn a_large_cluster_shows_its_problems_first_and_keeps_the_focus() {
+    let (agent, browser) = open(200);
+    browser.expect(
+        ".totals",
+        &["200 nodes up", "5,000 containers running", "240 services"],
+    );
+    browser.expect_count(".tile.ok", 5000);
+    browser.evaluate("document.querySelector('.node a[href=\"/nodes/0.2\"]').focus()");
+    for event in (4900..5000).flat_map(|number| container_events(number, false)) {
+        agent.send(event);
+    }
+    browser.expect("h1", &["100 problems"]);
+    browser.expect_count(".problems li", 5);
+    browser.expect_count(".tile.failure", 100);
+    assert_eq!(browser.text(":focus"), "node2");
+
+    browser.click("nav a[href='/containers']");
+    browser.expect(".more", &["100 of 5,000"]);
+    browser.expect_count("td .badge.failure", 100);
+    browser.click(".more a");
+    browser.expect_count("tbody tr", 600);
+    browser.press("/FAILING node200");
+    browser.expect_count("tbody tr", 25);
+
+    agent.send(json!({"type": "resync"}));
+    agent.send(json!({"type": "synced"}));
+    browser.expect("main", &["Nothing in this list matches"]);
+    assert_eq!(
+        browser.evaluate("document.activeElement.value"),
+        "FAILING node200"
+    );
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
+fn an_agent_that_hangs_or_a_server_that_ends_is_shown() {
+    let (agent, browser) = open(2);
+    agent.shared.hangs.store(true, Ordering::Relaxed);
+    browser.expect(".outage", &["The connection is lost", "has not responded"]);
+    assert_eq!(
+        browser.text("h1, .connection"),
+        "Offline The state is unknown"
+    );
+    agent.shared.hangs.store(false, Ordering::Relaxed);
+    browser.expect("h1", &["Everything is well"]);
+    browser.expect_count(".outage, .stale", 0);
+    drop(agent);
+    browser.expect(".outage", &["arpanet2 ui does not respond", "ssh tunnel"]);
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
+fn the_keyboard_reaches_a_log_which_keeps_its_last_lines() {
+    let (_agent, browser) = open(2);
+    browser.press("/app30-1");
+    browser.expect("h1", &["Results for “app30-1”"]);
+    for _ in 0..20 {
+        if browser.text(":focus") != "app30-1" {
+            browser.press(&TAB.to_string());
+        }
+    }
+    browser.press(&ENTER.to_string());
+    browser.expect(".log", &["line 2999 café green an error no end"]);
+    browser.expect_count(".log > div > div", 1000);
+    assert_eq!(browser.text(".stderr"), "an error");
+    assert_eq!(
+        browser.evaluate("location.pathname"),
+        "/containers/0.2/app30-1"
+    );
+    browser.post("/back", json!({}));
+    browser.expect("h1", &["Results for “app30-1”"]);
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
+fn all_views_fit_a_phone_in_both_themes() {
+    let (_agent, browser) = open(2);
+    let phone = json!({"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": false});
+    browser.devtools("Emulation.setDeviceMetricsOverride", phone);
+    let lists = [
+        "/",
+        "/nodes",
+        "/containers",
+        "/services",
+        "/networks",
+        "/ingress",
+        "/search?q=1",
+        "/why",
+    ];
+    let items = [
+        "/nodes/0.2",
+        "/containers/0.1/app0-1",
+        "/services/app0",
+        "/networks/net0",
+        "/services/%FF",
+    ];
+    for path in lists.iter().chain(&items) {
+        browser.visit(path);
+        browser.expect(".connection", &["Live"]);
+        assert_eq!(
+            browser.evaluate("document.documentElement.scrollWidth <= innerWidth"),
+            true,
+            "{path}"
+        );
+    }
+    let backgrounds = ["light", "dark"].map(|theme| {
+        let features = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
+        browser.devtools("Emulation.setEmulatedMedia", features);
+        browser
+            .evaluate("Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/))")
+            .as_u64()
+            .unwrap()
+    });
+    assert!(
+        backgrounds[0] > 200 && backgrounds[1] < 50,
+        "{backgrounds:?}"
+    );
+}
+
+/// A browser has six connections for each server.
+#[arpanet_live::needs(browser)]
+#[test]
+fn further_tabs_need_no_token_and_do_not_block_each_other() {
+    let (agent, browser) = open(2);
+    let first = browser.post("/window/new", json!({"type": "tab"}));
+    for tab in (0..4)
+        .map(|_| browser.post("/window/new", json!({"type": "tab"})))
+        .chain([first])
+    {
+        browser.post("/window", json!({"handle": tab["handle"]}));
+        browser.open(&format!(
+            "{}containers/0.1/app0-1",
+            agent.url.split_once('#').unwrap().0
+        ));
+        browser.expect(".log", &["no end"]);
+    }
+}

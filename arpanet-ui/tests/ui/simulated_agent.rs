@@ -1,0 +1,184 @@
+//! The real server of the page, in front of an API that serves a generated cluster of any size.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use arpanet_client::NodeClient;
+use arpanet_client::stdio_frames::{StdioFrameKind, encode};
+use arpanet_ui::UiServer;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use futures_util::{StreamExt, stream};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+use tokio::sync::broadcast;
+
+pub(crate) const CONTAINERS_PER_NODE: usize = 25;
+/// The value of each environment variable, argument and record.
+pub(crate) const SECRET: &str = "hunter2";
+const NETWORKS: usize = 12;
+const SERVICES: usize = 240;
+
+pub(crate) struct SimulatedAgent {
+    pub(crate) url: String,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) runtime: Runtime,
+    _directory: TempDir,
+}
+
+pub(crate) struct Shared {
+    nodes: usize,
+    events: broadcast::Sender<Value>,
+    /// The method and the path of each request so far.
+    pub(crate) requests: Mutex<Vec<String>>,
+    /// Whether new requests get no response.
+    pub(crate) hangs: AtomicBool,
+}
+
+impl SimulatedAgent {
+    pub(crate) fn start(nodes: usize) -> Self {
+        let (runtime, directory) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+        let shared = Arc::new(Shared {
+            nodes,
+            events: broadcast::channel(1 << 14).0,
+            requests: Mutex::default(),
+            hangs: AtomicBool::new(false),
+        });
+        let url = runtime.block_on(async {
+            let socket = directory.path().join("agent.sock");
+            let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+            let api = Router::new()
+                .fallback(respond)
+                .with_state(Arc::clone(&shared));
+            tokio::spawn(axum::serve(listener, api).into_future());
+            let server = UiServer::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+            let url = server.url();
+            tokio::spawn(server.serve(NodeClient::new(socket).unwrap()));
+            url
+        });
+        Self {
+            url,
+            shared,
+            runtime,
+            _directory: directory,
+        }
+    }
+
+    pub(crate) fn send(&self, mut event: Value) {
+        event["id"] = json!("1-1");
+        let _ = self.shared.events.send(event);
+    }
+}
+
+fn address(node: usize) -> String {
+    format!("0.{}", node + 1)
+}
+
+fn node(number: usize) -> Value {
+    let (address, name) = (address(number), format!("node{}", number + 1));
+    let resources = json!({
+        "cpus": 8, "cpu_used_percent": number * 37 % 90, "containers": CONTAINERS_PER_NODE,
+        "memory_bytes": 100 << 20, "memory_used_bytes": (20 + number * 13 % 60) << 20, "disk_bytes": 100, "disk_used_bytes": 40,
+    });
+    json!({
+        "type": "member", "removed": false, "address": address, "name": name, "role": "server", "state": "alive",
+        "drained": false, "labels": {}, "rtt_ms": 0.4, "resources": resources,
+    })
+}
+
+fn network(number: usize) -> Value {
+    json!({"name": format!("net{number}"), "net": format!("10.{}.0.0/16", number + 1)})
+}
+
+/// Returns the events of a container, its health and its service instance.
+pub(crate) fn container_events(number: usize, is_passing: bool) -> [Value; 3] {
+    let (node, group) = (address(number / CONTAINERS_PER_NODE), number % SERVICES);
+    let (service, net) = (format!("app{group}"), group % NETWORKS);
+    let name = format!("{service}-{}", number / SERVICES + 1);
+    let ip = format!("10.{}.{}.{}", net + 1, number / 250, number % 250 + 1);
+    let spec = json!({
+        "image": format!("{service}:1"), "command": ["serve", "--password", SECRET], "env": {SECRET: SECRET},
+        "nets": [format!("{ip}/16")], "service": {"name": service, "port": 80},
+        "checks": [{"probe": format!("cmd:check --password {SECRET}")}],
+        "labels": {"com.docker.compose.project": format!("project{}", group / 8), "arpanet.spec": SECRET},
+    });
+    let created = json!({"secs_since_epoch": 1_700_000_000, "nanos_since_epoch": 0});
+    let container = json!({"name": name, "id": format!("{number:064x}"), "spec": spec, "state": "running", "created": created});
+    let (health, result) = match is_passing {
+        true => ("passing", json!({"state": "passing"})),
+        false => (
+            "critical",
+            json!({"state": "failing", "why": "connection refused"}),
+        ),
+    };
+    let instance = json!({"id": format!("{node}:{name}"), "service": service, "node": node, "ip": ip, "port": 80, "tags": [], "health": health});
+    [
+        json!({"type": "container", "removed": false, "node": node, "container": container}),
+        json!({"type": "health", "removed": false, "node": node, "container": name, "health": result}),
+        json!({"type": "service", "removed": false, "instance": instance}),
+    ]
+}
+
+async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Response {
+    let path = request.uri().path().to_owned();
+    shared
+        .requests
+        .lock()
+        .unwrap()
+        .push(format!("{} {path}", request.method()));
+    while shared.hangs.load(Ordering::Relaxed) {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    let nodes = || Vec::from_iter((0..shared.nodes).map(node));
+    Json(match path.as_str() {
+        "/v1/events" => return events(&shared),
+        "/v1/status" => json!({
+            "node": node(0), "ready": true, "version": "0.1.0", "cluster": SECRET, "key": 1, "nodes": nodes(), "services": [],
+            "stack": {"overlay": "wireguard", "discovery": "gossip", "runtime": "docker"},
+        }),
+        "/v1/nodes" => json!(nodes()),
+        "/v1/networks" => (0..NETWORKS).map(network).collect(),
+        "/v1/links" => (0..shared.nodes).map(|it| json!({"node": address(it), "disconnected": []})).collect(),
+        "/v1/family-mismatch" => Value::Null,
+        _ if path.ends_with("/logs") => return logs(),
+        _ => json!([]),
+    })
+    .into_response()
+}
+
+fn events(shared: &Shared) -> Response {
+    let containers =
+        (0..shared.nodes * CONTAINERS_PER_NODE).flat_map(|number| container_events(number, true));
+    let record = json!({"type": "record", "removed": false, "key": SECRET, "value": SECRET});
+    let state = [json!({"type": "resync"}), record]
+        .into_iter()
+        .chain((0..shared.nodes).map(node));
+    let state = state.chain(containers).chain([json!({"type": "synced"})]);
+    let changes = stream::unfold(shared.events.subscribe(), |mut receiver| async {
+        Some((receiver.recv().await.ok()?, receiver))
+    });
+    let lines = stream::iter(state)
+        .chain(changes)
+        .map(|event| Ok::<_, Infallible>(format!("data: {event}\n\n")));
+    Body::from_stream(lines).into_response()
+}
+
+/// Sends more lines than the page keeps. Frames end inside of a character, and inside of an escape sequence.
+fn logs() -> Response {
+    let many: String = (0..3000).map(|number| format!("line {number}\n")).collect();
+    let frames = [
+        encode(StdioFrameKind::Stdout, many.as_bytes()),
+        encode(StdioFrameKind::Stdout, b"caf\xc3"),
+        encode(StdioFrameKind::Stderr, b"an error\r\n"),
+        encode(StdioFrameKind::Stdout, b"\xa9 \x1b[3"),
+        encode(StdioFrameKind::Stdout, b"2mgreen\x1b[0m\nno end"),
+    ];
+    let frames = stream::iter(frames)
+        .chain(stream::pending())
+        .map(Ok::<_, Infallible>);
+    Body::from_stream(frames).into_response()
+}

@@ -15,7 +15,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::Ipv4Addr;
 
@@ -225,12 +225,7 @@ pub fn trace_name(
         return (vec![step], None);
     }
     let list = |some: &[&Instance]| {
-        let mut ips: Vec<_> = some
-            .iter()
-            .map(|instance| instance.ip.to_string())
-            .collect();
-        ips.dedup();
-        ips.join(", ")
+        without_repetitions(some.iter().map(|one| one.ip.to_string())).join(", ")
     };
     let mut steps = vec![TraceStep::passes(
         TraceStage::Name,
@@ -247,13 +242,13 @@ pub fn trace_name(
     let (visible, excluded): (Vec<&Instance>, Vec<&Instance>) = instances
         .into_iter()
         .partition(|instance| best.is_available() && rank(instance) == Some(best));
-    let unhealthy_list: Vec<String> = excluded
+    let unhealthy = excluded
         .iter()
         .filter(|one| {
             one.health != Health::Passing && visible.iter().all(|other| other.ip != one.ip)
         })
-        .map(|one| format!("{} on node {} is {}", one.ip, one.node, one.health))
-        .collect();
+        .map(|one| format!("{} on node {} is {}", one.ip, one.node, one.health));
+    let unhealthy_list = without_repetitions(unhealthy);
     if visible.is_empty() {
         steps.push(TraceStep::stops(
             TraceStage::Health,
@@ -269,6 +264,12 @@ pub fn trace_name(
     steps.push(TraceStep::passes(TraceStage::Health, finding));
     let chosen = visible.first().map(|instance| instance.ip);
     (steps, chosen)
+}
+
+/// An address has two instances if a container has the name of its service.
+fn without_repetitions(texts: impl Iterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    texts.filter(|text| seen.insert(text.clone())).collect()
 }
 
 /// Follows a packet until it arrives or stops.

@@ -155,6 +155,19 @@ fn resolves_names_to_healthy_instances_nearby() {
 }
 
 #[test]
+fn names_each_address_once() {
+    let service = |ip| instance("web", ip, None, Health::Suspended);
+    let alias =
+        |ip| instance("aliases", ip, None, Health::Suspended).aliases(vec!["web".parse().unwrap()]);
+    let all = [service("10.1.0.1"), service("10.1.0.2"), alias("10.1.0.1")];
+    let (steps, _) = trace_name("web", None, &all);
+    let counts = steps
+        .iter()
+        .map(|step| step.finding.matches("10.1.0.1").count());
+    assert_eq!(Vec::from_iter(counts), [1, 1], "{steps:?}");
+}
+
+#[test]
 fn resolves_the_closest_spelling() {
     let (red, blue) = (Some("10.1.0.0/16"), Some("10.2.0.0/16"));
     let container = |name: &str, ip, net, health| {

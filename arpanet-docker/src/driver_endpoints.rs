@@ -58,6 +58,22 @@ impl DriverNetworkCache {
         Ok(endpoints)
     }
 
+    /// Whether the container is connected to a network of our driver, also while it has no endpoint.
+    pub(crate) async fn is_connected(
+        &self,
+        client: &EngineClient,
+        inspected: &ContainerInspectResponse,
+    ) -> Result<bool> {
+        for (_, settings) in networks(inspected) {
+            if let Some(id) = settings.network_id.as_deref().filter(|id| !id.is_empty())
+                && self.kind(client, id).await? != NetworkKind::OtherDriver
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether the container has its own DNS servers, or is in a network of another driver in which the engine resolves names.
     /// Also true if all its networks are internal, because the engine then blocks external names.
     pub(crate) async fn needs_engine_dns(

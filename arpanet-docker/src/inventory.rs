@@ -110,6 +110,8 @@ impl ContainerInventory {
             self.unmanaged.lock().insert(id.to_owned());
             return Ok(None);
         }
+        // An earlier inspection can end after `mark_changed`.
+        self.mark_changed(id);
         let container = converted.container;
         let problems = &container.problems;
         if !problems.is_empty() && self.logged_problems.lock().insert(id.to_owned()) {
@@ -155,6 +157,13 @@ impl ContainerInventory {
                     nets.push(request);
                 }
                 container.is_managed = true;
+            }
+            // A crash must not look like a removal.
+            if !container.is_managed && has_crashed(inspected) {
+                container.is_managed = self
+                    .driver_networks
+                    .is_connected(&self.client, inspected)
+                    .await?;
             }
         }
         Ok(container)
@@ -233,4 +242,11 @@ impl ContainerInventory {
         containers.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(containers)
     }
+}
+
+/// Whether the last run has ended neither with success nor by `docker stop`, which sends SIGTERM and SIGKILL.
+fn has_crashed(inspected: &ContainerInspectResponse) -> bool {
+    inspected.state.as_ref().is_some_and(|state| {
+        state.oom_killed == Some(true) || !matches!(state.exit_code, None | Some(0 | 137 | 143))
+    })
 }

@@ -175,6 +175,7 @@ function buildContainers(state, nodeAt, networks) {
       network.containers.push(container);
       container.networks.push(network);
     }
+    container.networks.sort(byOrder);
   }
   return containers;
 }

@@ -16,6 +16,16 @@ import { abbreviate, count, duration } from "./format.js";
 const NEARLY_FULL = 0.95;
 
 /**
+ * The hints for a service, by the state of its instances.
+ * @type {Record<string, string>}
+ */
+const REMEDIES = {
+  failing: "read the check results and logs of its containers",
+  unreachable: "bring its node back, or start an instance on another node",
+  drained: "undrain its node, or start another instance",
+};
+
+/**
  * @param {Model} model
  * @returns {Problem[]} Failures, then warnings, then notes.
  */
@@ -30,6 +40,7 @@ export function findProblems(model) {
   }));
   // A removed node cannot see the cluster.
   if (model.details.is_removed) return notices;
+  const conflicts = model.ingress.flatMap((port) => port.problems.map((it) => it.message));
   /** @type {Problem[]} */
   const problems = [
     ...notices,
@@ -37,7 +48,7 @@ export function findProblems(model) {
     ...model.nodes.flatMap((node) => [...ofNode(node, model), ...ofResources(node)]),
     ...ofLinks(model.nodes),
     ...model.services.flatMap((service) => [...ofService(service)]),
-    ...model.containers.filter((it) => it.status.level !== "ok").flatMap((container) => [...ofContainer(container)]),
+    ...model.containers.filter((it) => it.status.level !== "ok").flatMap((container) => [...ofContainer(container, conflicts)]),
     ...model.networks.flatMap(ofNetwork),
     ...ofIngress(model),
   ];
@@ -88,7 +99,7 @@ function* ofNode(node, { details }) {
       title: `Node ${describe(node)} is down`,
       detail: `${since}Its services have left DNS.`,
       hint: `check its host, agent and firewall; if the host is lost for good, run \`arpanet2 forget ${node.address}\` on a server`,
-      items,
+      items: [node, ...node.containers],
     };
   } else if (!node.isUp) {
     const hint = "on its host, `arpanet2 start` resumes it, and `arpanet2 reset` removes it";
@@ -147,26 +158,28 @@ function* ofLinks(nodes) {
  */
 function* ofService(service) {
   const { name, providers } = service;
-  const hint = `\`arpanet2 services ${name}\` shows the health of each instance`;
   const containers = () => providers.flatMap((it) => it.container ?? []);
   if (service.status.level === "failure") {
-    const reasons = [...new Set(providers.map((it) => it.status.label))].join(" or ");
-    const detail = `${providers.length === 1 ? "Its only instance is" : `All ${providers.length} instances are`} ${reasons}.`;
+    const reasons = [...new Set(providers.map((it) => it.status.label))];
+    const detail = `${providers.length === 1 ? "Its only instance is" : `All ${providers.length} instances are`} ${reasons.join(" or ")}.`;
+    const hint = reasons.map((reason) => REMEDIES[reason]).join("; ");
     yield { level: "failure", title: `Service ${name} has no instance in DNS`, detail, hint, items: [service, ...containers()] };
     return;
   }
   // A failing container has a problem of its own.
   const failing = providers.filter((it) => it.status.level === "failure" && it.container?.status.level !== "failure");
   if (failing.length > 0) {
+    const hint = `\`arpanet2 services ${name}\` shows the health of each instance`;
     yield { level: "warning", title: `Service ${name} has ${count(failing.length, "failing instance")}`, hint, items: [service] };
   }
 }
 
 /**
  * @param {Container} container
+ * @param {string[]} conflicts The problems of ingress ports, which their containers repeat.
  * @returns {Generator<Problem>}
  */
-function* ofContainer(container) {
+function* ofContainer(container, conflicts) {
   const { name, node, shown, status } = container;
   const subject = `Container ${name} on ${node.name}`;
   const items = [container];
@@ -180,6 +193,7 @@ function* ofContainer(container) {
     yield { level: "warning", title: `${subject} has exited with code ${shown.state.exited.code}`, hint, items };
   }
   for (const detail of shown.state === "running" && node.isCurrent ? shown.problems : []) {
+    if (conflicts.some((conflict) => detail.startsWith(conflict))) continue;
     const hint = "remove the cause, or create the container again with other settings";
     yield { level: "warning", title: `${subject} has a setting without effect`, detail, hint, items };
   }
@@ -209,13 +223,17 @@ function* ofIngress({ ingress, nodeAt }) {
     }
   }
   const names = (/** @type {Port[]} */ ports) => abbreviate([...new Set(ports.map((port) => port.name))]);
+  const containers = (/** @type {Port[]} */ ports) =>
+    ports
+      .flatMap((port) => port.instances)
+      .flatMap(({ node, container }) => nodeAt.get(node)?.containers.find((it) => it.name === container) ?? []);
   const refusing = ingress.filter((port) => port.status.level === "failure");
   if (refusing.length > 0) {
-    const hint = "`arpanet2 ingress` shows the state of each instance";
+    const hint = "its clients are refused until an instance is healthy; `arpanet2 ingress` shows the state of each";
     yield { level: "failure", title: `Ingress has no healthy instance for ${names(refusing)}`, hint, items: refusing };
   }
   for (const { node, message, hint, ports } of conflicts.values()) {
     const title = `Ingress for ${names(ports)} has a conflict on ${nodeAt.get(node)?.name ?? node}`;
-    yield { level: "warning", title, detail: message, hint, items: ports };
+    yield { level: "warning", title, detail: message, hint, items: [...ports, ...containers(ports)] };
   }
 }

@@ -126,7 +126,7 @@ export function labelSection(labels = {}) {
 }
 
 /**
- * A table with a link to further rows. Problems come first, so that no page hides them.
+ * A table with a link to further rows, and without empty columns. Problems come first, so that no page hides them.
  * @template {{ status: Status }} T
  * @param {string[]} columns
  * @param {T[]} items
@@ -137,18 +137,22 @@ export function table(columns, items, toRow) {
   const limit = Number(parameter("rows")) > 0 ? Number(parameter("rows")) : ROWS_PER_PAGE;
   const isBad = (/** @type {T} */ { status }) => status.level === "failure" || status.level === "warning";
   const sorted = items.length > ROWS_PER_PAGE ? [...items.filter(isBad), ...items.filter((item) => !isBad(item))] : items;
-  const rows = sorted.slice(0, limit).map((item) => {
+  const all = sorted.slice(0, limit).map((item) => {
     const [key, ...cells] = toRow(item);
-    return h(
+    return { key, cells: cells.map((cell, index) => h("td", { "data-column": columns[index] }, cell)) };
+  });
+  const isUsed = columns.map((_, index) => all.some(({ cells }) => cells[index].children.length > 0));
+  const rows = all.map(({ key, cells }) =>
+    h(
       "tr",
       { key },
-      cells.map((cell, index) => h("td", { "data-column": columns[index] }, cell)),
-    );
-  });
+      cells.filter((_, index) => isUsed[index]),
+    ),
+  );
   const head = h(
     "tr",
     {},
-    columns.map((column) => h("th", { scope: "col" }, column)),
+    columns.map((column, index) => isUsed[index] && h("th", { scope: "col" }, column)),
   );
   const more = h("a", { href: here({ rows: String(limit + 5 * ROWS_PER_PAGE) }) }, "Show more");
   return h(

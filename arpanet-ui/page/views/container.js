@@ -82,11 +82,12 @@ function logSection({ lines, status, error }) {
     "section",
     { key: "log" },
     h("div", { class: "map-head" }, h("h2", {}, "Log"), badge(state)),
-    error && h("div", { class: "log-error" }, h("p", {}, error.message), hint(error.hint)),
-    h(
-      "div",
-      { class: "log", tabindex: 0, role: "log", "aria-live": "off", "aria-label": "Log" },
-      h("div", {}, rows.length > 0 ? rows : nothing),
-    ),
+    error && h("div", { key: "error", class: "log-error" }, h("p", {}, error.message), hint(error.hint)),
+    (rows.length > 0 || !error) &&
+      h(
+        "div",
+        { class: "log", tabindex: 0, role: "log", "aria-live": "off", "aria-label": "Log" },
+        h("div", {}, rows.length > 0 ? rows : nothing),
+      ),
   );
 }

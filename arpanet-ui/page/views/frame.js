@@ -66,6 +66,7 @@ function tabs(matches, problemCount) {
   /** @type {(name: string, q: string, ...content: Children) => View} */
   const tab = (name, q, ...content) =>
     h("a", { href: withQuery(`/${name}`, { q }), "aria-current": segments()[0] === name && "page" }, content);
+  const counted = parameter("q") ? matches : { ...matches, services: matches.services.filter((it) => !it.isBuiltIn) };
   return h(
     "nav",
     { "aria-label": "Views" },
@@ -75,7 +76,7 @@ function tabs(matches, problemCount) {
       "Overview",
       problemCount > 0 && h("span", { class: "count alarm", title: "Problems" }, icon("warning"), integer(problemCount)),
     ),
-    LIST_NAMES.map((name) => tab(name, parameter("q"), LISTS[name].title, h("span", { class: "count" }, integer(matches[name].length)))),
+    LIST_NAMES.map((name) => tab(name, parameter("q"), LISTS[name].title, h("span", { class: "count" }, integer(counted[name].length)))),
     tab("why", "", "Why"),
   );
 }

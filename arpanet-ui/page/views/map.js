@@ -116,7 +116,7 @@ function summarizeLinks(node, { nodes, hasLinks }) {
     return { level: "failure", label: `No link to ${abbreviate([...node.disconnected].map((it) => it.name))}` };
   if (!hasLinks || node.callError) return { level: "unknown", label: "Its links are unknown" };
   const [up, all] = [nodes.filter((it) => it.isUp).length - 1, nodes.length - 1];
-  return { level: up === 0 ? "off" : "ok", label: all === 0 ? "No other nodes" : `${up} of ${all} links up` };
+  return { level: up > 0 && up === all ? "ok" : "off", label: all === 0 ? "No other nodes" : `${up} of ${all} links up` };
 }
 
 /**

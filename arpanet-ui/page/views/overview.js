@@ -64,7 +64,7 @@ function totals({ nodes, containers, services }) {
       services.filter((it) => !it.isBuiltIn),
       "service",
       "available",
-      (it) => it.status.level !== "failure",
+      (it) => it.providers.some(({ status }) => status.level === "ok"),
     ),
   );
 }
@@ -76,9 +76,8 @@ function totals({ nodes, containers, services }) {
  */
 function shortened(name, entries) {
   const showsAll = parameter(name) === "all";
-  const text = showsAll
-    ? `Show fewer ${name}`
-    : `Show ${entries.length > MAX_PROBLEMS ? MAX_PROBLEMS : "all"} of ${integer(entries.length)} ${name}`.replace("all of", "all");
+  const extent = entries.length > MAX_PROBLEMS ? `${MAX_PROBLEMS} of` : "all";
+  const text = showsAll ? `Show fewer ${name}` : `Show ${extent} ${integer(entries.length)} ${name}`;
   const toggle = h("p", { class: "more" }, h("a", { href: here({ [name]: showsAll ? "" : "all" }) }, text));
   const list = problemList(entries.slice(0, showsAll ? MAX_PROBLEMS : FIRST_PROBLEMS));
   return list && h("div", { key: name }, list, entries.length > FIRST_PROBLEMS && toggle);

@@ -16,14 +16,23 @@ import { badge, button, itemHeader, link, mono, row, section, table } from "../w
  */
 export function serviceView(service, problems) {
   const providers = service.providers.map((it) => ({ ...it, order: it.container?.order ?? sortKey(it.instance.id) })).sort(byOrder);
-  const instances = table(["Address", "State", "Container", "Node", "Tags"], providers, ({ instance, status, container, node }) => [
-    instance.id,
-    mono(instance.port ? `${instance.ip}:${instance.port}` : instance.ip),
-    [badge(status), status.level === "failure" && container?.health?.why && h("p", { class: "reason" }, container.health.why)],
-    container && link(container),
-    node ? link(node) : instance.node,
-    row(instance.tags.map((tag) => h("span", { class: "tag" }, tag))),
-  ]);
+  const instances = table(
+    ["Address", "State", "Container", "Network", "Node", "Tags"],
+    providers,
+    ({ instance, status, container, node }) => [
+      instance.id,
+      mono(instance.port ? `${instance.ip}:${instance.port}` : instance.ip),
+      [badge(status), status.level === "failure" && container?.health?.why && h("p", { class: "reason" }, container.health.why)],
+      container && link(container),
+      row(
+        container?.networks
+          .filter(({ net }) => container.shown.addresses.some((it) => it.ip === instance.ip && it.net === net))
+          .map(link) ?? [],
+      ),
+      node ? link(node) : instance.node,
+      row(instance.tags.map((tag) => h("span", { class: "tag" }, tag))),
+    ],
+  );
   const trace = button(withQuery("/why", { to: service.name }), "Trace a connection");
   return [itemHeader(["Services", "/services"], service, problems, trace), section("Instances", instances)];
 }

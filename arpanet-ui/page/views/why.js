@@ -59,7 +59,7 @@ export function whyView(model, trace) {
       "div",
       { key: "result", "aria-live": "polite" },
       !trace && empty(help),
-      trace && !finishedAt && empty("Tracing…"),
+      trace && !finishedAt && empty("Tracing… A packet without a reply takes a few seconds."),
       error &&
         h("div", { class: "card outcome" }, h("header", {}, icon("warning"), h("div", {}, h("h2", {}, error.message), hint(error.hint)))),
       diagnosis && finishedAt && picture(diagnosis, finishedAt, model),
@@ -146,7 +146,12 @@ function picture({ from, to, steps, is_reachable }, finishedAt, model) {
         : ["unknown", `This node cannot test whether ${sender} reaches ${receiver}`];
   const stage = (/** @type {Step} */ step) => STAGES[step.stage] ?? step.stage;
   const position = (/** @type {number} */ index) => (stop < 0 || index < stop ? "before" : index === stop ? "stop" : "after");
-  const marks = steps.map((step, index) => h("li", { class: position(index) }, icon(LEVELS[step.outcome]), h("span", {}, stage(step))));
+  const repeats = (/** @type {Step} */ step, /** @type {Step | undefined} */ last) =>
+    step.stage === last?.stage && step.outcome === last.outcome;
+  const marks = steps.map(
+    (step, index) =>
+      !repeats(step, steps[index - 1]) && h("li", { class: position(index) }, icon(LEVELS[step.outcome]), h("span", {}, stage(step))),
+  );
   const findings = steps.map((step, index) =>
     h(
       "li",
@@ -178,6 +183,6 @@ function end(name, ip, { containerAt }) {
     { class: "end" },
     h("b", {}, name),
     ip !== name && mono(ip === "0.0.0.0" ? "any client" : (ip ?? "no address")),
-    container && h("a", { href: container.href }, `${container.name} on ${container.node.name}`),
+    container && h("a", { href: container.href }, `${container.name === name ? "" : container.name} on ${container.node.name}`.trim()),
   );
 }

@@ -39,7 +39,7 @@ fn listens_on_loopback_and_explains_each_failure() {
     wait_for_text("Ctrl-C", || lab.try_run("node1", "cat /run/ui.out").out);
     let texts = [
         "http://127.0.0.1:9521/#token=",
-        "ssh -N -L 9521:127.0.0.1:9521 ops@192.168.8.120",
+        "ssh -N -L 9521:127.0.0.1:9521 ops@node1",
     ];
     assert_contains(&lab.run("node1", "cat /run/ui.out"), &texts);
     assert_contains(

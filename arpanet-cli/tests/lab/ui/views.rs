@@ -51,7 +51,7 @@ fn check_lists(browser: &Browser) {
     // Each view also opens by its URL.
     for (path, text) in [
         ("/nodes/0.2", "node1 up"),
-        ("/services/web", "10.1.0.80:80 passing web-1 node2"),
+        ("/services/web", "10.1.0.80:80 passing web-1 shop node2"),
         ("/networks/other", "stranger running node1"),
         ("/search?q=10.1.0.80", "8080/tcp"),
         ("/containers/0.2/gone", "It is not in the cluster"),
@@ -69,7 +69,7 @@ fn check_why(browser: &Browser) {
     browser.press(&format!("stranger{TAB}10.1.0.80:80{ENTER}"));
     browser.expect(".outcome h2", &["stranger does not reach 10.1.0.80:80"]);
     browser.expect(".steps .stop", &["Isolation", "stops here", "Hint:"]);
-    browser.expect(".track", &["stranger on node1", "web-1 on node2"]);
+    browser.expect(".track", &["stranger", "on node1", "web-1 on node2"]);
     for (query, outcome) in [
         ("from=client&to=web:80", "client reaches web:80"),
         ("from=web-1&to=client", "web-1 should reach client"),
@@ -135,4 +135,28 @@ fn shows_each_view_a_failing_check_and_html_as_text() {
     exec("touch /www/health");
     browser.expect_count(".chip.is-ok", 3);
     browser.expect_count(".problems .failure", 0);
+
+    // It has no label, and no address after its end.
+    let job = [
+        DOCKER,
+        "run",
+        "-d",
+        "--name",
+        "job",
+        "--network",
+        "shop",
+        "arpanet2-lab",
+        "sh",
+        "-c",
+        "echo no such table; exit 3",
+    ];
+    lab.run_args("node2", &job);
+    browser.expect(
+        ".problems",
+        &["Container job on node2 has exited with code 3"],
+    );
+    browser.click(".problems a[href$='/job']");
+    browser.expect(".log", &["no such table"]);
+    lab.arpanet2("node1", "rm --node 0.2 job");
+    browser.expect("main", &["It is not in the cluster"]);
 }

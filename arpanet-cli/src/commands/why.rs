@@ -10,7 +10,7 @@ use crate::output::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
-    /// A container of this host, a node, an address, or "outside" for a client of an ingress port. Without TO, a container of any node whose placement is explained
+    /// A container, a node, an address, or "outside" for a client of an ingress port. Without TO, a container whose placement is explained
     from: String,
     /// A name, a node or an address, optionally with a port (db:5432, dns:53/udp), or a URL
     to: Option<String>,

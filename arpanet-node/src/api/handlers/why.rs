@@ -142,6 +142,11 @@ impl ClusterState<'_> {
             || (overlay_source.is_some() && arpanet_core::addr::OVERLAY.contains(&to));
         let from = match is_in_cluster {
             true => overlay_source
+                .or_else(|| {
+                    let is_beside =
+                        |ip: &Ipv4Addr| self.network_of(*ip).is_some_and(|net| net.contains(to));
+                    sender.addresses.iter().copied().find(is_beside)
+                })
                 .or(sender.addresses.first().copied())
                 .or(source),
             false => source,
@@ -252,8 +257,8 @@ impl ClusterState<'_> {
         Some(holder?.node)
     }
 
-    fn network_of(&self, sender: &Sender) -> Option<AppNet> {
-        self.snapshot.claims.get(sender.addresses.first()?)?.net()
+    fn network_of(&self, ip: Ipv4Addr) -> Option<AppNet> {
+        self.snapshot.claims.get(&ip)?.net()
     }
 
     fn mismatch(&self, from: Ipv4Addr, receivers: &[NodeAddr]) -> Option<Error> {

@@ -91,7 +91,10 @@ impl<'a> TargetName<'a> {
 
     /// Resolves the name for a host, or for a container whose resolver is out of reach.
     async fn predict(&self, sender: &Sender, dns: &ClusterDns) -> Lookup {
-        let is_in_network = self.state.network_of(sender).is_some();
+        let is_in_network = sender
+            .addresses
+            .iter()
+            .any(|ip| self.state.network_of(*ip).is_some());
         if is_in_network && !self.instances.is_empty() {
             return Lookup::Dns(Vec::from_iter(self.trace(sender).1));
         }
@@ -106,8 +109,19 @@ impl<'a> TargetName<'a> {
         Lookup::Dns(ips)
     }
 
+    /// Traces the name from the sender's first network that has it.
     fn trace(&self, sender: &Sender) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
-        why::trace_name(self.short, self.state.network_of(sender), &self.instances)
+        let networks = sender
+            .addresses
+            .iter()
+            .filter_map(|ip| self.state.network_of(*ip));
+        let network = networks.min_by_key(|net| {
+            let own = self.instances.iter().filter(|one| one.net == Some(*net));
+            own.map(|one| one.health != Health::Passing)
+                .min()
+                .map_or(2, u8::from)
+        });
+        why::trace_name(self.short, network, &self.instances)
     }
 
     fn local_container(&self) -> Option<Ipv4Addr> {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerState};
-use arpanet_core::{AppAddr, Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{AppAddr, Claim, Cluster, Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::Namespace;
 
 use super::ClusterState;
@@ -53,8 +53,15 @@ impl Sender {
                 return Self::of_container(state, container, Some(ip));
             }
         }
+        // A container of another node can be in several networks, too.
+        let claims = &state.snapshot.claims;
+        let others = claims.iter().filter(|(other_ip, other)| {
+            let has_holder =
+                |own: &Claim| own.node == other.node && own.container == other.container;
+            **other_ip != ip && claims.get(&ip).is_some_and(has_holder)
+        });
         Ok(Self {
-            addresses: vec![ip],
+            addresses: [ip].into_iter().chain(others.map(|(ip, _)| *ip)).collect(),
             namespace: is_host.then(Namespace::current).transpose()?,
             root: None,
         })
@@ -129,8 +136,8 @@ fn unknown_sender(text: &str, is_container: bool) -> Error {
             "start it, and try again",
         ),
         false => (
-            format!("{text} is not an address, node, service, or container of this host"),
-            "arpanet2 ps, arpanet2 nodes and arpanet2 services list them",
+            format!("{text} is not an address, node, service or running container"),
+            "arpanet2 ps --cluster, arpanet2 nodes and arpanet2 services list them",
         ),
     };
     Error::new(ErrorKind::NotFound, message).with_hint(hint)

@@ -64,10 +64,13 @@ impl DriverNetworkCache {
         client: &EngineClient,
         inspected: &ContainerInspectResponse,
     ) -> Result<bool> {
-        for (_, settings) in networks(inspected) {
-            if let Some(id) = settings.network_id.as_deref().filter(|id| !id.is_empty())
-                && self.kind(client, id).await? != NetworkKind::OtherDriver
-            {
+        for (name, settings) in networks(inspected) {
+            let kind = match settings.network_id.as_deref().filter(|id| !id.is_empty()) {
+                Some(id) => Some(self.kind(client, id).await?),
+                // Docker 28 has no id after a failed start. A name can be used again, so it is not cached.
+                None => fetch_kind(client, name).await?,
+            };
+            if kind.is_some_and(|kind| kind != NetworkKind::OtherDriver) {
                 return Ok(true);
             }
         }
@@ -101,18 +104,25 @@ impl DriverNetworkCache {
         if let Some(cached) = self.cache.lock().get(network) {
             return Ok(*cached);
         }
-        let Some(inspected) = if_found(client.inspect_network(network).await)? else {
+        let Some(kind) = fetch_kind(client, network).await? else {
             // The network was removed after its last container.
             return Ok(NetworkKind::OtherDriver);
-        };
-        let kind = match (inspected.driver.as_deref(), inspected.internal) {
-            (Some(DRIVER_NAME), Some(true)) => NetworkKind::OursInternal,
-            (Some(DRIVER_NAME), _) => NetworkKind::Ours,
-            _ => NetworkKind::OtherDriver,
         };
         self.cache.lock().insert(network.to_owned(), kind);
         Ok(kind)
     }
+}
+
+/// Returns the kind of the network with this id or name, if it exists.
+async fn fetch_kind(client: &EngineClient, network: &str) -> Result<Option<NetworkKind>> {
+    let inspected = if_found(client.inspect_network(network).await)?;
+    Ok(
+        inspected.map(|it| match (it.driver.as_deref(), it.internal) {
+            (Some(DRIVER_NAME), Some(true)) => NetworkKind::OursInternal,
+            (Some(DRIVER_NAME), _) => NetworkKind::Ours,
+            _ => NetworkKind::OtherDriver,
+        }),
+    )
 }
 
 /// Whether the container's creator has set DNS servers.

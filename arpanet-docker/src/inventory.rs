@@ -107,7 +107,10 @@ impl ContainerInventory {
         let id = inspected.id.as_deref().unwrap_or_default();
         let converted = self.to_inspected_container(inspected, image).await?;
         if !converted.is_managed {
-            self.unmanaged.lock().insert(id.to_owned());
+            // Docker 28 sends no event if the first start fails, so each list inspects the container again.
+            if converted.container.state != ContainerState::Created {
+                self.unmanaged.lock().insert(id.to_owned());
+            }
             return Ok(None);
         }
         // An earlier inspection can end after `mark_changed`.
@@ -158,8 +161,9 @@ impl ContainerInventory {
                 }
                 container.is_managed = true;
             }
-            // A crash must not look like a removal.
-            if !container.is_managed && has_crashed(inspected) {
+            // Its end must not look like a removal.
+            let has_ended = container.started_at.is_some() || container.container.failure.is_some();
+            if has_ended && !container.is_managed {
                 container.is_managed = self
                     .driver_networks
                     .is_connected(&self.client, inspected)
@@ -242,11 +246,4 @@ impl ContainerInventory {
         containers.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(containers)
     }
-}
-
-/// Whether the last run has ended neither with success nor by `docker stop`, which sends SIGTERM and SIGKILL.
-fn has_crashed(inspected: &ContainerInspectResponse) -> bool {
-    inspected.state.as_ref().is_some_and(|state| {
-        state.oom_killed == Some(true) || !matches!(state.exit_code, None | Some(0 | 137 | 143))
-    })
 }

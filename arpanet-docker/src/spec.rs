@@ -274,6 +274,7 @@ pub(crate) fn from_inspection(
             .state(container_state)
             .namespace(namespace)
             .health(engine_health(&state).filter(|_| is_running))
+            .failure(describe_failure(inspected).filter(|_| !is_running))
             .problems(problems),
         original_labels: match &original_spec {
             Some(original_spec) => original_spec.labels.clone(),
@@ -289,6 +290,21 @@ pub(crate) fn from_inspection(
         stop_timeout,
         started_at,
     })
+}
+
+/// Returns the value of [`Container::failure`] for a container that does not run.
+fn describe_failure(inspected: &ContainerInspectResponse) -> Option<String> {
+    let state = inspected.state.as_ref()?;
+    let error = state.error.as_ref().filter(|error| !error.is_empty());
+    let restarts = inspected.restart_count.unwrap_or_default();
+    let facts = [
+        error.map(|error| format!("it could not start: {error}")),
+        (state.oom_killed == Some(true)).then(|| "it has run out of memory".to_owned()),
+        (state.restarting == Some(true))
+            .then(|| format!("the engine starts it again (restart {restarts})")),
+    ];
+    let facts: Vec<String> = facts.into_iter().flatten().collect();
+    (!facts.is_empty()).then(|| facts.join("; "))
 }
 
 /// Whether a container with this network mode has its own network namespace.

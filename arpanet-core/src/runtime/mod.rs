@@ -125,6 +125,11 @@ pub struct Container {
     /// servers, and in the engine's own networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_engine_dns: bool,
+    /// What the runtime knows about a failure beyond the exit code, such as a lack of memory, a failed start or repeated restarts.
+    /// `None` while the container runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub failure: Option<String>,
 }
 
 impl Container {
@@ -148,6 +153,7 @@ impl Container {
             names_by_ip: BTreeMap::new(),
             exact_names_by_ip: BTreeMap::new(),
             needs_engine_dns: false,
+            failure: None,
         }
     }
 }

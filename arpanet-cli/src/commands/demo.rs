@@ -206,7 +206,7 @@ struct Demo {
 }
 
 impl Demo {
-    /// Runs all steps. With a context, the page replaces the last one.
+    /// Runs all steps. With a context, the page replaces the failure and the reset.
     async fn run(&self, steps: &mut StepLog, page: Option<&CommandContext>) -> Result<()> {
         until_interrupted(self.show_features(steps)).await?;
         if let Some(context) = page {
@@ -214,6 +214,7 @@ impl Demo {
             until_interrupted(steps.run("shop", text, self.start_shop())).await?;
             return self.serve_page(context).await;
         }
+        until_interrupted(self.show_failure(steps)).await?;
         let reset = async {
             for host in ["node3", "node2", "node1"] {
                 self.exec(host, "reset --yes").await?;
@@ -255,8 +256,10 @@ impl Demo {
                 Err(_) => Ok(()),
             }
         };
-        steps.run("isolate", text, fetch).await?;
+        steps.run("isolate", text, fetch).await
+    }
 
+    async fn show_failure(&self, steps: &mut StepLog) -> Result<()> {
         let text = "node3 is disconnected: DNS on node2 no longer returns web";
         self.lab.cut("node3", None).await?;
         steps.run("cut", text, self.wait_for_dns(false)).await?;

@@ -101,5 +101,6 @@ export class Log {
  * @returns {string}
  */
 export function printable(line) {
-  return line.text.replace(CONTROLS, "");
+  // A progress bar returns to the start of its line.
+  return (line.text.replace(/\r+$/, "").split("\r").at(-1) ?? "").replace(CONTROLS, "");
 }

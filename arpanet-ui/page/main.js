@@ -84,7 +84,8 @@ function selectView(model, problems, matches) {
   stopTask();
   if (kind === "") return ["Overview", overview(model, problems, connection.isLive)];
   const list = LIST_NAMES.find((it) => it === kind);
-  if (!list) return ["Search", searchView(model, matches, parameter("q"))];
+  if (kind === "search") return ["Search", searchView(model, matches, parameter("q"))];
+  if (!list) return ["Not found", [empty("There is no such page. ", h("a", { href: "/" }, "Show the overview"))]];
   if (!name) return [LISTS[list].title, listView(list, model, matches, parameter("q"))];
   const node = list === "nodes" && model.nodes.find((it) => it.address === name || it.name === name);
   if (node) return [node.name, nodeView(node, model, problems)];

@@ -48,6 +48,7 @@ export interface ShownContainer {
   image: string | null;
   program: string | null;
   state: "created" | "running" | { exited: { code: number } };
+  failure: string | null;
   engine_health: string | null;
   created: number;
   addresses: { ip: string; net: string | null; names: string[] }[];

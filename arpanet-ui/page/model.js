@@ -185,11 +185,12 @@ function buildContainers(state, nodeAt, networks) {
  * @param {Health | undefined} health
  * @returns {Status}
  */
-function statusOfContainer({ state, engine_health, problems }, health) {
+function statusOfContainer({ state, failure, engine_health, problems }, health) {
   if (typeof state === "object") {
-    return status(ORDINARY_EXIT_CODES.includes(state.exited.code) ? "off" : "warning", `exited (${state.exited.code})`);
+    const isOrdinary = !failure && ORDINARY_EXIT_CODES.includes(state.exited.code);
+    return status(isOrdinary ? "off" : "warning", `exited (${state.exited.code})`);
   }
-  if (state !== "running") return status("off", state);
+  if (state !== "running") return failure ? status("warning", "not started") : status("off", state);
   if (engine_health === "paused") return status("off", "paused");
   if (health?.state === "failing") return health.why === "drained" ? status("off", "drained") : status("failure", "failing");
   if (problems.length > 0) return status("warning", "warning");

@@ -110,7 +110,8 @@ function* ofNode(node, { details }) {
   }
   if (node.callError && node.isCurrent) {
     const title = `The links and containers of ${describe(node)} can be missing or outdated`;
-    yield { level: "note", title, detail: node.callError.message, hint: node.callError.hint ?? "", items };
+    const hint = node.callError.kind === "incompatible" ? "run `arpanet2 upgrade FILE` on its host" : (node.callError.hint ?? "");
+    yield { level: "note", title, detail: node.callError.message, hint, items };
   }
 }
 
@@ -158,6 +159,21 @@ function* ofLinks(nodes) {
  */
 function* ofService(service) {
   const { name, providers } = service;
+  if (service.isBuiltIn && name === "docker") {
+    for (const { node, status } of providers) {
+      if (!node || status.level !== "failure") continue;
+      const title = `The Docker engine of ${describe(node)} does not respond`;
+      const hint = "on its host, `systemctl status docker` shows its state, and `systemctl start docker` starts it";
+      yield {
+        level: "failure",
+        title,
+        detail: "The states of its containers can be outdated.",
+        hint,
+        items: [node, service, ...node.containers],
+      };
+    }
+    return;
+  }
   const containers = () => providers.flatMap((it) => it.container ?? []);
   if (service.status.level === "failure") {
     const reasons = [...new Set(providers.map((it) => it.status.label))];
@@ -184,18 +200,21 @@ function* ofContainer(container, conflicts) {
   const subject = `Container ${name} on ${node.name}`;
   const items = [container];
   const target = `--node ${node.address} ${name}`;
-  if (status.level === "failure") {
+  const why = container.health?.why;
+  // An invalid check counts as failing, and is reported as a setting.
+  if (status.level === "failure" && !shown.problems.some((problem) => why?.includes(problem))) {
     const hint = `read its log; it gets traffic again when the check passes`;
-    yield { level: "warning", title: `${subject} fails its health check`, detail: container.health?.why, hint, items };
+    yield { level: "warning", title: `${subject} fails its health check`, detail: why, hint, items };
   }
-  if (typeof shown.state === "object" && status.level === "warning") {
-    const hint = `read its log, then start it again, or remove it: \`arpanet2 rm ${target}\``;
-    yield { level: "warning", title: `${subject} has exited with code ${shown.state.exited.code}`, hint, items };
+  if (shown.state !== "running" && status.level === "warning") {
+    const event = typeof shown.state === "object" ? `has exited with code ${shown.state.exited.code}` : "has not started";
+    const hint = `read its log, and correct the cause; \`arpanet2 rm -f ${target}\` removes it`;
+    yield { level: "warning", title: `${subject} ${event}`, detail: shown.failure, hint, items };
   }
   for (const detail of shown.state === "running" && node.isCurrent ? shown.problems : []) {
     if (conflicts.some((conflict) => detail.startsWith(conflict))) continue;
-    const hint = "remove the cause, or create the container again with other settings";
-    yield { level: "warning", title: `${subject} has a setting without effect`, detail, hint, items };
+    const hint = "correct its labels or options, and create it again";
+    yield { level: "warning", title: `${subject} has an invalid setting`, detail, hint, items };
   }
 }
 

@@ -14,6 +14,8 @@ const ofNode = (node) => [node.address, node.role, node.endpoint, ...pairs(node.
 const ofContainer = ({ shown, node, project, networks }) => [
   shown.image,
   shown.service,
+  ...shown.ports,
+  ...shown.ingress,
   shown.id.slice(0, 12),
   node.name,
   project,

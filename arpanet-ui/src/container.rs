@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::UNIX_EPOCH;
 
+use arpanet_core::health::ContainerHealth;
 use arpanet_core::runtime::{Container, ContainerState, EngineHealth};
 use arpanet_core::{AppNet, Cluster, NodeAddr, label};
 use serde::Serialize;
@@ -19,6 +20,7 @@ pub(crate) struct ShownContainer {
     image: Option<String>,
     program: Option<String>,
     state: ContainerState,
+    failure: Option<String>,
     engine_health: Option<EngineHealth>,
     /// In seconds since 1970.
     created: u64,
@@ -70,6 +72,7 @@ impl ShownContainer {
             image: spec.image.clone(),
             program: spec.command.first().map(|first| without_arguments(first)),
             state: container.state,
+            failure: container.failure.clone(),
             engine_health: container.health,
             created: container
                 .created
@@ -102,6 +105,23 @@ fn names(container: &Container, ip: Ipv4Addr) -> Vec<String> {
     [names.unwrap_or_default(), to_texts(&container.spec.aliases)].concat()
 }
 
+/// Removes the arguments from the result of a check, which has the form `PROBE: REASON`.
+pub(crate) fn hide_check_arguments(health: &mut ContainerHealth) {
+    let (ContainerHealth::Failing { why } | ContainerHealth::Starting { why: Some(why) }) = health
+    else {
+        return;
+    };
+    // A command can contain the separator, unlike a path.
+    let parts = match why.split_once(':') {
+        Some(("cmd", _)) => why.rsplit_once(": "),
+        Some(("http", _)) => why.split_once(": "),
+        _ => None,
+    };
+    if let Some((probe, reason)) = parts {
+        *why = format!("{}: {reason}", without_arguments(probe));
+    }
+}
+
 /// Shortens a command line to its program, and a path to the part before its query.
 fn without_arguments(line: &str) -> String {
     match line.find([' ', '\t', '\n', '?', '=']) {
@@ -112,4 +132,26 @@ fn without_arguments(line: &str) -> String {
 
 fn to_texts(values: &[impl ToString]) -> Vec<String> {
     values.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn the_result_of_a_check_has_no_arguments() {
+    let failing = |why: &str| ContainerHealth::Failing {
+        why: why.to_owned(),
+    };
+    for (why, expected) in [
+        (
+            "http:/health?key=secret: status 404: gone",
+            "http:/health …: status 404: gone",
+        ),
+        (
+            "cmd:curl -H 'Key: secret' localhost: refused",
+            "cmd:curl …: refused",
+        ),
+        ("drained", "drained"),
+    ] {
+        let mut health = failing(why);
+        hide_check_arguments(&mut health);
+        assert_eq!(health, failing(expected));
+    }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::container::ShownContainer;
+use crate::container::{ShownContainer, hide_check_arguments};
 use crate::details::Details;
 
 /// The pause between two requests for the details, after an event and without one.
@@ -139,7 +139,10 @@ impl Feed {
 }
 
 /// Selects the events that the page needs. Records are not among them, because applications can store secrets there.
-fn to_message(change: StateChange) -> Option<Message> {
+fn to_message(mut change: StateChange) -> Option<Message> {
+    if let StateChange::Health { health, .. } = &mut change {
+        hide_check_arguments(health);
+    }
     match change {
         StateChange::Container {
             node,

@@ -1,7 +1,8 @@
 //! The files of the page, which are part of the program. They contain no data, and need no token.
 
 use axum::Router;
-use axum::http::header;
+use axum::http::{StatusCode, header};
+use axum::response::Html;
 use axum::routing::get;
 
 const INDEX: &str = include_str!("../page/index.html");
@@ -58,15 +59,19 @@ const FILES: &[(&str, &str)] = files![
 pub(crate) fn router() -> Router {
     let views = VIEWS.map(|path| (path, INDEX));
     let all = views.iter().chain(FILES);
-    all.fold(Router::new(), |router, &(path, content)| {
-        let media_type = match path.rsplit_once('.') {
-            Some((_, "js")) => "text/javascript; charset=utf-8",
-            Some((_, "css")) => "text/css; charset=utf-8",
-            Some((_, "svg")) => "image/svg+xml",
-            _ => "text/html; charset=utf-8",
-        };
-        router.route(path, get(([(header::CONTENT_TYPE, media_type)], content)))
-    })
+    let unknown = (StatusCode::NOT_FOUND, Html(INDEX));
+    all.fold(
+        Router::new().fallback(unknown),
+        |router, &(path, content)| {
+            let media_type = match path.rsplit_once('.') {
+                Some((_, "js")) => "text/javascript; charset=utf-8",
+                Some((_, "css")) => "text/css; charset=utf-8",
+                Some((_, "svg")) => "image/svg+xml",
+                _ => "text/html; charset=utf-8",
+            };
+            router.route(path, get(([(header::CONTENT_TYPE, media_type)], content)))
+        },
+    )
 }
 
 #[test]

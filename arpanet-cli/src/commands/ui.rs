@@ -50,7 +50,11 @@ pub(crate) async fn run(context: &CommandContext, args: &UiArgs) -> Result<()> {
 
 pub(super) async fn bind(address: SocketAddr) -> Result<UiServer> {
     let server = UiServer::bind(address).await;
-    server.map_err(|error| error.with_hint("--listen 127.0.0.1:0 selects a free port"))
+    server.map_err(|error| match error.kind() {
+        ErrorKind::InvalidInput => error
+            .with_hint("ip address lists its addresses; without --listen, the page uses 127.0.0.1"),
+        _ => error.with_hint("--listen 127.0.0.1:0 selects a free port"),
+    })
 }
 
 /// Prints the address of the page, and serves it until a signal ends the program. `host_ip` is the one for ssh.

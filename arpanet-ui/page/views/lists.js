@@ -57,7 +57,8 @@ export function searchView(model, matches, query) {
   return [
     h("div", { class: "title" }, h("h1", {}, query ? `Results for “${query}”` : "Everything")),
     found.map((name) => section(LISTS[name].title, listTable(name, model, matches))),
-    found.length === 0 && empty("Nothing matches. The search covers names, addresses, images, ports and states."),
+    found.length === 0 &&
+      empty("Nothing matches. The search covers names, addresses, images, states, and the ports of services and ingress."),
   ];
 }
 

@@ -112,7 +112,7 @@ pub(crate) fn container_events(number: usize, is_passing: bool) -> [Value; 3] {
         true => ("passing", json!({"state": "passing"})),
         false => (
             "critical",
-            json!({"state": "failing", "why": "connection refused"}),
+            json!({"state": "failing", "why": "cmd:check: connection refused"}),
         ),
     };
     let instance = json!({"id": format!("{node}:{name}"), "service": service, "node": node, "ip": ip, "port": 80, "tags": [], "health": health});

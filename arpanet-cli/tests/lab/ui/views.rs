@@ -3,6 +3,7 @@
 use super::Server;
 use super::browser::{Browser, ENTER, TAB};
 use crate::test_lab::{DOCKER, TestLab};
+use crate::waiting::wait_for_success;
 
 const HTML: &str = "<img src=x onerror=alert(1)><script>alert(2)</script><b>&amp;</b>";
 const SECRET: &str = "hunter2";
@@ -55,6 +56,8 @@ fn check_lists(browser: &Browser) {
         ("/networks/other", "stranger running node1"),
         ("/search?q=10.1.0.80", "8080/tcp"),
         ("/containers/0.2/gone", "It is not in the cluster"),
+        ("/nodes/", "192.168.8.121"),
+        ("/unknown", "There is no such page"),
     ] {
         browser.visit(path);
         browser.expect("main", &[text]);
@@ -135,28 +138,69 @@ fn shows_each_view_a_failing_check_and_html_as_text() {
     exec("touch /www/health");
     browser.expect_count(".chip.is-ok", 3);
     browser.expect_count(".problems .failure", 0);
+}
 
-    // It has no label, and no address after its end.
-    let job = [
-        DOCKER,
-        "run",
-        "-d",
-        "--name",
-        "job",
-        "--network",
-        "shop",
-        "arpanet2-lab",
-        "sh",
-        "-c",
-        "echo no such table; exit 3",
-    ];
-    lab.run_args("node2", &job);
-    browser.expect(
-        ".problems",
-        &["Container job on node2 has exited with code 3"],
+#[arpanet_live::needs(docker, browser)]
+#[test]
+fn explains_containers_without_labels_and_an_engine_that_stops() {
+    let lab = TestLab::start_with_docker(2);
+    lab.create_cluster();
+    lab.create_docker_network("node1", "front", "10.1.0.0/24");
+    lab.create_docker_network("node1", "back", "10.2.0.0/24");
+    let server = Server::of(&lab);
+    let browser = server.open();
+    let run = |options: &str, script: &str| {
+        let line = format!(
+            "{DOCKER} --context arpanet2 run -d -l arpanet.node=node2 --network front {options} arpanet2-lab sh -c"
+        );
+        lab.run_args("node1", &Vec::from_iter(line.split(' ').chain([script])));
+    };
+
+    run("--name app", "sleep 1000");
+    lab.run(
+        "node1",
+        &format!("{DOCKER} --context arpanet2 network connect back app"),
     );
+    lab.docker_run_idle("node1", "db", "--network back --ip 10.2.0.9");
+    browser.visit("/containers");
+    browser.expect("tbody", &["back front", "10.2.0.9"]);
+    wait_for_success(|| lab.try_arpanet2("node1", "why app db"));
+    for to in ["db", "10.2.0.9"] {
+        browser.visit(&format!("/why?from=app&to={to}"));
+        browser.expect(".outcome h2", &["app should reach"]);
+    }
+
+    run("--name job", "echo no such table; exit 3");
+    run("--name loop --restart always", "true");
+    run(
+        "--name typo -l arpanet.service=typo -l arpanet.chek=tcp",
+        "sleep 1000",
+    );
+    let line = format!("{DOCKER} run -d --name lacking --network front arpanet2-lab /nope");
+    let output = lab.try_run("node2", &line);
+    assert!(output.err.contains("no such file"), "{}", output.err);
+    // The failure causes no event. This one saves the wait for the agent's next list.
+    lab.run("node2", &format!("{DOCKER} update --restart no lacking"));
+    lab.run("node2", &format!("{DOCKER} kill app"));
+    browser.visit("/?problems=all");
+    let problems = [
+        "Container job on node2 has exited with code 3",
+        "the engine starts it again",
+        "it could not start",
+        "Container typo on node2 has an invalid setting",
+    ];
+    browser.expect(".problems", &problems);
+    assert!(!browser.text(".problems").contains("health check"));
+    browser.expect(".chip[href$='/app']", &["exited (137)"]);
     browser.click(".problems a[href$='/job']");
     browser.expect(".log", &["no such table"]);
     lab.arpanet2("node1", "rm --node 0.2 job");
     browser.expect("main", &["It is not in the cluster"]);
+
+    lab.stop_docker("node2");
+    browser.visit("/nodes/0.2");
+    browser.expect(
+        ".problems",
+        &["The Docker engine of node2 (0.2) does not respond"],
+    );
 }

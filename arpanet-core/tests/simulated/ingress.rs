@@ -125,6 +125,31 @@ async fn a_service_keeps_its_port_through_an_update_and_a_power_cut() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nodes_agree_on_one_service_after_concurrent_requests_for_a_port() {
+    let (world, nodes) = three_nodes().await;
+    // A node needs addresses of its own during the partition.
+    for node in &nodes {
+        node.run(&web("earlier")).await.unwrap();
+    }
+    world.partition(["0.3"]);
+    nodes[0].run(&of_service("web", "w")).await.unwrap();
+    nodes[2].run(&of_service("api", "w")).await.unwrap();
+    assert_eq!(targets(&world, "0.2").await.unwrap(), "0.1");
+    assert_eq!(targets(&world, "0.3").await.unwrap(), "0.3");
+
+    world.heal_all();
+    let owner = targets(&world, "0.2").await.unwrap();
+    assert!(ADDRESSES.contains(&owner.as_str()), "{owner}");
+    for index in [0, 2] {
+        let at = ADDRESSES[index];
+        assert_eq!(targets(&world, at).await.unwrap(), owner);
+        let reported = problems(&nodes[index], "w").await;
+        let has_conflict = reported.contains("8080/tcp belongs to");
+        assert_eq!(has_conflict, at != owner, "{at}: {reported}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn instances_stay_while_their_agent_restarts_without_its_engine() {
     let (world, nodes) = three_nodes().await;
     nodes[1].run(&public(web("w"))).await.unwrap();

@@ -51,12 +51,14 @@ fn servers_see_the_address_of_each_client() {
         lab.restart_agent(host);
         echo(&stream, 100_000);
     }
-    lab.shell(
-        "node3",
+    for reload in [
         "nft flush ruleset; iptables -F FORWARD; iptables -P FORWARD DROP",
-    );
-    wait_for_greetings(&outside, "192.168.8.122:8080", &[&expected]);
-    echo(&stream, 100_000);
+        "iptables-legacy -P FORWARD DROP",
+    ] {
+        lab.shell("node3", reload);
+        wait_for_greetings(&outside, "192.168.8.122:8080", &[&expected]);
+        echo(&stream, 100_000);
+    }
     // Administrators save and load the rules.
     lab.shell(
         "node3",
@@ -76,6 +78,7 @@ fn servers_see_the_address_of_each_client() {
     assert_contains(&firewall(), &["arpanet2-ingress", "arpanet0"]);
     lab.arpanet2("node3", "reset");
     assert!(!firewall().contains("arpanet"), "{}", firewall());
+    assert!(!lab.run("node3", "iptables-legacy -S").contains("arpanet"));
     assert!(!lab.run("node3", "ip rule").contains("10.255"));
     wait_for_eq("connection refused", || early.ask(1));
 }

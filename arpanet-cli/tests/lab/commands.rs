@@ -100,8 +100,8 @@ fn setup_lists_its_changes_and_applies_them_once() {
 #[test]
 fn shows_the_steps_of_boot_only_in_a_terminal() {
     let lab = TestLab::start(1);
-    // script(1) provides a terminal.
-    let boot = format!("{BINARY} boot 0.1 Apples");
+    // script(1) provides a terminal. The progress bar also needs its type.
+    let boot = format!("TERM=xterm {BINARY} boot 0.1 Apples");
     let shown = lab.try_run_args("node1", &["script", "-qec", &boot, "/dev/null"]);
     assert_eq!(shown.code, Some(0), "{shown:?}");
     assert_contains(&shown.out, &["booting 0.1: "]);

@@ -74,7 +74,9 @@ impl Cluster {
 #[arpanet_live::needs(docker)]
 fn serves_three_engines_as_one() {
     let cluster = Cluster::start();
-    assert_eq!(cluster.0.docker("node1", "context show"), "default");
+    // Docker 20.10 lacks `context show`.
+    let context = "context inspect --format {{.Name}}";
+    assert_eq!(cluster.0.docker("node1", context), "default");
     let socket = "stat -c %a /run/arpanet2/docker.sock";
     assert_eq!(cluster.0.run("node1", socket), "600");
     routes_streams(&cluster);

@@ -143,9 +143,9 @@ impl ClusterState<'_> {
         let from = match is_in_cluster {
             true => overlay_source
                 .or_else(|| {
-                    let is_beside =
+                    let shares_network =
                         |ip: &Ipv4Addr| self.network_of(*ip).is_some_and(|net| net.contains(to));
-                    sender.addresses.iter().copied().find(is_beside)
+                    sender.addresses.iter().copied().find(shares_network)
                 })
                 .or(sender.addresses.first().copied())
                 .or(source),

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use arpanet_core::NodeAddr;
 use arpanet_core::discovery::{Health, Instance};
 use arpanet_core::why::{self, StepOutcome, TraceStage, TraceStep};
+use arpanet_core::{AppNet, NodeAddr};
 use itertools::Itertools;
 use tokio::time::timeout;
 
@@ -91,10 +91,7 @@ impl<'a> TargetName<'a> {
 
     /// Resolves the name for a host, or for a container whose resolver is out of reach.
     async fn predict(&self, sender: &Sender, dns: &ClusterDns) -> Lookup {
-        let is_in_network = sender
-            .addresses
-            .iter()
-            .any(|ip| self.state.network_of(*ip).is_some());
+        let is_in_network = self.networks_of(sender).next().is_some();
         if is_in_network && !self.instances.is_empty() {
             return Lookup::Dns(Vec::from_iter(self.trace(sender).1));
         }
@@ -109,18 +106,19 @@ impl<'a> TargetName<'a> {
         Lookup::Dns(ips)
     }
 
-    /// Traces the name from the sender's first network that has it.
+    fn networks_of(&self, sender: &Sender) -> impl Iterator<Item = AppNet> {
+        let addresses = sender.addresses.iter();
+        addresses.filter_map(|ip| self.state.network_of(*ip))
+    }
+
+    /// Traces the name from one of the sender's networks. Prefers one with a passing instance, then one with any instance.
     fn trace(&self, sender: &Sender) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
-        let networks = sender
-            .addresses
-            .iter()
-            .filter_map(|ip| self.state.network_of(*ip));
-        let network = networks.min_by_key(|net| {
-            let own = self.instances.iter().filter(|one| one.net == Some(*net));
-            own.map(|one| one.health != Health::Passing)
-                .min()
-                .map_or(2, u8::from)
-        });
+        let instances_in = |net| self.instances.iter().filter(move |it| it.net == Some(net));
+        let networks = || self.networks_of(sender);
+        let network = networks()
+            .find(|net| instances_in(*net).any(|it| it.health == Health::Passing))
+            .or_else(|| networks().find(|net| instances_in(*net).next().is_some()))
+            .or_else(|| networks().next());
         why::trace_name(self.short, network, &self.instances)
     }
 

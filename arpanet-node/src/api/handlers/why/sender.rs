@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerState};
-use arpanet_core::{AppAddr, Claim, Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{AppAddr, Cluster, Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::Namespace;
 
 use super::ClusterState;
@@ -55,11 +55,10 @@ impl Sender {
         }
         // A container of another node can be in several networks, too.
         let claims = &state.snapshot.claims;
-        let others = claims.iter().filter(|(other_ip, other)| {
-            let has_holder =
-                |own: &Claim| own.node == other.node && own.container == other.container;
-            **other_ip != ip && claims.get(&ip).is_some_and(has_holder)
-        });
+        let holder = claims.get(&ip).map(|it| (it.node, &it.container));
+        let others = claims
+            .iter()
+            .filter(|(other, it)| **other != ip && holder == Some((it.node, &it.container)));
         Ok(Self {
             addresses: [ip].into_iter().chain(others.map(|(ip, _)| *ip)).collect(),
             namespace: is_host.then(Namespace::current).transpose()?,

@@ -128,8 +128,8 @@ bench-redraw:
 
 # Simulates failures in virtual time, with 2,000 seeds beginning with SEED.
 chaos SEED="1":
-    ARPANET_CHAOS={{SEED}}:2000 cargo test --release -p arpanet-gossip --test simulation chaos
-    ARPANET_CHAOS={{SEED}}:2000 cargo test -p arpanet-core --test chaos
+    ARPANET_CHAOS={{SEED}}:2000 cargo test --release -p arpanet-gossip --test integration simulation::chaos
+    ARPANET_CHAOS={{SEED}}:2000 cargo test -p arpanet-core --test integration simulated::chaos
 
 # Causes failures on four simulated hosts with real agents, for some minutes. Needs root and an otherwise idle machine.
 chaos-lab SEED="1" STEPS="120":
@@ -141,7 +141,7 @@ chaos-engines SEED="1" STEPS="48":
 
 # Starts a container on each of 1,000 simulated nodes with the real cluster logic.
 simulate-1000:
-    cargo test --release -p arpanet-core --test simulated many_nodes -- --ignored
+    cargo test --release -p arpanet-core --test integration many_nodes -- --ignored
 
 # Runs 30 simulated hosts with real agents. Needs root.
 lab-30:

@@ -10,7 +10,7 @@
     missing_docs
 )]
 
-#[path = "../tests/consul_cluster/mod.rs"]
+#[path = "../tests/integration/consul_cluster/mod.rs"]
 mod consul_cluster;
 
 use std::net::{SocketAddr, UdpSocket};

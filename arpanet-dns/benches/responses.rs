@@ -7,7 +7,7 @@
 
 #[path = "../../arpanet-bench/src/dns_load.rs"]
 mod dns_load;
-#[path = "../tests/test_server/mod.rs"]
+#[path = "../tests/integration/test_server/mod.rs"]
 mod test_server;
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};

@@ -5,11 +5,11 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
-#[path = "../tests/loopback/mod.rs"]
+#[path = "../tests/integration/loopback/mod.rs"]
 mod loopback;
-#[path = "../tests/nodes/mod.rs"]
+#[path = "../tests/integration/nodes/mod.rs"]
 mod nodes;
-#[path = "../tests/simulation/world.rs"]
+#[path = "../tests/integration/simulation/world.rs"]
 mod world;
 
 use std::time::{Duration, Instant};

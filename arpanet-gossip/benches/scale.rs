@@ -8,9 +8,9 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
-#[path = "../tests/nodes/mod.rs"]
+#[path = "../tests/integration/nodes/mod.rs"]
 mod nodes;
-#[path = "../tests/simulation/world.rs"]
+#[path = "../tests/integration/simulation/world.rs"]
 mod world;
 
 use std::time::Instant;

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
-#[path = "../tests/test_seed/mod.rs"]
+#[path = "../tests/integration/test_seed/mod.rs"]
 mod test_seed;
 
 use std::time::{Duration, Instant};

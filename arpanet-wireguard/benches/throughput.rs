@@ -10,7 +10,7 @@
     missing_docs
 )]
 
-#[path = "../tests/tunnel_pair/mod.rs"]
+#[path = "../tests/integration/tunnel_pair/mod.rs"]
 mod tunnel_pair;
 
 use std::fs;

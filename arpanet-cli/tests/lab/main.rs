@@ -89,7 +89,7 @@ mod password;
 mod path_mtu;
 mod published_ports;
 mod pull;
-#[path = "../../../arpanet-docker/tests/registry/mod.rs"]
+#[path = "../../../arpanet-docker/tests/integration/registry/mod.rs"]
 mod registry;
 mod released;
 mod rename;

@@ -1,0 +1,6 @@
+//! The cluster logic with mocked layers, and in simulated clusters.
+
+#![allow(clippy::unwrap_used, clippy::print_stderr)]
+
+mod mocked;
+mod simulated;

@@ -1,9 +1,0 @@
-//! The cluster logic with mocked layers: the order of calls, and the rollback after a failed one.
-#![allow(clippy::unwrap_used)]
-
-mod call_log;
-mod call_order;
-mod mocked_node;
-mod rollback;
-mod run_container;
-mod shutdown;

@@ -1,0 +1,11 @@
+//! Tests of the DNS server on loopback.
+
+#![allow(clippy::unwrap_used)]
+
+mod fairness;
+mod forward_zone;
+mod names;
+mod pause;
+mod sizes;
+mod test_server;
+mod upstream;

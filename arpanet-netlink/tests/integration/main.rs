@@ -1,0 +1,7 @@
+//! Tests with the real kernel, in new network namespaces.
+
+#![allow(clippy::unwrap_used, clippy::print_stderr)]
+
+mod kernel;
+mod undo_log;
+mod wireguard;

@@ -26,13 +26,13 @@ pub(super) const CLAIM_PREFIX: &str = "claim/";
 /// Prefix of the records with the table of networks. A bucket and a number follow.
 pub(super) const NETWORKS_PREFIX: &str = "networks/";
 
-/// Prefix of the previous release's records for named networks.
+/// Prefix of the second release's records for named networks.
 pub(super) const NETWORK_PREFIX: &str = "network/";
 
-/// Prefix of the previous release's records for Docker's networks.
+/// Prefix of the second release's records for Docker's networks.
 pub(super) const DOCKER_NETWORK_PREFIX: &str = "docker-network/";
 
-/// Key of the record by which a program requests the records of the previous release.
+/// Key of the record by which a program requests the records of the second release.
 pub(super) const LEGACY_REQUEST_KEY: &str = "docker-network/wanted";
 
 /// Key of the addresses that a host uses without arpanet2.

@@ -79,7 +79,7 @@ impl Paths {
         self.state_dir.join("driver.json")
     }
 
-    /// The networks of Docker, as the previous release has stored them.
+    /// The networks of Docker, as the second release has stored them.
     pub(crate) fn docker_networks_file(&self) -> PathBuf {
         self.state_dir.join("docker-networks.json")
     }

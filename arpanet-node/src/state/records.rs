@@ -30,7 +30,7 @@ fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     paths.map_err(file_error("read", directory))
 }
 
-/// Reads all records, including those that the previous release has stored for Docker's networks.
+/// Reads all records, including those that the second release has stored for Docker's networks.
 ///
 /// # Errors
 /// Those of [`read_json`].
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adopts_the_files_of_the_previous_release_and_stores_removals() {
+    fn adopts_the_files_of_the_second_release_and_stores_removals() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path().into(), directory.path().into());
         let upgrade = paths.records_dir().join("upgrade.json");

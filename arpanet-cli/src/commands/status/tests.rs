@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use super::problems::ProblemKind;
 use super::*;
 
-/// The response of an agent of the previous release. Each node has the built-in services and an instance of `web`.
+/// The response of an agent of the second release. Each node has the built-in services and an instance of `web`.
 fn cluster(size: u8) -> StatusDetails {
     let nodes = (1..=size).map(|n| {
         json!({ "address": format!("0.{n}"), "name": format!("node{n}"), "role": "server", "state": "alive" })

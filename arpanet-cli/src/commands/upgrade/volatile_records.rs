@@ -1,4 +1,4 @@
-//! Saves the named networks and drained nodes that an agent of the previous release has only in memory.
+//! Saves the named networks and drained nodes that an agent of the second release has only in memory.
 //!
 //! They would end with the agent if no other node is running. The next agent reads the file, stores its records and removes it.
 
@@ -22,15 +22,15 @@ const RECORDS_FILE: &str = "records/upgrade.json";
 /// Saves the records of the running agent, unless it stores them itself. Does nothing without an agent.
 pub(crate) async fn save(context: &CommandContext) -> Result<()> {
     let client = context.client()?;
-    // The previous release lacks this route.
-    let is_previous_release = client.is_running().await
+    // The second release lacks this route.
+    let is_second_release = client.is_running().await
         && matches!(client.host_problems().await, Err(error) if error.kind() == ErrorKind::NotFound);
-    if !is_previous_release {
+    if !is_second_release {
         return Ok(());
     }
     let paths = context.paths();
     let path = paths.state_dir().join(RECORDS_FILE);
-    // After a failed upgrade, the previous release runs again without the records that were saved from its last agent.
+    // After a failed upgrade, the second release runs again without the records that were saved from its last agent.
     let mut records: BTreeMap<String, Value> = match is_older(&path, &paths.socket()) {
         true => read_json(&path)?.unwrap_or_default(),
         false => BTreeMap::new(),
@@ -57,7 +57,7 @@ pub(crate) async fn save(context: &CommandContext) -> Result<()> {
 
 /// Saves the records if `arpanet2 upgrade` runs this program to check its version.
 ///
-/// The previous release does not run the new program in any other way before it stops the agent.
+/// The second release does not run the new program in any other way before it stops the agent.
 pub(crate) fn save_during_version_check() -> Result<()> {
     if !std::env::args_os().skip(1).eq(["--version"]) {
         return Ok(());

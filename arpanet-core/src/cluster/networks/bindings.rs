@@ -44,7 +44,7 @@ pub(crate) struct BindingState {
     pub(crate) unnamed: BTreeSet<AppNet>,
 }
 
-/// Returns the name for claims. The previous release let its names share a subnet with other networks, so they have none.
+/// Returns the name for claims. The second release let its names share a subnet with other networks, so they have none.
 fn claim_name(entry: &NetworkEntry) -> Option<String> {
     (entry.origin != Origin::NameRecord).then(|| entry.name.clone())
 }

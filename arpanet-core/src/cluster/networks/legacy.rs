@@ -1,4 +1,4 @@
-//! Translates between the table and the records of the previous release, so that both releases work in one cluster.
+//! Translates between the table and the records of the second release, so that both releases work in one cluster.
 //!
 //! That release has two kinds of records: `network/NAME` for labels and commands, and `docker-network/CIDR` for engines. Each has a
 //! number, and the record with the highest one replaces all others of its key. The numbers are the logical times of the table.
@@ -36,10 +36,10 @@ struct DockerSpec {
     settings: NetworkSettings,
 }
 
-/// The field that marks a translation. Nodes with a table ignore such records, and the previous release omits the field.
+/// The field that marks a translation. Nodes with a table ignore such records, and the second release omits the field.
 const TRANSLATED_FIELD: &str = "translated";
 
-/// Whether a key belongs to a record of the previous release.
+/// Whether a key belongs to a record of the second release.
 pub(crate) fn is_legacy_key(key: &str) -> bool {
     key.starts_with(NETWORK_PREFIX) || key.starts_with(DOCKER_NETWORK_PREFIX)
 }
@@ -101,12 +101,12 @@ impl NetworkTable {
             Origin::DockerRecord => self.at(entry.net).collect(),
             Origin::NameRecord => self.named(&entry.name).collect(),
         };
-        // As in the previous release, the command that has created a network determines the kind of its record.
+        // As in the second release, the command that has created a network determines the kind of its record.
         entries.retain(|other| other.settings.permanent == (kind == Origin::NameRecord));
         entries
     }
 
-    /// Adds a record of the previous release. Ignores malformed ones, and those that repeat a known change.
+    /// Adds a record of the second release. Ignores malformed ones, and those that repeat a known change.
     pub(crate) fn merge_legacy_record(&mut self, key: &str, value: &[u8]) {
         let Some(entry) = parse(key, value) else {
             return;
@@ -120,7 +120,7 @@ impl NetworkTable {
         }
     }
 
-    /// Removes the entries around `entry` that a later record of the previous release has replaced.
+    /// Removes the entries around `entry` that a later record of the second release has replaced.
     pub(super) fn remove_replaced(&mut self, entry: &NetworkEntry) {
         for kind in [Origin::DockerRecord, Origin::NameRecord] {
             let entries = self.sharing_record(kind, entry);
@@ -135,7 +135,7 @@ impl NetworkTable {
         }
     }
 
-    /// Returns the value of a record for the previous release, and whether it describes a removal.
+    /// Returns the value of a record for the second release, and whether it describes a removal.
     pub(crate) fn legacy_record(&self, key: &str) -> Option<(String, bool)> {
         let (kind, latest) = match key.strip_prefix(NETWORK_PREFIX) {
             Some(name) => (Origin::NameRecord, self.named(name).next()?),

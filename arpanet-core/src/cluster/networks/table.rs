@@ -284,7 +284,7 @@ impl NetworkTable {
 
     /// Returns the network that a name stands for in labels and commands.
     ///
-    /// The previous release had separate names for those and for Docker. If it used a name for both, both keep their subnet.
+    /// The second release had separate names for those and for Docker. If it used a name for both, both keep their subnet.
     pub(crate) fn find(&self, name: &str) -> Option<&NetworkEntry> {
         let winner = self.winner(name)?;
         let is_separate = |entry: &&NetworkEntry| {

@@ -27,7 +27,7 @@ const RECORDS_PER_PASS: usize = 8;
 /// Time that the publisher has to repeat a change of another node.
 const PUBLISHER_DELAY: Duration = Duration::from_secs(2);
 
-/// The number of published records beyond which none is added for the previous release. A node can have 4,096 records.
+/// The number of published records beyond which none is added for the second release. A node can have 4,096 records.
 const MAX_RECORDS_WITH_LEGACY: usize = 3_000;
 
 /// The shared records of a node.
@@ -60,7 +60,7 @@ pub(crate) struct PublishedRecords {
     values: BTreeMap<String, Bytes>,
     /// Since when the publisher has had a different value, by key.
     differing: BTreeMap<String, Instant>,
-    /// The publisher and whether a member needs the records of the previous release, at the last check.
+    /// The publisher and whether a member needs the records of the second release, at the last check.
     roles: Option<(NodeAddr, bool)>,
     /// The publisher of the tokens at the last check.
     token_publisher: Option<NodeAddr>,
@@ -97,7 +97,7 @@ impl NodeView {
         };
     }
 
-    /// Returns the publisher, and whether a member or a program needs the records of the previous release.
+    /// Returns the publisher, and whether a member or a program needs the records of the second release.
     fn publishing_roles(&self, local_node: NodeAddr) -> (NodeAddr, bool) {
         let legacy = &self.shared.legacy_members;
         let mut members = self.members.keys().copied();
@@ -293,7 +293,7 @@ impl NodeInner {
                 true if translates
                     && (is_published || published.values.len() < MAX_RECORDS_WITH_LEGACY) =>
                 {
-                    // The previous release needs the number of a removal to create the network again.
+                    // The second release needs the number of a removal to create the network again.
                     let is_needed = || {
                         published.values.len() < MAX_RECORDS_WITH_LEGACY / 2
                             || view.records.publishers_of(key).next().is_some()

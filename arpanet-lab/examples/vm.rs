@@ -1,4 +1,4 @@
-//! Runs a command in a virtual machine: `cargo run -p arpanet-lab --example vm -- KERNEL [MODULE,…] PROGRAM ARGS`. `.ci/kernel DIRECTORY`
+//! Runs a command in a virtual machine: `cargo run -p arpanet-lab --example vm -- KERNEL [MODULE,…] PROGRAM ARGS`. `.ci/kernel`
 //! prints the path for KERNEL. The exit code is that of the command.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]

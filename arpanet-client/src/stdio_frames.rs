@@ -2,14 +2,14 @@
 //!
 //! A frame consists of its [`StdioFrameKind`] (1 byte), the length of the payload (4 bytes, big endian), and the payload.
 
-use arpanet_core::{Error, ErrorKind, Result};
-use bytes::{BufMut, Bytes, BytesMut};
+use arpanet_core::{Error, ErrorKind, Result, frame};
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::client::connection_lost;
 
 /// The limit for payloads of received frames.
-const MAX_PAYLOAD_BYTES: u32 = 1 << 20;
+const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// The meaning of the payload of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,11 +39,7 @@ impl StdioFrameKind {
 /// Encodes a frame.
 #[must_use]
 pub fn encode(kind: StdioFrameKind, payload: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(5 + payload.len());
-    frame.put_u8(kind as u8);
-    frame.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
-    frame.put_slice(payload);
-    frame.freeze()
+    frame::encode(kind as u8, payload).into()
 }
 
 /// Reads a frame. Returns `None` at the end of the stream. Cancelling it can lose data.
@@ -58,23 +54,19 @@ pub async fn read(
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(connection_lost(error)),
     };
-    let length = stream.read_u32().await.map_err(connection_lost)?;
+    let invalid = || {
+        Error::new(
+            ErrorKind::Incompatible,
+            "the stream contains an invalid frame",
+        )
+    };
     let kind = StdioFrameKind::ALL
         .get(usize::from(kind))
         .copied()
-        .filter(|_| length <= MAX_PAYLOAD_BYTES);
-    let Some(kind) = kind else {
-        return Err(Error::new(
-            ErrorKind::Incompatible,
-            "the stream contains an invalid frame",
-        ));
-    };
-    let mut payload = vec![0; length as usize];
-    stream
-        .read_exact(&mut payload)
-        .await
-        .map_err(connection_lost)?;
-    Ok(Some((kind, payload.into())))
+        .ok_or_else(invalid)?;
+    let payload = frame::read_payload(stream, MAX_PAYLOAD_BYTES).await;
+    let payload = payload.map_err(connection_lost)?.ok_or_else(invalid)?;
+    Ok(Some((kind, payload)))
 }
 
 #[cfg(test)]

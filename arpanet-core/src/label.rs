@@ -31,7 +31,8 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::addr::PluginBlock;
-use crate::ingress::IngressPort;
+use crate::port::ingress::IngressPort;
+use crate::port::{self, PortParts};
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};
 use crate::{AppNet, Error, ErrorKind, Result, ServiceName, Tag};
 
@@ -431,11 +432,11 @@ fn parse_count(text: &str) -> Result<NonZeroU32> {
 
 /// Parses a port, with or without a protocol as in Docker: `80` or `80/tcp`.
 fn parse_port(text: &str) -> Result<u16> {
-    let text = text.to_ascii_lowercase();
-    let number = text.strip_suffix("/tcp").or(text.strip_suffix("/udp"));
-    match number.unwrap_or(&text).parse() {
-        Ok(0) | Err(_) => Err(invalid("a port is a number from 1 to 65535")),
-        Ok(port) => Ok(port),
+    let parts = PortParts::split(text);
+    let is_valid = parts.host_port.is_none() && port::is_udp(parts.protocol).is_ok();
+    match port::parse_number(parts.container_port) {
+        Ok(number) if is_valid => Ok(number),
+        _ => Err(invalid("a port is a number from 1 to 65535")),
     }
 }
 

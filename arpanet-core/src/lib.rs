@@ -8,6 +8,8 @@ pub mod claim;
 pub mod cluster;
 pub mod discovery;
 mod error;
+#[doc(hidden)]
+pub mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod health;
@@ -19,6 +21,7 @@ pub mod mock;
 pub mod name;
 pub mod network;
 pub mod overlay;
+mod port;
 pub mod random;
 mod renamed;
 pub mod roster;

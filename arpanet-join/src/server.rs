@@ -1,6 +1,7 @@
 //! Server side of a join: [`JoinServer`] authenticates joining nodes and passes their requests to the
 //! [`AdmissionPolicy`].
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use arpanet_core::admission::{AdmissionPolicy, Membership};
 use arpanet_core::roster::{NodePublicKey, RosterEntry};
 use arpanet_core::{Error, ErrorKind, NodeAddr};
 use arpanet_util::dual_stack::canonical;
+use arpanet_util::tcp::{self, ConnectionTask};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::connections::{Connections, JoinProgress};
 use crate::error::JoinError;
@@ -97,32 +98,20 @@ impl JoinServer {
 
     /// Accepts connections until the task is aborted, which also closes them.
     pub(crate) async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut tasks = JoinSet::new();
-        loop {
-            match listener.accept().await {
-                Ok((stream, peer)) => {
-                    let peer = canonical(peer);
-                    let Some((connection, closed)) =
-                        Connections::open(&self.connections, peer.ip())
-                    else {
-                        continue;
-                    };
-                    let server = Arc::clone(&self);
-                    tasks.spawn(async move {
-                        let progress = |progress| connection.set_progress(progress);
-                        tokio::select! {
-                            () = server.serve_connection(stream, peer, progress) => {}
-                            _ = closed => tracing::debug!(%peer, "closed for a new connection"),
-                        }
-                    });
+        let serve = |stream, peer| -> Option<ConnectionTask> {
+            let peer = canonical(peer);
+            let (connection, closed) = Connections::open(&self.connections, peer.ip())?;
+            let server = Arc::clone(&self);
+            Some(Box::pin(async move {
+                let progress = |progress| connection.set_progress(progress);
+                tokio::select! {
+                    () = server.serve_connection(stream, peer, progress) => {}
+                    _ = closed => tracing::debug!(%peer, "closed for a new connection"),
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    sleep(Duration::from_millis(100)).await;
-                }
-            }
-            while tasks.try_join_next().is_some() {}
-        }
+            }))
+        };
+        let report = |error: io::Error| tracing::warn!(%error, "failed to accept a connection");
+        tcp::accept_connections(listener, &serve, report).await;
     }
 
     async fn serve_connection(

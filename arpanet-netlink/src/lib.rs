@@ -5,6 +5,7 @@ mod address;
 mod connection;
 mod conntrack;
 mod error;
+mod iptables;
 mod ipv6;
 mod link;
 mod listeners;

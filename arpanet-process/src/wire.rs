@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use arpanet_core::runtime::ExecSpec;
-use arpanet_core::{Error, ErrorKind};
+use arpanet_core::{Error, ErrorKind, frame};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -173,32 +173,21 @@ fn invalid_data(message: &'static str) -> io::Error {
 /// Writes a frame.
 pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     let (kind, payload) = frame.encode();
-    let length = u32::try_from(payload.len())
-        .ok()
-        .filter(|length| *length as usize <= MAX_PAYLOAD_BYTES)
-        .ok_or_else(|| invalid_data("the frame is too long"))?;
-    let mut bytes = Vec::with_capacity(5 + payload.len());
-    bytes.push(kind);
-    bytes.extend_from_slice(&length.to_be_bytes());
-    bytes.extend_from_slice(&payload);
-    writer.write_all(&bytes).await
+    if payload.len() > MAX_PAYLOAD_BYTES {
+        return Err(invalid_data("the frame is too long"));
+    }
+    writer.write_all(&frame::encode(kind, &payload)).await
 }
 
 /// Reads a frame. Returns `None` at the end of the stream. Must not be cancelled.
 pub(crate) async fn receive(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
-    let mut header = [0; 5];
-    if reader.read(&mut header[..1]).await? == 0 {
+    let mut kind = [0];
+    if reader.read(&mut kind).await? == 0 {
         return Ok(None);
     }
-    reader.read_exact(&mut header[1..]).await?;
-    let [kind, length @ ..] = header;
-    let length = u32::from_be_bytes(length) as usize;
-    if length > MAX_PAYLOAD_BYTES {
-        return Err(invalid_data("the frame is too long"));
-    }
-    let mut payload = vec![0; length];
-    reader.read_exact(&mut payload).await?;
-    Frame::decode(kind, payload.into()).map(Some)
+    let payload = frame::read_payload(reader, MAX_PAYLOAD_BYTES).await?;
+    let payload = payload.ok_or_else(|| invalid_data("the frame is too long"))?;
+    Frame::decode(kind[0], payload).map(Some)
 }
 
 #[cfg(test)]

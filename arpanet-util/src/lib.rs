@@ -11,3 +11,4 @@ pub mod keyed_mutex;
 pub mod process;
 pub mod sandbox;
 pub mod state_format;
+pub mod tcp;

@@ -3,7 +3,7 @@
 //! The kernel has two sets of rules: those of `iptables-nft` and those of `iptables-legacy`. A packet must pass both. The
 //! `iptables` in weave's image can use another set than the one of the host.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::process::{Command, Output};
 
@@ -33,7 +33,7 @@ struct Iptables<'a> {
 ///
 /// With `br_netfilter`, these frames pass the chain FORWARD, which Docker sets to drop. Weave adds this rule only to its own set.
 pub(crate) fn accept_bridged_frames(host: &Namespace, bridge: &str) -> Result<()> {
-    if !has_legacy_table(host, "filter")? {
+    if !host.has_legacy_iptables_table("filter")? {
         return Ok(());
     }
     let rule = |verb| [verb, "FORWARD", "-i", bridge, "-o", bridge, "-j", "ACCEPT"];
@@ -61,7 +61,7 @@ pub(crate) fn remove_rules(host: &Namespace, bridge: &str, image: Option<&File>)
         let mut variants = Vec::from_iter(image.map(|image| ("iptables", Some(image))));
         variants.extend([("iptables", None), ("iptables-nft", None)]);
         // Listing a legacy table would create it.
-        if has_legacy_table(host, table)? {
+        if host.has_legacy_iptables_table(table)? {
             variants.push(("iptables-legacy", None));
         }
         let mut results = Vec::new();
@@ -82,11 +82,6 @@ pub(crate) fn remove_rules(host: &Namespace, bridge: &str, image: Option<&File>)
         results.into_iter().reduce(Result::or).transpose()?;
     }
     Ok(())
-}
-
-fn has_legacy_table(host: &Namespace, table: &str) -> Result<bool> {
-    let tables = host.run(|| fs::read_to_string("/proc/thread-self/net/ip_tables_names"))?;
-    Ok(tables.is_ok_and(|tables| tables.lines().any(|name| name == table)))
 }
 
 impl Iptables<'_> {
@@ -175,6 +170,7 @@ fn removal_commands(rules: &str, bridge: &str) -> Vec<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
 
     use super::*;
 

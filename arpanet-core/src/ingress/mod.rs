@@ -3,7 +3,6 @@
 //! A container requests ports with [`ContainerSpec::ingress`](crate::runtime::ContainerSpec::ingress).
 //! [`Cluster::ingress`](crate::Cluster::ingress) lists them, and the overlay applies an [`IngressPlan`].
 
-mod port;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +12,8 @@ use derive_more::{Constructor, Display};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-pub use self::port::{IngressPort, PublicPort};
 pub(crate) use self::record::{ContainerRecord, LocalRecords, ServiceKey};
+pub use crate::port::ingress::{IngressPort, PublicPort};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
 
 /// Whether an instance receives connections.

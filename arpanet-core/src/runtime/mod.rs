@@ -7,7 +7,6 @@ mod capabilities;
 mod check;
 mod host;
 mod mount;
-mod published_port;
 mod pull;
 mod spec;
 
@@ -27,12 +26,12 @@ pub use self::capabilities::RuntimeCapabilities;
 pub use self::check::{Check, EngineHealth, Probe};
 pub use self::host::{HostContainerRuntime, HostContainerSpec};
 pub use self::mount::Mount;
-pub use self::published_port::PublishedPort;
 pub use self::pull::{
     Pull, PullPhase, PullPolicy, PullProgress, PullReporter, PullRequest, PulledImage,
     RegistryCredentials,
 };
 pub use self::spec::{ContainerSpec, Environment, NetRequest, RestartPolicy, ServiceRequest};
+pub use crate::port::published::PublishedPort;
 
 use crate::overlay::NetNamespace;
 use crate::watch::Watch;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Check, Mount, PublishedPort, PullPolicy};
 use crate::addr::PluginBlock;
-use crate::ingress::IngressPort;
+use crate::port::ingress::IngressPort;
 use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 
 /// The lowest limits that Docker and the kernel accept.

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_util::tcp::{self, ConnectionTask};
 use parking_lot::Mutex;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,15 +16,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::{self, ApiClient};
 use super::error_response::error_response;
 use super::{ContainerDns, DockerApiConfig, ServerTls};
-
-/// Detects clients whose host is gone within 30 seconds. Slow clients stay connected.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(15))
-    .with_interval(Duration::from_secs(5))
-    .with_retries(3);
-
-/// How long to wait after a failed `accept`, for example because too many files are open.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,26 +137,17 @@ impl DockerApi {
 
 /// Accepts clients. Dropping the future closes all connections.
 async fn accept(listener: TcpListener, context: Arc<ServerContext>) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((client, peer)) => {
-                    let context = Arc::clone(&context);
-                    connections.spawn(async move {
-                        if let Err(error) = handle_connection(client, peer, &context).await {
-                            tracing::debug!(%peer, %error, "lost the connection to a client of the docker API");
-                        }
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a client of the docker API");
-                    sleep(ACCEPT_RETRY_INTERVAL).await;
-                }
-            },
-            Some(_) = connections.join_next() => {}
-        }
-    }
+    let serve = |client, peer| -> Option<ConnectionTask> {
+        let context = Arc::clone(&context);
+        Some(Box::pin(async move {
+            if let Err(error) = handle_connection(client, peer, &context).await {
+                tracing::debug!(%peer, %error, "lost the connection to a client of the docker API");
+            }
+        }))
+    };
+    let report =
+        |error: io::Error| tracing::warn!(%error, "cannot accept a client of the docker API");
+    tcp::accept_connections(listener, &serve, report).await;
 }
 
 async fn handle_connection(
@@ -180,8 +161,7 @@ async fn handle_connection(
         let response = error_response("403 Forbidden", &message);
         return connection::respond_and_close(client, &response).await;
     }
-    client.set_nodelay(true)?;
-    SockRef::from(&client).set_tcp_keepalive(&KEEPALIVE)?;
+    tcp::configure(&client)?;
     // Clients that only check whether the port is open do not cause a connection to the engine.
     client.readable().await?;
     let Some(tls) = &context.tls else {

@@ -56,6 +56,7 @@ pub use self::engine_repair::EngineRepair;
 pub use self::engine_sync::EngineSync;
 pub use self::gateway_bridge::{GATEWAY_BRIDGE, GATEWAY_BRIDGE_OPTIONS, remove_gateway_bridge};
 use self::hosts_file::HostsFiles;
+#[expect(deprecated, reason = "programs of earlier releases use it")]
 pub use self::network_sync::NetworkSync;
 pub use self::server::{DriverServer, PLUGIN_SOCKET};
 pub use self::socket_proxy::{

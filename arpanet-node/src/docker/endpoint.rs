@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::tls_port::TlsPort;
+use super::tls_port::{ConnectionHandler, TlsPort};
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::dns::ClusterDns;
 use crate::state::files::{file_error, remove_file};
@@ -104,10 +104,10 @@ impl Subsystem for EndpointSubsystem {
         let (node, peers) = (cluster.local_node(), Arc::clone(&self.port));
         let endpoint = Arc::new(Endpoint::start(cluster, peers, self.config.clone()).await?);
         let (mut tasks, served) = (JoinSet::new(), Arc::clone(&endpoint));
-        let serve = move |stream| {
+        let serve: ConnectionHandler = Arc::new(move |stream| {
             served.serve(stream);
-            async { Ok(()) }
-        };
+            Box::pin(async { Ok(()) })
+        });
         tasks.spawn(self.port.listen(node, serve).await?);
         let listening = self.listen();
         let (socket, held) =

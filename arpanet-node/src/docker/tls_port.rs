@@ -10,23 +10,22 @@ use std::time::Duration;
 use arpanet_core::cluster::{CallStream, CallTransport};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_docker::ServerTls;
+use arpanet_util::tcp::{self, ConnectionTask};
 use async_trait::async_trait;
-use socket2::{SockRef, TcpKeepalive};
+use futures_util::future::BoxFuture;
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::certificates::DockerCertificates;
 use crate::backends::overlay::RouterHost;
 
-/// Detects a lost host within 30 seconds.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(15))
-    .with_interval(Duration::from_secs(5))
-    .with_retries(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The function that serves an authenticated connection.
+pub(crate) type ConnectionHandler =
+    Arc<dyn Fn(Box<dyn CallStream>) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
 /// Opens and accepts the connections of one port.
 #[derive(Debug, derive_more::Constructor)]
@@ -35,11 +34,6 @@ pub(crate) struct TlsPort {
     /// `None` to listen in the namespace of the host.
     router: Option<Arc<dyn RouterHost>>,
     certificates: Arc<DockerCertificates>,
-}
-
-fn configure(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)
 }
 
 #[async_trait]
@@ -51,7 +45,7 @@ impl CallTransport for TlsPort {
         );
         let connect = async {
             let stream = TcpStream::connect(addr).await?;
-            configure(&stream)?;
+            tcp::configure(&stream)?;
             tls.connect(node, stream).await
         };
         Ok(Box::new(connect.await.map_err(|source| {
@@ -63,15 +57,11 @@ impl CallTransport for TlsPort {
 
 impl TlsPort {
     /// Binds the port, and returns the future that passes each authenticated connection to `serve`.
-    pub(crate) async fn listen<S, F>(
+    pub(crate) async fn listen(
         &self,
         node: NodeAddr,
-        serve: S,
-    ) -> Result<impl Future<Output = ()> + use<S, F>>
-    where
-        S: Fn(Box<dyn CallStream>) -> F + Clone + Send + 'static,
-        F: Future<Output = io::Result<()>> + Send,
-    {
+        serve: ConnectionHandler,
+    ) -> Result<impl Future<Output = ()> + use<>> {
         let addr = SocketAddr::from((node.docker(), self.port));
         let socket = match &self.router {
             Some(router) => router.router_namespace().await?.run(TcpSocket::new_v4)?,
@@ -92,34 +82,20 @@ impl TlsPort {
 }
 
 /// Dropping the future ends all calls of `serve`.
-async fn accept<F: Future<Output = io::Result<()>> + Send>(
-    listener: TcpListener,
-    tls: watch::Receiver<ServerTls>,
-    serve: impl Fn(Box<dyn CallStream>) -> F + Clone + Send + 'static,
-) {
-    let mut connections = JoinSet::new();
-    loop {
-        let (stream, peer) = tokio::select! {
-            Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "could not accept a connection");
-                    sleep(ACCEPT_RETRY_INTERVAL).await;
-                    continue;
-                }
-            },
-        };
-        let (tls, serve) = (tls.borrow().clone(), serve.clone());
+async fn accept(listener: TcpListener, tls: watch::Receiver<ServerTls>, serve: ConnectionHandler) {
+    let serve = |stream, peer: SocketAddr| -> Option<ConnectionTask> {
+        let (tls, serve) = (tls.borrow().clone(), Arc::clone(&serve));
         let served = async move {
-            configure(&stream)?;
+            tcp::configure(&stream)?;
             let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             serve(Box::new(stream)).await
         };
-        connections.spawn(async move {
+        Some(Box::pin(async move {
             if let Err(error) = served.await {
                 tracing::debug!(%peer, %error, "a connection of another node has failed");
             }
-        });
-    }
+        }))
+    };
+    let report = |error: io::Error| tracing::warn!(%error, "could not accept a connection");
+    tcp::accept_connections(listener, &serve, report).await;
 }

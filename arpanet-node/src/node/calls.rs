@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::docker::tls_port::TlsPort;
+use crate::docker::tls_port::{ConnectionHandler, TlsPort};
 
 /// Passes the connections of a port to the cluster logic.
 #[derive(Debug)]
@@ -37,10 +37,10 @@ impl Subsystem for CallServer {
         let mut task = self.task.lock().await;
         task.shutdown().await;
         let cluster = context.cluster.clone();
-        let serve = move |stream| {
+        let serve: ConnectionHandler = Arc::new(move |stream| {
             let cluster = cluster.upgrade().ok_or(io::ErrorKind::NotConnected);
-            async move { cluster?.serve_call(stream).await }
-        };
+            Box::pin(async move { cluster?.serve_call(stream).await })
+        });
         let node = context.membership.local_node.node;
         task.spawn(self.port.listen(node, serve).await?);
         Ok(())

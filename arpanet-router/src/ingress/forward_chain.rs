@@ -3,8 +3,8 @@
 //! Docker and ufw set the policy of that chain to drop, and no other table can override a drop. The kernel has two sets of rules, and a
 //! packet must pass both.
 
+use std::io;
 use std::process::{Command, Stdio};
-use std::{fs, io};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
@@ -28,11 +28,10 @@ impl Variant {
 
     /// A query by `iptables` would create the chain.
     fn has_chain(self, host: &Namespace) -> Result<bool> {
-        if self == Self::Nftables {
-            return Table::new("filter").has_chain(host, "FORWARD");
+        match self {
+            Self::Nftables => Table::new("filter").has_chain(host, "FORWARD"),
+            Self::Legacy => host.has_legacy_iptables_table("filter"),
         }
-        let tables = host.run(|| fs::read_to_string("/proc/thread-self/net/ip_tables_names"))?;
-        Ok(tables.is_ok_and(|tables| tables.lines().any(|name| name == "filter")))
     }
 
     /// Returns the output, or `None` if the program is not installed.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::{NodeAddr, Result};
@@ -11,6 +12,7 @@ use arpanet_netlink::{HostSnapshot, Namespace, TrackedConnection, container_brid
 use super::forward_chain::Variant;
 use super::host_ports::{HostPorts, Problem};
 use super::keys::{self, TABLE_NAME};
+use super::table_cache::TableCache;
 use super::{INGRESS_ADDRESS, host_table};
 use crate::config::RouterConfig;
 use crate::router::HOST_LINK;
@@ -24,7 +26,10 @@ pub(super) struct HostIngress {
     /// The addresses that other hosts do not use.
     private_addresses: BTreeSet<Ipv4Addr>,
     used: HostPorts,
-    table: Option<Table>,
+    /// The inputs are the plan, the used ports and the bridges.
+    table_cache: TableCache<(Arc<IngressPlan>, HostPorts, BTreeSet<u32>)>,
+    /// The table that the host has.
+    pub(super) table: Option<Arc<Table>>,
     /// The addresses and ports for which the tracked flows are current.
     destinations: Option<BTreeSet<(Ipv4Addr, PublicPort)>>,
     /// A problem of all ports.
@@ -56,14 +61,16 @@ impl HostIngress {
     pub(super) fn apply(
         &mut self,
         (host, config, node): (&Namespace, &RouterConfig, NodeAddr),
-        plan: &IngressPlan,
+        plan: &Arc<IngressPlan>,
         verify: bool,
     ) {
         let verify = verify || self.is_new() || (self.problem.is_some() && !plan.ports.is_empty());
         let mut apply = || {
             self.used =
                 host.run(|| HostPorts::find(config, plan, &self.private_addresses, &self.used))?;
-            let table = host_table::table(node, plan, &self.used, &self.bridges);
+            let inputs = (Arc::clone(plan), self.used.clone(), self.bridges.clone());
+            let build = || host_table::table(node, plan, &self.used, &self.bridges);
+            let table = self.table_cache.get(inputs, build);
             let is_current = self.table.take().as_ref() == Some(&table);
             if !is_current || (verify && !table.is_installed(host)?) {
                 table.update(host)?;

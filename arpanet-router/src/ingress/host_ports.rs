@@ -19,7 +19,7 @@ const SSH_PORT: u16 = 22;
 pub(super) type Problem = (String, &'static str);
 
 /// The ports of a plan that belong to the host.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct HostPorts {
     /// Ports that are forwarded at no address.
     pub(super) blocked: BTreeSet<PublicPort>,

@@ -11,6 +11,9 @@ mod instance;
 mod keys;
 mod marks;
 mod router_policy;
+mod table_cache;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -29,6 +32,7 @@ pub(crate) use self::host::remove as remove_from_host;
 pub use self::inline_form::client_prefix;
 use self::keys::{TABLE_NAME, port_key};
 use self::router_policy::{CONNECTIONS, OverlayPath, TUNNEL_OVERHEAD, TUNNEL_REMOTE};
+use self::table_cache::TableCache;
 use crate::router::Router;
 use crate::routing_policy::mac_address_for;
 
@@ -46,7 +50,10 @@ pub(crate) struct IngressState {
     plan: Option<Arc<IngressPlan>>,
     /// The MTU of the overlay for which the router's link, routes and rules exist.
     mtu: Option<u16>,
-    table: Option<Table>,
+    /// The inputs are the plan, the MTU, and whether a path is narrow.
+    table_cache: TableCache<(Arc<IngressPlan>, u16, bool)>,
+    /// The table that the router has.
+    table: Option<Arc<Table>>,
     /// The plan with which the tracked connections were last compared.
     tracked: Option<Arc<IngressPlan>>,
     instances: BTreeMap<Ipv4Addr, BTreeSet<IngressPort>>,
@@ -137,13 +144,14 @@ impl Router {
         verify: bool,
     ) -> Result<()> {
         let mtu = path.mtu;
-        let table = router_policy::table(self.node, path, plan);
-        if ingress.table.as_ref() != Some(&table) {
-            ingress.table = None;
-            let (router, copy) = (self.namespace().clone(), table.clone());
+        let inputs = (Arc::clone(plan), mtu, path.has_narrow_path);
+        let build = || router_policy::table(self.node, path, plan);
+        let table = ingress.table_cache.get(inputs, build);
+        if ingress.table.take().as_ref() != Some(&table) {
+            let (router, copy) = (self.namespace().clone(), Arc::clone(&table));
             self.table_updates.run(move || copy.update(&router)).await?;
-            ingress.table = Some(table);
         }
+        ingress.table = Some(table);
         // A repair can have replaced the link to the host.
         if verify || ingress.mtu != Some(mtu) {
             self.set_up_tunnel(mtu).await?;

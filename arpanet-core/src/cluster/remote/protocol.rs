@@ -14,10 +14,10 @@ use crate::runtime::{
     ContainerSpec, ExecSpec, NetRequest, Output, OutputStream, PullProgress, PullRequest,
     PulledImage, ResolverConfig,
 };
-use crate::{ContainerName, Error, ErrorKind};
+use crate::{ContainerName, Error, ErrorKind, frame};
 
 /// Fits the list of 10,000 containers.
-const MAX_FRAME_BYTES: u32 = 64 << 20;
+const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// The first message of a connection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ impl From<RemoteError> for Error {
     }
 }
 
-/// A type (1 byte), a length (4 bytes, big endian) and a payload.
+/// The meaning of a [`frame`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame {
     Json(Bytes),
@@ -122,13 +122,9 @@ impl Frame {
 
     /// Loses data if it is cancelled.
     pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        let (kind, length) = (stream.read_u8().await?, stream.read_u32().await?);
-        if length > MAX_FRAME_BYTES {
-            return Err(invalid_data("a message exceeds 64 MiB"));
-        }
-        let mut payload = vec![0; length as usize];
-        stream.read_exact(&mut payload).await?;
-        let payload = Bytes::from(payload);
+        let kind = stream.read_u8().await?;
+        let payload = frame::read_payload(stream, MAX_FRAME_BYTES).await?;
+        let payload = payload.ok_or_else(|| invalid_data("a message exceeds 64 MiB"))?;
         Ok(match kind {
             0 => Self::Json(payload),
             1 => Self::Output(Output::new(OutputStream::Stdout, payload)),
@@ -147,9 +143,7 @@ impl Frame {
             Self::Input(bytes) => (3, bytes),
             Self::End => (4, &[]),
         };
-        let length = u32::try_from(payload.len()).map_err(invalid_data)?;
-        let frame = [&[kind][..], &length.to_be_bytes(), payload].concat();
-        stream.write_all(&frame).await?;
+        stream.write_all(&frame::encode(kind, payload)).await?;
         stream.flush().await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A network that is created on one engine is created on all. After its removal on one engine, each other engine retains it only while
 //! it has containers in it.
+#![expect(deprecated, reason = "implements the deprecated type")]
 
 mod revision;
 
@@ -44,6 +45,7 @@ const RETENTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 ///
 /// Use [`EngineSync`](super::EngineSync) in new programs. This type identifies a network by its subnet: it neither merges networks with
 /// the same name, nor applies changed settings.
+#[deprecated = "use `EngineSync`"]
 #[derive(Debug)]
 pub struct NetworkSync {
     context: Arc<SyncContext>,

@@ -1,17 +1,19 @@
 //! A real engine with the driver, and a cluster in which a network namespace replaces the overlay's router.
+#![expect(deprecated, reason = "`NetworkSync` must keep working")]
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
 use arpanet_docker::driver::{
-    self, DriverServer, EngineRepair, NetworkBackend, NetworkDriver, NetworkSync, PluginProxyConfig,
+    self, DriverServer, EngineRepair, EngineSync, NetworkBackend, NetworkDriver, NetworkSync,
+    NewNetwork, PluginProxyConfig, SubnetRequest,
 };
 use arpanet_lab::Engine;
 use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, VethEnd};
@@ -29,12 +31,18 @@ pub(crate) const SHOP: &str = "10.1.0.0/16";
 /// The command that creates a network of the driver, without its options and its name.
 pub(crate) const CREATE_NETWORK: &str = "network create -d arpanet --ipam-driver arpanet";
 
+/// The type that synchronizes the networks of an engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SyncKind {
+    EngineSync,
+    NetworkSync,
+}
+
 /// A cluster of one host. Its router is a namespace with 169.254.1.1 and the links of the containers.
 #[derive(Debug)]
 pub(crate) struct SingleHostCluster {
     host: Netlink,
     pub(crate) router: Netlink,
-    pub(crate) network_sync: OnceLock<NetworkSync>,
     state: Mutex<SingleHostState>,
 }
 
@@ -43,6 +51,7 @@ struct SingleHostState {
     networks: Vec<AppNet>,
     reserved: Vec<AppAddr>,
     endpoints: BTreeMap<EndpointId, (AppAddr, EndpointLink)>,
+    network_sync: Option<Arc<NetworkSync>>,
 }
 
 impl SingleHostCluster {
@@ -56,7 +65,6 @@ impl SingleHostCluster {
         Self {
             host: host.netlink().unwrap(),
             router,
-            network_sync: OnceLock::new(),
             state: Mutex::default(),
         }
     }
@@ -85,17 +93,17 @@ impl NetworkBackend for SingleHostCluster {
     }
 
     async fn add_network(&self, net: AppNet) -> Result<()> {
-        let networks = &mut self.state().networks;
+        let mut state = self.state();
         if net == "10.66.0.0/16".parse().unwrap() {
             return Err(Error::new(
                 ErrorKind::Conflict,
                 "10.66.0.0/16 overlaps the network old",
             ));
         }
-        if !networks.contains(&net) {
-            networks.push(net);
+        if !state.networks.contains(&net) {
+            state.networks.push(net);
         }
-        if let Some(network_sync) = self.network_sync.get() {
+        if let Some(network_sync) = &state.network_sync {
             network_sync.expect_network(net);
         }
         Ok(())
@@ -103,7 +111,8 @@ impl NetworkBackend for SingleHostCluster {
 
     async fn remove_network(&self, net: AppNet) -> Result<()> {
         self.state().networks.retain(|other| *other != net);
-        match self.network_sync.get() {
+        let network_sync = self.state().network_sync.clone();
+        match network_sync {
             Some(network_sync) => network_sync.remove_network(net).await,
             None => Ok(()),
         }
@@ -173,6 +182,69 @@ impl NetworkBackend for SingleHostCluster {
     }
 }
 
+/// Passes requests to an [`EngineSync`], as the agent does. `host` creates the links, and records networks and addresses.
+#[derive(Debug)]
+struct EngineSyncBackend {
+    sync: Arc<EngineSync>,
+    node: Cluster,
+    host: Arc<SingleHostCluster>,
+}
+
+#[async_trait]
+impl NetworkBackend for EngineSyncBackend {
+    async fn find_free_network(&self) -> Result<AppNet> {
+        self.node.find_free_network(&[])
+    }
+
+    async fn request_subnet(&self, request: &SubnetRequest) -> Result<AppNet> {
+        self.sync.request_subnet(request).await
+    }
+
+    async fn release_subnet(&self, net: AppNet) {
+        self.sync.release_subnet(net);
+    }
+
+    async fn add_engine_network(&self, network: &NewNetwork) -> Result<()> {
+        self.sync.add_engine_network(network).await?;
+        self.add_network(network.net).await
+    }
+
+    async fn remove_engine_network(&self, id: &str) -> Result<()> {
+        self.sync.remove_engine_network(id).await
+    }
+
+    async fn add_network(&self, net: AppNet) -> Result<()> {
+        self.host.add_network(net).await
+    }
+
+    async fn remove_network(&self, net: AppNet) -> Result<()> {
+        self.host.remove_network(net).await
+    }
+
+    async fn reserve_address(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
+        let addr = self.sync.reserve_address(net, ip).await?;
+        self.host.reserve_address(net, Some(addr.ip())).await
+    }
+
+    async fn release_address(&self, addr: AppAddr) -> Result<()> {
+        self.node.release(addr).await?;
+        self.host.release_address(addr).await
+    }
+
+    async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
+        self.sync.check_isolation(endpoint.addr)?;
+        self.host.create_endpoint(endpoint).await
+    }
+
+    async fn delete_endpoint(&self, endpoint: &EndpointId) -> Result<()> {
+        self.host.delete_endpoint(endpoint).await
+    }
+
+    async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>> {
+        self.host.container_endpoints().await
+    }
+}
+
 /// The agent's part of the driver. It handles requests while it is started.
 #[derive(Debug)]
 pub(crate) struct DriverAgent {
@@ -181,6 +253,10 @@ pub(crate) struct DriverAgent {
     directory: PathBuf,
     socket: PathBuf,
     server: Option<DriverServer>,
+    engine_socket: PathBuf,
+    /// The node with which `start` synchronizes the engine's networks.
+    sync: Option<(SyncKind, Cluster)>,
+    engine_sync: Option<Arc<EngineSync>>,
 }
 
 impl DriverAgent {
@@ -189,13 +265,39 @@ impl DriverAgent {
     }
 
     pub(crate) async fn start(&mut self) {
-        self.driver = open_driver(&self.directory, &self.cluster);
-        if let Some(network_sync) = self.cluster.network_sync.get() {
-            network_sync.set_driver(&self.driver);
+        let mut backend = Arc::clone(&self.cluster) as Arc<dyn NetworkBackend>;
+        if let Some(previous) = self.engine_sync.take() {
+            previous.stop().await;
+        }
+        self.cluster.state().network_sync = None;
+        let (engine, file) = (&self.engine_socket, self.directory.join("networks.json"));
+        match self.sync.clone() {
+            Some((SyncKind::EngineSync, node)) => {
+                let sync = EngineSync::open(node.clone(), engine, file).await;
+                let (sync, host) = (Arc::new(sync.unwrap()), Arc::clone(&self.cluster));
+                self.engine_sync = Some(Arc::clone(&sync));
+                backend = Arc::new(EngineSyncBackend { sync, node, host });
+            }
+            Some((SyncKind::NetworkSync, node)) => {
+                let discovery = Arc::clone(node.discovery());
+                let sync = NetworkSync::start(node.local_node(), discovery, engine, file).await;
+                self.cluster.state().network_sync = Some(Arc::new(sync.unwrap()));
+            }
+            None => {}
+        }
+        self.driver = open_driver(&self.directory, backend);
+        if let Some(sync) = &self.cluster.state().network_sync {
+            sync.set_driver(&self.driver);
+        }
+        if let Some(sync) = &self.engine_sync {
+            sync.set_driver(&self.driver);
         }
         let journal = self.directory.join("journal");
         let server = DriverServer::start(Arc::clone(&self.driver), &self.socket, Some(&journal));
         self.server = Some(server.await.unwrap());
+        if let Some(sync) = &self.engine_sync {
+            sync.start().await;
+        }
     }
 
     /// Waits until a request reaches the agent's socket, and closes its connection.
@@ -223,32 +325,40 @@ pub(crate) struct DriverFixture {
 impl DriverFixture {
     /// Starts an engine whose plugin socket belongs to the agent.
     pub(crate) async fn start() -> Self {
-        Self::new(Some(EXCLUSIVE_ENGINES.read().await), None).await
+        Self::new(Some(EXCLUSIVE_ENGINES.read().await), None, None).await
     }
 
     /// Starts an engine whose plugin socket belongs to a proxy.
     pub(crate) async fn start_with_proxy(timeout: Duration) -> Self {
-        Self::new(Some(EXCLUSIVE_ENGINES.read().await), Some(timeout)).await
+        Self::new(Some(EXCLUSIVE_ENGINES.read().await), Some(timeout), None).await
     }
 
-    /// Starts one of several engines in a test with exclusive access.
-    pub(crate) async fn start_exclusive(_lock: &RwLockWriteGuard<'_, ()>) -> Self {
-        Self::new(None, None).await
+    /// Starts one of several engines in a test with exclusive access, and synchronizes its networks with the cluster of `node`.
+    pub(crate) async fn start_with_sync(
+        _lock: &RwLockWriteGuard<'_, ()>,
+        kind: SyncKind,
+        node: &Cluster,
+    ) -> Self {
+        Self::new(None, None, Some((kind, node.clone()))).await
     }
 
     async fn new(
         lock: Option<RwLockReadGuard<'static, ()>>,
         proxy_timeout: Option<Duration>,
+        sync: Option<(SyncKind, Cluster)>,
     ) -> Self {
         let engine = crate::engines::start_docker().await;
         let cluster = Arc::new(SingleHostCluster::new(&engine.namespace().unwrap()).await);
         let directory = tempfile::tempdir().unwrap();
         let agent = DriverAgent {
-            driver: open_driver(directory.path(), &cluster),
+            driver: open_driver(directory.path(), Arc::clone(&cluster) as _),
             cluster: Arc::clone(&cluster),
             directory: directory.path().to_owned(),
             socket: directory.path().join("agent.sock"),
             server: None,
+            engine_socket: engine.socket(),
+            sync,
+            engine_sync: None,
         };
         let mut fixture = Self {
             engine,
@@ -295,17 +405,6 @@ impl DriverFixture {
         EngineRepair::start(Arc::clone(driver), self.engine.socket())
     }
 
-    /// Starts synchronizing the engine's networks with the cluster of this node.
-    pub(crate) async fn start_network_sync(&self, node: &Cluster) {
-        let discovery = Arc::clone(node.discovery());
-        let file = self.directory.path().join("networks.json");
-        let network_sync =
-            NetworkSync::start(node.local_node(), discovery, self.engine.socket(), file);
-        let network_sync = network_sync.await.unwrap();
-        network_sync.set_driver(&self.agent.driver);
-        self.cluster.network_sync.set(network_sync).unwrap();
-    }
-
     fn docker_output(&self, args: &str) -> Output {
         Command::new("/usr/bin/docker")
             .arg("--host")
@@ -338,7 +437,6 @@ impl DriverFixture {
     }
 }
 
-fn open_driver(directory: &Path, cluster: &Arc<SingleHostCluster>) -> Arc<NetworkDriver> {
-    let networks = Arc::clone(cluster) as Arc<dyn NetworkBackend>;
-    NetworkDriver::open(directory.join("driver.json"), networks).unwrap()
+fn open_driver(directory: &Path, backend: Arc<dyn NetworkBackend>) -> Arc<NetworkDriver> {
+    NetworkDriver::open(directory.join("driver.json"), backend).unwrap()
 }

@@ -10,7 +10,7 @@ use arpanet_docker::driver;
 use arpanet_lab::StopMode;
 use arpanet_testkit::simulation::World;
 
-use crate::driver::fixture::{CREATE_NETWORK, DriverFixture, EXCLUSIVE_ENGINES};
+use crate::driver::fixture::{CREATE_NETWORK, DriverFixture, EXCLUSIVE_ENGINES, SyncKind};
 
 /// For several engines on one machine. The lab tests measure the delay with one engine per host.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -49,7 +49,17 @@ fn network_settings(fixture: &DriverFixture, name: &str) -> String {
 
 #[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
-async fn creates_and_removes_networks_on_all_engines() {
+async fn engine_sync_creates_and_removes_networks_on_all_engines() {
+    creates_and_removes_networks_on_all_engines(SyncKind::EngineSync).await;
+}
+
+#[arpanet_live::needs(docker)]
+#[tokio::test(flavor = "multi_thread")]
+async fn network_sync_creates_and_removes_networks_on_all_engines() {
+    creates_and_removes_networks_on_all_engines(SyncKind::NetworkSync).await;
+}
+
+async fn creates_and_removes_networks_on_all_engines(kind: SyncKind) {
     let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let (one, two) = (node(&world, "0.1"), node(&world, "0.2"));
@@ -59,16 +69,12 @@ async fn creates_and_removes_networks_on_all_engines() {
     two.join(&password, Role::Server, seed, false)
         .await
         .unwrap();
-    let (a, b) = (
-        DriverFixture::start_exclusive(&exclusive).await,
-        DriverFixture::start_exclusive(&exclusive).await,
-    );
-    a.start_network_sync(&one).await;
-    b.start_network_sync(&two).await;
+    let a = DriverFixture::start_with_sync(&exclusive, kind, &one).await;
+    let b = DriverFixture::start_with_sync(&exclusive, kind, &two).await;
 
     a.docker(&format!(
         "{CREATE_NETWORK} --subnet 10.1.0.0/16 \
-         --label com.docker.compose.network=default -o a=b --internal shop_default"
+         --label com.docker.compose.network=default -o encrypted=true --internal shop_default"
     ));
     wait_for_networks(&b, &["shop_default"]).await;
     assert_eq!(
@@ -91,8 +97,7 @@ async fn creates_and_removes_networks_on_all_engines() {
         .join(&password, Role::Server, seed, false)
         .await
         .unwrap();
-    let c = DriverFixture::start_exclusive(&exclusive).await;
-    c.start_network_sync(&three).await;
+    let c = DriverFixture::start_with_sync(&exclusive, kind, &three).await;
     wait_for_networks(&c, &["back", "shop"]).await;
     drop(c);
     assert_eq!(networks(&a), ["back", "shop"]);
@@ -102,13 +107,22 @@ async fn creates_and_removes_networks_on_all_engines() {
 
 #[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
-async fn recreates_lost_networks_and_removes_their_orphaned_endpoints() {
+async fn engine_sync_recreates_lost_networks_and_removes_their_orphaned_endpoints() {
+    recreates_lost_networks_and_removes_their_orphaned_endpoints(SyncKind::EngineSync).await;
+}
+
+#[arpanet_live::needs(docker)]
+#[tokio::test(flavor = "multi_thread")]
+async fn network_sync_recreates_lost_networks_and_removes_their_orphaned_endpoints() {
+    recreates_lost_networks_and_removes_their_orphaned_endpoints(SyncKind::NetworkSync).await;
+}
+
+async fn recreates_lost_networks_and_removes_their_orphaned_endpoints(kind: SyncKind) {
     let exclusive = EXCLUSIVE_ENGINES.write().await;
     let world = World::new(1);
     let one = node(&world, "0.1");
     one.boot(&Password::new("Apples").unwrap()).await.unwrap();
-    let mut a = DriverFixture::start_exclusive(&exclusive).await;
-    a.start_network_sync(&one).await;
+    let mut a = DriverFixture::start_with_sync(&exclusive, kind, &one).await;
     a.create_network("shop", "10.1.0.0/16");
     a.run_sleep("");
     assert_eq!(a.agent.driver.endpoints().len(), 1);
@@ -134,5 +148,6 @@ async fn recreates_lost_networks_and_removes_their_orphaned_endpoints() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(a.cluster.reserved(), []);
+    assert_eq!(one.reserved_addresses(), []);
     assert_eq!(a.cluster.networks(), ["10.1.0.0/16".parse().unwrap()]);
 }

@@ -1,9 +1,9 @@
 //! Ports on which all nodes accept connections for a container.
 
 use std::fmt;
-use std::num::NonZeroU16;
 use std::str::FromStr;
 
+use super::{PortParts, is_udp, parse_number};
 use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, Result};
 
@@ -115,26 +115,18 @@ impl FromStr for IngressPort {
             return Err(invalid("ranges of ports are not supported")
                 .with_hint("list each port, as in 8081:81,8082:82"));
         }
-        let parse_number = |number: &str| {
-            let number = number.trim().parse().map(NonZeroU16::get);
-            number.map_err(|_| invalid("each port must be one number from 1 to 65535"))
-        };
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let is_udp = match protocol.trim().to_ascii_lowercase().as_str() {
-            "tcp" => false,
-            "udp" => true,
-            _ => return Err(invalid("the protocol must be tcp or udp")),
-        };
-        let (public, container_port) = ports.split_once(':').unwrap_or((ports, ports));
-        if container_port.contains(':') {
+        let parse_number = |number: &str| parse_number(number.trim()).map_err(invalid);
+        let parts = PortParts::split(text);
+        let is_udp = is_udp(parts.protocol.trim()).map_err(invalid)?;
+        if parts.host_ip.is_some() {
             return Err(invalid("an ingress port has no address").with_hint(
                 "to limit the addresses of a node, run arpanet2 label NODE arpanet.ingress=ADDRESS",
             ));
         }
-        let number = parse_number(public)?;
+        let number = parse_number(parts.host_port.unwrap_or(parts.container_port))?;
         Ok(Self {
             public: PublicPort { number, is_udp },
-            container_port: parse_number(container_port)?,
+            container_port: parse_number(parts.container_port)?,
         })
     }
 }

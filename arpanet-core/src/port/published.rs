@@ -2,11 +2,11 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::{PortParts, is_udp, parse_number};
 use crate::{Error, ErrorKind, Result};
 
 /// A port of the host that is forwarded to a container, written as `[IP:]HOST_PORT:CONTAINER_PORT[/udp]`.
@@ -76,31 +76,18 @@ impl FromStr for PublishedPort {
                 "write [IP:]HOST_PORT:CONTAINER_PORT[/udp], as in 8080:80 or 127.0.0.1:5353:53/udp",
             )
         };
-        let parse_port = |port: &str| {
-            let port = port.parse().map(NonZeroU16::get);
-            port.map_err(|_| invalid("each port must be one number from 1 to 65535"))
-        };
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let is_udp = match protocol.to_ascii_lowercase().as_str() {
-            "tcp" => false,
-            "udp" => true,
-            _ => return Err(invalid("the protocol must be tcp or udp")),
-        };
-        let (host, container_port) = ports
-            .rsplit_once(':')
+        let parts = PortParts::split(text);
+        let is_udp = is_udp(parts.protocol).map_err(invalid)?;
+        let host_port = parts
+            .host_port
             .ok_or_else(|| invalid("it needs a port of the host and a port of the container"))?;
-        let (host_ip, host_port) = match host.rsplit_once(':') {
-            Some((ip, port)) => {
-                let ip = ip.trim_matches(['[', ']']).parse();
-                let ip = ip.map_err(|_| invalid("its first part is not an IP address"))?;
-                (Some(ip), port)
-            }
-            None => (None, host),
-        };
+        let host_ip = parts.host_ip.map(|ip| ip.trim_matches(['[', ']']).parse());
         Ok(Self {
-            host_ip,
-            host_port: parse_port(host_port)?,
-            container_port: parse_port(container_port)?,
+            host_ip: host_ip
+                .transpose()
+                .map_err(|_| invalid("its first part is not an IP address"))?,
+            host_port: parse_number(host_port).map_err(invalid)?,
+            container_port: parse_number(parts.container_port).map_err(invalid)?,
             is_udp,
         })
     }

@@ -24,9 +24,13 @@ test-live:
 
 # Upgrades clusters of the first release. Needs root, Docker, mmdebstrap and systemd-container.
 test-first-release:
-    ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) \
-        ARPANET_FIRST_RELEASE=$(.ci/previous-release target/first-release 0975601) \
+    ARPANET_CONSUL=$(.ci/consul) ARPANET_ROOTFS=$(.ci/rootfs) \
+        ARPANET_FIRST_RELEASE=$(.ci/previous-release 0975601) \
         cargo test -p arpanet-cli --test lab first_release -- --ignored
+
+# Guards the names and state files of a release, and makes it the previous one. Needs root, Docker and curl.
+add-release COMMIT:
+    .ci/add-release {{COMMIT}}
 
 # Compares the public API of all crates with the previous release. Needs cargo-semver-checks and jq.
 semver:
@@ -48,7 +52,7 @@ dist *ARCHITECTURES:
 
 # Runs the tests on machines with systemd. Needs root, mmdebstrap and systemd-container.
 test-systemd:
-    ARPANET_ROOTFS=$(.ci/rootfs target/rootfs) .ci/tests systemd::
+    ARPANET_ROOTFS=$(.ci/rootfs) .ci/tests systemd::
 
 # Updates docs/reference/cli.md from the help texts.
 cli-reference:
@@ -67,12 +71,12 @@ demo-picture:
 # Draws the picture of Compose in README.md. Needs root, Docker, nginx, Redis and PostgreSQL.
 compose-picture:
     cargo build --release --bin arpanet2
-    .ci/compose-picture target/release/arpanet2 "$(.ci/docker target/docker)" > docs/images/compose.svg
+    .ci/compose-picture target/release/arpanet2 "$(.ci/docker)" > docs/images/compose.svg
 
 # Takes the screenshot of the web page in README.md. Needs what compose-picture needs, Chromium and the font Inter.
 ui-picture:
     cargo build --release --bin arpanet2
-    .ci/ui-picture target/release/arpanet2 "$(.ci/docker target/docker)" docs/images/ui.png
+    .ci/ui-picture target/release/arpanet2 "$(.ci/docker)" docs/images/ui.png
 
 # Starts and stops 200 containers, agents and engines at random for five minutes, then compares their state. Needs root and Docker.
 churn SEED="1":
@@ -82,15 +86,15 @@ churn SEED="1":
 docker-py:
     pip download --quiet --no-deps --no-binary docker --dest target/docker-py docker==5.0.3
     tar -xzf target/docker-py/docker-5.0.3.tar.gz -C target/docker-py
-    ARPANET_LIVE=root,docker ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 \
+    ARPANET_LIVE=root,docker ARPANET_DOCKER=$(.ci/docker) ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 \
         cargo test -p arpanet-cli --test lab docker_py -- --ignored --nocapture --test-threads 1
 
 # Compares arpanet2 with other products, and updates docs/performance.md and the chart. Needs root and an otherwise idle machine.
 bench *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
-    ARPANET_DOCKER=$(.ci/docker target/docker) ARPANET_CONSUL=$(.ci/consul target/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go target/wireguard-go) \
+    ARPANET_DOCKER=$(.ci/docker) ARPANET_CONSUL=$(.ci/consul) ARPANET_WIREGUARD_GO=$(.ci/wireguard-go) \
         target/release/arpanet-bench {{ARGS}}
-    [ -n "{{ARGS}}" ] || ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint
+    [ -n "{{ARGS}}" ] || ARPANET_DOCKER=$(.ci/docker) target/release/arpanet-bench --endpoint
     [ -n "{{ARGS}}" ] || target/release/arpanet-bench --ingress
 
 # The part of `bench` that compares ingress with HAProxy. With `--print`, it does not change docs/performance.md. Needs HAProxy.
@@ -101,7 +105,7 @@ bench-ingress *ARGS:
 # The part of `bench` that measures the cluster endpoint. With `--print`, it does not change docs/performance.md. Needs nginx, Redis and PostgreSQL.
 bench-endpoint *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
-    ARPANET_DOCKER=$(.ci/docker target/docker) target/release/arpanet-bench --endpoint {{ARGS}}
+    ARPANET_DOCKER=$(.ci/docker) target/release/arpanet-bench --endpoint {{ARGS}}
 
 # Measures the web page with a large simulated cluster, and prints the table of docs/performance.md. Needs Chromium and chromedriver.
 bench-ui:
@@ -109,18 +113,18 @@ bench-ui:
 
 # Measures idle costs and the cost of events. ARGS can name other builds to compare with, or `--page docs/performance.md`. Needs root and Docker.
 bench-costs *ARGS:
-    cargo build --release --bin arpanet2 --bin arpanet-costs
-    target/release/arpanet-costs {{ARGS}} target/release/arpanet2
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench costs {{ARGS}} target/release/arpanet2
 
 # Compares the kernel's WireGuard with the agent's. Needs root and WireGuard in the kernel, or `--kernel`.
 bench-tunnels *ARGS:
-    cargo build --release --bin arpanet2 --bin arpanet-tunnels
-    target/release/arpanet-tunnels {{ARGS}} target/release/arpanet2
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench tunnels {{ARGS}} target/release/arpanet2
 
 # Counts failed lookups and measures TCP pauses while an agent restarts. ARGS are those of bench-costs. Needs root and Docker.
 bench-restarts *ARGS:
-    cargo build --release --bin arpanet2 --bin arpanet-restarts
-    target/release/arpanet-restarts {{ARGS}} target/release/arpanet2
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    target/release/arpanet-bench restarts {{ARGS}} target/release/arpanet2
 
 # Updates the table and the chart from docs/benchmark.json, without measuring.
 bench-redraw:
@@ -152,10 +156,11 @@ bench-scale:
     cargo bench -p arpanet-gossip --bench scale
     cargo bench -p arpanet-dns
 
-# Compares arpanet2 with Docker Swarm on the same engines. Needs root and Docker.
+# Compares arpanet2 with Docker Swarm on the same engines, and the Docker API on the overlay with a socket. Needs root and Docker.
 bench-docker ROUNDS="10":
     cargo build --release --bin arpanet2 --bin arpanet-bench
     target/release/arpanet-bench --print --rounds {{ROUNDS}} --systems arpanet2,driver,swarm --metrics container-start,docker-run,running-to-dns,attach
+    cargo bench -p arpanet-docker --bench api
 
 # Compares a cluster that uses Consul with Consul alone. Needs root and Consul.
 bench-consul ROUNDS="5":

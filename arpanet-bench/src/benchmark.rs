@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use arpanet_test_support::dns_load::DnsLoad;
 use indicatif::ProgressBar;
 
-use crate::dns_load::DnsLoad;
 use crate::dns_query::{DnsQuery, has_address, time_until};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts, time};

@@ -28,12 +28,17 @@ pub(crate) struct DnsQuery {
     pub(crate) name: String,
 }
 
+/// Returns a query for the A records of a name.
+pub(crate) fn encode_query(name: &str) -> Outcome<Vec<u8>> {
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(Name::from_ascii(name)?, RecordType::A));
+    Ok(message.to_vec()?)
+}
+
 impl DnsQuery {
     pub(crate) fn encode(&self) -> Outcome<Vec<u8>> {
-        let mut message = Message::query();
-        message.metadata.recursion_desired = true;
-        message.add_query(Query::query(Name::from_ascii(&self.name)?, RecordType::A));
-        Ok(message.to_vec()?)
+        encode_query(&self.name)
     }
 
     /// Returns the milliseconds from the start of an action to the first response with an address.

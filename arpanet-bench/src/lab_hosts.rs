@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use arpanet_cli::error_output::strip_error_prefix;
 use arpanet_lab::Lab;
 use arpanet_netlink::Namespace;
 use ipnet::{IpNet, Ipv4Net};
@@ -50,7 +49,8 @@ impl LabHosts {
             let text = String::from_utf8_lossy(&output.stdout);
             return Ok(text.trim_end().to_owned());
         }
-        let error = strip_error_prefix(&output.stderr);
+        let error = String::from_utf8_lossy(&output.stderr);
+        let error = error.trim_end().trim_start_matches("error: ");
         let command = args[..args.len().min(3)].join(" ");
         Err(Failure::new(format!("{command} on {name}: {error}")))
     }

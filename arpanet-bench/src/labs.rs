@@ -1,19 +1,21 @@
 //! Starts the hosts and creates the systems on them.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arpanet_cli::output::print_message;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig};
-use arpanet_node::host::{current_program, find_in_path};
 use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::arpanet2::Arpanet2;
 use crate::consul::Consul;
+use crate::failure::{Outcome, file_error};
 use crate::kernel_links::{Veth, Vxlan};
 use crate::lab_hosts::{DOCKER, HOST_COUNT, LabHosts};
 use crate::metric::Metric;
+use crate::output::print_message;
 use crate::swarm::Swarm;
 use crate::system::{System, SystemKind};
 use crate::tunnel::TunnelSystem;
@@ -23,7 +25,46 @@ use crate::wireguard_go::WireguardGo;
 /// These programs start Docker engines on the hosts.
 const DOCKER_PROGRAMS: [&str; 3] = ["/usr/sbin/dockerd", DOCKER, "/bin/busybox"];
 
-/// All labs of this process. The caller must [`remove`](Self::remove) them.
+/// Runs a measurement, and removes its hosts, even after an error or a signal.
+pub(crate) async fn with_labs<T>(measure: impl AsyncFnOnce(&mut Labs) -> Result<T>) -> Result<T> {
+    if !nix::unistd::geteuid().is_root() {
+        let message = "the benchmark needs root to create its hosts";
+        return Err(Error::new(ErrorKind::PermissionDenied, message).with_hint("use sudo"));
+    }
+    if cfg!(debug_assertions) {
+        print_message("warning: this is a debug build, which is much slower");
+    }
+    let mut labs = Labs::default();
+    let report = tokio::select! {
+        report = measure(&mut labs) => report,
+        signal = wait_for_signal() => {
+            let error = Error::new(ErrorKind::Unavailable, "the benchmark was interrupted");
+            Err(match signal {
+                Ok(()) => error,
+                Err(source) => error.with_source(source),
+            })
+        }
+    };
+    let removed = labs.remove().await;
+    let report = report?;
+    removed?;
+    Ok(report)
+}
+
+/// Waits until a user or the system requests the end of this process.
+async fn wait_for_signal() -> io::Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::select! {
+        _ = interrupt.recv() => {},
+        _ = terminate.recv() => {},
+        _ = hangup.recv() => {},
+    }
+    Ok(())
+}
+
+/// All labs of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Labs {
     configs: Vec<LabConfig>,
@@ -50,7 +91,7 @@ impl Labs {
             match self.create_system(*kind, &hosts).await {
                 Ok(system) => installed.push(system),
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    print_message(format!("skipping {kind}: {error}"));
+                    print_message(&format!("skipping {kind}: {error}"));
                 }
                 Err(error) => return Err(error),
             }
@@ -117,7 +158,32 @@ impl Labs {
     }
 
     pub(crate) async fn start_lab(&mut self, has_docker: bool) -> Result<Arc<LabHosts>> {
-        let arpanet2 = find_arpanet2()?;
+        self.start_hosts(find_arpanet2()?, HOST_COUNT, has_docker)
+            .await
+    }
+
+    /// Runs a measurement of a build of arpanet2 on new hosts, and removes all hosts.
+    pub(crate) async fn measure_build<T: Send + 'static>(
+        &mut self,
+        arpanet2: &Path,
+        count: u8,
+        has_docker: bool,
+        measure: impl FnOnce(&LabHosts) -> Outcome<T> + Send + 'static,
+    ) -> Result<T> {
+        let hosts = self
+            .start_hosts(arpanet2.to_owned(), count, has_docker)
+            .await?;
+        let result = tokio::task::spawn_blocking(move || measure(&hosts)).await??;
+        self.remove().await?;
+        Ok(result)
+    }
+
+    async fn start_hosts(
+        &mut self,
+        arpanet2: PathBuf,
+        count: u8,
+        has_docker: bool,
+    ) -> Result<Arc<LabHosts>> {
         let (process, number) = (std::process::id(), self.configs.len());
         let directory = format!("/run/arpanet2-bench-{process}-{number}");
         let config = LabConfig::new(
@@ -129,7 +195,7 @@ impl Labs {
         // `remove` must also find a lab that is started only in part.
         self.configs.push(config.clone());
         let hosts = Arc::new(LabHosts {
-            lab: Lab::up(config, HOST_COUNT).await?,
+            lab: Lab::up(config, count).await?,
             arpanet2,
             runtime: Handle::current(),
             has_docker,
@@ -139,7 +205,8 @@ impl Labs {
     }
 
     /// Removes all hosts, and what runs on them.
-    pub(crate) async fn remove(&mut self) -> Result<()> {
+    async fn remove(&mut self) -> Result<()> {
+        self.hosts.clear();
         let mut result = Ok(());
         for config in self.configs.drain(..) {
             if let Ok(lab) = Lab::open(config) {
@@ -148,6 +215,15 @@ impl Labs {
         }
         result
     }
+}
+
+pub(crate) fn current_program() -> Result<PathBuf> {
+    std::env::current_exe().map_err(file_error("read", Path::new("/proc/self/exe")))
+}
+
+/// Returns the absolute path of a build, because commands on the hosts run in another directory.
+pub(crate) fn find_build(path: &Path) -> Result<PathBuf> {
+    path.canonicalize().map_err(file_error("find", path))
 }
 
 /// Finds the program `arpanet2` in the directory of this program.
@@ -175,7 +251,9 @@ fn find_program(name: &str, variable: &str) -> Result<PathBuf> {
                 )))
             }
         },
-        None => find_in_path(name)
+        None => std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+            .map(|directory| directory.join(name))
+            .find(|program| program.is_file())
             .ok_or_else(|| not_found(format!("{name} is neither in PATH nor in {variable}"))),
     }
 }

@@ -1,7 +1,7 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation. `endpoint` and `ingress` have their own tables.
+//! `table` and `chart` generate the documentation. `endpoint`, `ingress` and the subcommands have their own tables.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -10,7 +10,7 @@ mod benchmark;
 mod chart;
 mod comparison;
 mod consul;
-mod dns_load;
+mod costs;
 mod dns_query;
 mod endpoint;
 mod failure;
@@ -19,29 +19,28 @@ mod kernel_links;
 mod lab_hosts;
 mod labs;
 mod metric;
+mod output;
 mod page;
 mod report;
+mod restarts;
 mod swarm;
 mod system;
 mod table;
 mod traffic;
 mod tunnel;
+mod tunnels;
 mod weave_router;
 mod wireguard_go;
 
-use std::io;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
-use arpanet_cli::error_output::{print_error, print_usage_error};
-use arpanet_cli::output::{print_message, print_result, spinner};
 use arpanet_core::{Error, ErrorKind, Result};
-use clap::{Parser, ValueEnum};
-use tokio::signal::unix::{SignalKind, signal};
+use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
-use self::labs::Labs;
+use self::labs::{Labs, with_labs};
 use self::metric::Metric;
+use self::output::{print_error, print_result, spinner};
 use self::report::{BenchmarkReport, Machine};
 use self::system::SystemKind;
 
@@ -52,8 +51,10 @@ use self::system::SystemKind;
 /// Systems whose program is missing are skipped. ARPANET_CONSUL, ARPANET_WIREGUARD_GO and ARPANET_WEAVER can name programs outside
 /// of PATH. ARPANET_DOCKER can name the directory that .ci/docker prints.
 #[derive(Debug, Parser)]
-#[command(version)]
+#[command(version, args_conflicts_with_subcommands = true)]
 struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Directory of the documentation
     #[arg(long, value_name = "DIR", default_value = "docs")]
     docs: PathBuf,
@@ -80,24 +81,42 @@ struct Args {
     systems: Vec<SystemKind>,
 }
 
-fn main() -> ExitCode {
-    let args = match Args::try_parse() {
-        Ok(args) => args,
-        Err(error) => return print_usage_error(&error, false),
-    };
-    match run(args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => print_error(&error, false),
+/// Measurements of given builds of arpanet2.
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Measure idle costs, the memory of a large cluster, and the processor time of single events. Needs Docker
+    Costs(costs::CostArgs),
+    /// Count failed lookups and measure TCP pauses while an agent restarts. Needs Docker
+    Restarts(restarts::RestartArgs),
+    /// Compare the kernel's WireGuard with the agent's. Needs WireGuard in the kernel, or --kernel
+    Tunnels(tunnels::TunnelArgs),
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    if let Err(error) = run(Args::parse()).await {
+        print_error(&error);
+        // Does not wait for the thread of an interrupted measurement.
+        std::process::exit(1);
     }
 }
 
-fn run(args: Args) -> Result<()> {
+async fn run(args: Args) -> Result<()> {
+    match args.command {
+        Some(Command::Costs(args)) => costs::run(args).await,
+        Some(Command::Restarts(args)) => restarts::run(args).await,
+        Some(Command::Tunnels(args)) => tunnels::run(args).await,
+        None => compare_systems(args).await,
+    }
+}
+
+async fn compare_systems(args: Args) -> Result<()> {
     if args.endpoint || args.ingress {
         let table = with_labs(async |labs| match args.ingress {
             true => measure_ingress(labs, args.rounds).await,
             false => measure_endpoint(labs, args.rounds).await,
         });
-        let table = arpanet_cli::block_on(table)?;
+        let table = table.await?;
         if args.print {
             return print_result(&table);
         }
@@ -106,7 +125,7 @@ fn run(args: Args) -> Result<()> {
     }
     let results = args.docs.join("benchmark.json");
     if !args.redraw {
-        let report = arpanet_cli::block_on(with_labs(async |labs| measure(labs, &args).await))?;
+        let report = with_labs(async |labs| measure(labs, &args).await).await?;
         if args.print {
             return print_result(&table::format_table(&report));
         }
@@ -115,32 +134,6 @@ fn run(args: Args) -> Result<()> {
     let report = BenchmarkReport::load(&results)?;
     table::update(&args.docs.join("performance.md"), &report)?;
     chart::save(&args.docs.join("images/benchmark.svg"), &report)
-}
-
-/// Runs a measurement, and removes its hosts, even after an error or a signal.
-async fn with_labs<T>(measure: impl AsyncFnOnce(&mut Labs) -> Result<T>) -> Result<T> {
-    if !nix::unistd::geteuid().is_root() {
-        let message = "the benchmark needs root to create its hosts";
-        return Err(Error::new(ErrorKind::PermissionDenied, message).with_hint("use sudo"));
-    }
-    if cfg!(debug_assertions) {
-        print_message("warning: this is a debug build, which is much slower");
-    }
-    let mut labs = Labs::default();
-    let report = tokio::select! {
-        report = measure(&mut labs) => report,
-        signal = wait_for_signal() => {
-            let error = Error::new(ErrorKind::Unavailable, "the benchmark was interrupted");
-            Err(match signal {
-                Ok(()) => error,
-                Err(source) => error.with_source(source),
-            })
-        }
-    };
-    let removed = labs.remove().await;
-    let report = report?;
-    removed?;
-    Ok(report)
 }
 
 async fn measure_endpoint(labs: &mut Labs, rounds: u16) -> Result<String> {
@@ -154,8 +147,7 @@ async fn measure_endpoint(labs: &mut Labs, rounds: u16) -> Result<String> {
     let progress = spinner("starting hosts");
     let hosts = labs.start_lab(true).await?;
     let measure = move || endpoint::measure(&hosts, &packages, &machine, rounds, &progress);
-    let table = tokio::task::spawn_blocking(measure).await?;
-    table.map_err(|failure| Error::new(ErrorKind::Internal, failure.to_string()))
+    Ok(tokio::task::spawn_blocking(measure).await??)
 }
 
 async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {
@@ -163,8 +155,7 @@ async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {
     let _progress = spinner("measuring ingress");
     let hosts = labs.start_lab(false).await?;
     let table = tokio::task::spawn_blocking(move || ingress::measure(&hosts, &machine, rounds));
-    let table = table.await?;
-    table.map_err(|failure| Error::new(ErrorKind::Internal, failure.to_string()))
+    Ok(table.await??)
 }
 
 async fn measure(labs: &mut Labs, args: &Args) -> Result<BenchmarkReport> {
@@ -196,17 +187,4 @@ fn selected_or_up_to<T: ValueEnum + Copy + Ord>(selected: &[T], last: T) -> Vec<
         [] => variants.filter(|variant| *variant <= last).collect(),
         selected => selected.to_vec(),
     }
-}
-
-/// Waits until a user or the system requests the end of this process.
-async fn wait_for_signal() -> io::Result<()> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    tokio::select! {
-        _ = interrupt.recv() => {},
-        _ = terminate.recv() => {},
-        _ = hangup.recv() => {},
-    }
-    Ok(())
 }

@@ -4,7 +4,19 @@ use std::fs;
 use std::path::Path;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_node::files::file_error;
+
+use crate::failure::file_error;
+use crate::output::print_result;
+
+/// Prints a table, and writes it into a page if there is one.
+pub(crate) fn print_and_replace_section(
+    page: Option<&Path>,
+    name: &str,
+    table: &str,
+) -> Result<()> {
+    print_result(table.trim_end())?;
+    page.map_or(Ok(()), |page| replace_section(page, name, table))
+}
 
 /// Replaces the text between the lines `<!-- NAME -->` and `<!-- /NAME -->`.
 pub(crate) fn replace_section(path: &Path, name: &str, text: &str) -> Result<()> {

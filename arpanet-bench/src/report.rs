@@ -7,9 +7,9 @@ use std::path::Path;
 use std::thread::available_parallelism;
 
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_node::files::file_error;
 use serde::{Deserialize, Serialize};
 
+use crate::failure::file_error;
 use crate::metric::Metric;
 use crate::system::SystemKind;
 

@@ -2,15 +2,12 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
-/// The simulated weave router. It is this program, started again.
-#[path = "../../arpanet-weave/tests/fake/mod.rs"]
-mod fake;
-
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Output};
 
+use arpanet_test_support::weave_router;
 use tempfile::TempDir;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_arpanet-bench");
@@ -123,11 +120,7 @@ fn measures_services_of_docker_swarm_and_consul() {
 #[test]
 fn measures_weave_on_separate_hosts() {
     let directory = tempfile::tempdir().unwrap();
-    let weaver: PathBuf = directory.path().join("weaver");
-    let script = Path::new(REPOSITORY).join("arpanet-weave/tests/fake/weaver.sh");
-    symlink(script, &weaver).unwrap();
-    let this_program = std::env::current_exe().unwrap();
-    symlink(this_program, directory.path().join("program")).unwrap();
+    let weaver = weave_router::install(directory.path());
     let (_, report) = measure(
         "cluster-creation,round-trip",
         "weave,veth,weave-router",

@@ -1,13 +1,13 @@
-//! Tests that the commands, flags, settings and labels of all releases still exist. Additions pass.
+//! Tests that the commands, flags, settings, labels and API fields of all releases still exist. Additions pass.
 //!
-//! The lists are in `tests/released`. After a release, `tests/released/update TAG PROGRAM` adds its names to them.
-//! `tests/lab/released.rs` checks the routes and the JSON keys.
+//! `just add-release` extends the lists in `tests/released`. `tests/lab/released.rs` checks the routes and the JSON keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::label;
 use arpanet_node::HostConfig;
 use clap::Command;
+use serde_json::Value;
 
 /// Fails with the lines of a list for which `exists` returns `false`.
 #[track_caller]
@@ -83,6 +83,26 @@ fn labels_are_known() {
     };
     assert!(!is_known("arpanet.unknown"));
     assert_all_exist(include_str!("../tests/released/labels.txt"), is_known);
+}
+
+/// A test of `arpanet-node` compares the OpenAPI document with the routes and their types.
+#[test]
+fn api_fields_are_documented() {
+    let api = include_str!("../../docs/reference/openapi.json");
+    let api: Value = serde_json::from_str(api).unwrap();
+    let is_documented = |line: &str| {
+        let (owner, name) = line.split_once(": ").unwrap();
+        if let Some((method, path)) = owner.split_once(' ') {
+            let parameters = api["paths"][path][method.to_lowercase()]["parameters"].as_array();
+            return parameters.is_some_and(|all| all.iter().any(|it| it["name"] == name));
+        }
+        let schema = &api["components"]["schemas"][owner];
+        let mut values = schema["enum"].as_array().into_iter().flatten();
+        schema["properties"].get(name).is_some() || values.any(|value| value == name)
+    };
+    assert!(!is_documented("Check: unknown") && !is_documented("GET /v1/why: unknown"));
+    let list = include_str!("../tests/released/api-fields.txt");
+    assert_all_exist(list, is_documented);
 }
 
 #[test]

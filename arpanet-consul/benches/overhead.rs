@@ -10,6 +10,7 @@
     missing_docs
 )]
 
+#[allow(dead_code)]
 #[path = "../tests/integration/consul_cluster/mod.rs"]
 mod consul_cluster;
 

@@ -5,19 +5,18 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
-#[path = "../../arpanet-bench/src/dns_load.rs"]
-mod dns_load;
+#[allow(dead_code)]
 #[path = "../tests/integration/test_server/mod.rs"]
 mod test_server;
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use arpanet_test_support::dns_load::DnsLoad;
 use hickory_proto::op::{Edns, Message};
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::EdnsOption;
 
-use self::dns_load::DnsLoad;
 use self::test_server::{TestServer, question};
 
 const INSTANCES_PER_SERVICE: usize = 5;

@@ -38,10 +38,3 @@ pub(crate) fn parse_part_label(text: &str) -> Option<SidecarConfig> {
     config.insert("mounts".to_owned(), mounts);
     serde_json::from_value(config.into()).ok()
 }
-
-/// Returns the path of a file that a release with this state format has written.
-#[cfg(test)]
-pub(crate) fn fixture(format: u32, name: &str) -> std::path::PathBuf {
-    let crate_dir = env!("CARGO_MANIFEST_DIR");
-    format!("{crate_dir}/../fixtures/state/format-{format}/{name}").into()
-}

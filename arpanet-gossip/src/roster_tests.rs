@@ -116,9 +116,8 @@ fn only_members_that_admit_others_sign_trusted_entries() {
 
 #[test]
 fn state_formats_keep_valid_signatures() {
-    for format in [0, 1] {
-        let crate_dir = env!("CARGO_MANIFEST_DIR");
-        let path = format!("{crate_dir}/../fixtures/state/format-{format}/docker/gossip.json");
+    for release in arpanet_testkit::state_fixtures::releases() {
+        let path = release.join("docker/gossip.json");
         // The names that the migration of `arpanet-node` replaces.
         let text = (std::fs::read_to_string(path).unwrap())
             .replace("\"identity\"", "\"public_key\"")
@@ -131,6 +130,9 @@ fn state_formats_keep_valid_signatures() {
         let server: SignedEntry =
             serde_json::from_value(file["state"]["roster"][0].take()).unwrap();
         let message = entry_signed_bytes(&cluster, &server.entry, server.signer);
-        assert!(server.signature.is_valid(&boot_key, &message), "{format}");
+        assert!(
+            server.signature.is_valid(&boot_key, &message),
+            "{release:?}"
+        );
     }
 }

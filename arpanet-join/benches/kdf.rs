@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
+#[allow(dead_code)]
 #[path = "../tests/integration/test_seed/mod.rs"]
 mod test_seed;
 

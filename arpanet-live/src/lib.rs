@@ -6,7 +6,7 @@
 use proc_macro::TokenStream;
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 15] = [
+const NAMES: [&str; 16] = [
     "root",
     "docker",
     "current-docker",
@@ -18,6 +18,7 @@ const NAMES: [&str; 15] = [
     "browser",
     "systemd",
     "previous",
+    "second-release",
     "faketime",
     "qemu",
     "wireguard",

@@ -118,17 +118,17 @@ mod tests {
     use std::fs;
 
     use arpanet_core::runtime::ContainerState;
+    use arpanet_testkit::state_fixtures;
 
     use super::*;
     use crate::container::{ContainerHub, ManagedContainer};
     use crate::log_file::LogFileReader;
     use crate::wire::ShimResponse;
 
-    /// Copies the container that a release with this state format has created.
-    fn fixture(format: u32) -> (tempfile::TempDir, StateDir) {
+    /// Copies the container that a release has created.
+    fn fixture(release: &std::path::Path) -> (tempfile::TempDir, StateDir) {
         let copy = tempfile::tempdir().unwrap();
-        let crate_dir = env!("CARGO_MANIFEST_DIR");
-        let job = format!("{crate_dir}/../fixtures/state/format-{format}/process/containers/job");
+        let job = release.join("process/containers/job");
         for file in fs::read_dir(job).unwrap().map(Result::unwrap) {
             fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
         }
@@ -138,12 +138,15 @@ mod tests {
 
     #[test]
     fn state_formats_open_whole() {
-        for format in [0, 1] {
-            let (copy, state_dir) = fixture(format);
+        for release in state_fixtures::releases() {
+            let (copy, state_dir) = fixture(&release);
             let name = "job".parse().unwrap();
             let loaded = ManagedContainer::load(name, state_dir.clone(), ContainerHub::new());
             let loaded = loaded.unwrap();
-            assert_eq!(loaded.state_dir.is_from_first_release, format == 0);
+            assert_eq!(
+                loaded.state_dir.is_from_first_release,
+                release.ends_with(state_fixtures::FIRST_RELEASE)
+            );
             let container = loaded.snapshot();
             assert_eq!(container.state, ContainerState::Running);
             assert!(container.namespace.is_some());

@@ -6,3 +6,6 @@ pub mod corpus;
 pub mod prerequisites;
 pub mod random_tests;
 pub mod simulation;
+#[doc(hidden)]
+pub mod state_fixtures;
+pub mod waiting;

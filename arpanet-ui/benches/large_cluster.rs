@@ -3,9 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 #[allow(dead_code)]
-#[path = "../tests/ui/browser.rs"]
-mod browser;
-#[allow(dead_code)]
 #[path = "../tests/ui/simulated_agent.rs"]
 mod simulated_agent;
 
@@ -13,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use browser::Browser;
+use arpanet_test_support::browser::Browser;
 use simulated_agent::{CONTAINERS_PER_NODE, SimulatedAgent, container_events};
 
 const NODES: usize = 200;

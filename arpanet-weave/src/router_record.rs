@@ -127,12 +127,11 @@ mod tests {
 
     #[test]
     fn state_format_1_opens_whole() {
-        let path = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../fixtures/state/format-1/classic/weave/router.json"
-        );
-        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
-        let decoded: RouterRecord = serde_json::from_value(stored.clone()).unwrap();
-        assert_eq!(serde_json::json!(decoded), stored);
+        for path in arpanet_testkit::state_fixtures::find("classic/weave/router.json") {
+            let stored: serde_json::Value =
+                serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+            let decoded: RouterRecord = serde_json::from_value(stored.clone()).unwrap();
+            assert_eq!(serde_json::json!(decoded), stored);
+        }
     }
 }

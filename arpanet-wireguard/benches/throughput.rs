@@ -10,6 +10,7 @@
     missing_docs
 )]
 
+#[allow(dead_code)]
 #[path = "../tests/integration/tunnel_pair/mod.rs"]
 mod tunnel_pair;
 

@@ -21,6 +21,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use arpanet_node::settings::RuntimeKind;
+use arpanet_testkit::waiting::pause_polling;
 
 use self::clocks::HostClocks;
 use self::comparison::{
@@ -33,7 +34,6 @@ use self::secrets::{contains_secret, secrets_in};
 use crate::footprint::HostFootprint;
 use crate::observation::{catalog, in_parallel, query_dns, query_status, router_links};
 use crate::test_lab::{BINARY, SEED, TestLab};
-use crate::waiting::pause_polling;
 
 const STATE: &str = "/var/lib/arpanet2";
 const PASSWORD: &str = "Apples-and-nothing-else";

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use arpanet_testkit::waiting::pause_polling;
+
 use self::comparison::{ALIAS_PREFIX, HostView, NODES, alias, differences, dns_names};
 use self::plan::{
     ChurnPlan, ContainerConfig, DockerCommand, Fault, FaultKind, HOSTS, PlanSize, PlannedCommand,
@@ -24,7 +26,6 @@ use crate::observation::{
     router_links,
 };
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab};
-use crate::waiting::pause_polling;
 
 /// The Docker network of the containers that use the network driver.
 const NETWORK: &str = "shop";

@@ -1,6 +1,6 @@
 //! Edits of the configuration, and input as people save it.
 
-use crate::test_lab::{SEED, TestLab, assert_contains, previous_release};
+use crate::test_lab::{SEED, TestLab, assert_contains, second_release};
 use crate::waiting::{wait_for_eq, wait_for_text};
 
 /// Replaces the configuration of a host, restarts its agent, and returns the messages of `start`.
@@ -117,19 +117,16 @@ fn changes_the_dns_server_of_a_node_with_consul() {
     lab.wait_for_addresses("node1", "web", 1);
 }
 
-#[arpanet_live::needs(root, previous)]
+#[arpanet_live::needs(root, second-release)]
 #[test]
-fn keeps_the_password_and_flags_of_the_previous_release() {
-    let previous = previous_release();
+fn keeps_the_password_and_flags_of_the_second_release() {
+    let old = second_release();
     let lab = TestLab::start(2);
     let [file, _] = ["node1", "node2"]
         .map(|host| write_password(&lab, host, r"\357\273\277Cafe\314\201s \r\n"));
     let settings = "tunnel = \"auto\"";
     lab.add_settings("node1", settings);
-    lab.run(
-        "node1",
-        &format!("{previous} boot 0.1 {file} --tunnel user"),
-    );
+    lab.run("node1", &format!("{old} boot 0.1 {file} --tunnel user"));
     lab.arpanet2("node2", &format!("server 0.2 0.1 {SEED} {file}"));
 
     let messages = restart_with(&lab, "node1", settings);

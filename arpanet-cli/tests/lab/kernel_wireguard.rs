@@ -5,9 +5,9 @@ use std::io::Write;
 use std::time::Duration;
 
 use arpanet_lab::TestVm;
+use arpanet_router::testing::PacketLossProbe;
 use arpanet_testkit::prerequisites;
 
-use crate::packet_loss_probe::PacketLossProbe;
 use crate::seamless_restart::end_agent;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on};
 use crate::waiting::wait_for_within;

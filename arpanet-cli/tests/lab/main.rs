@@ -63,9 +63,6 @@ mod endpoint;
 mod endpoint_clients;
 mod endpoint_images;
 mod engine_restart;
-/// The simulated weave router of arpanet-weave's tests. It is this program, started again.
-#[path = "../../../arpanet-weave/tests/fake/mod.rs"]
-mod fake;
 mod fixed_addresses;
 mod footprint;
 mod health_checks;
@@ -82,15 +79,10 @@ mod network_driver;
 mod networks;
 mod observation;
 mod paas;
-#[allow(unreachable_pub)]
-#[path = "../../../arpanet-router/src/testing/packet_loss_probe.rs"]
-mod packet_loss_probe;
 mod password;
 mod path_mtu;
 mod published_ports;
 mod pull;
-#[path = "../../../arpanet-docker/tests/integration/registry/mod.rs"]
-mod registry;
 mod released;
 mod rename;
 mod roles;

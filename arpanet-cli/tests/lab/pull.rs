@@ -5,11 +5,11 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use arpanet_test_support::registry::TestRegistry;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use tokio::runtime::Runtime;
 
-use crate::registry::TestRegistry;
 use crate::test_lab::{BINARY, DOCKER, ProcessOutput, TestLab, assert_contains};
 
 const HOST: &str = "node1";

@@ -1,10 +1,6 @@
 //! The routes and JSON keys of all releases still exist. Additions pass.
 //!
-//! The lists are in `tests/released`. After a release, add its routes with `tests/released/update`, and its keys with:
-//!
-//! ```sh
-//! ARPANET_RECORD_RELEASE=PROGRAM cargo test -p arpanet-cli --test lab released::json_keys
-//! ```
+//! `just add-release` extends the lists in `tests/released`. For the keys, it runs these tests with the release in `ARPANET_RECORD_RELEASE`.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +21,23 @@ connection.request(method, path, ''.join(body), {'content-type': 'application/js
 response = connection.getresponse()
 print(response.getheader('allow', '') if method == 'OPTIONS' else response.readline().decode())
 ";
+
+/// Prints the status with which `arpanet2 ui` responds for a path.
+const PAGE_STATUS: &str = "
+import http.client, sys
+connection = http.client.HTTPConnection('127.0.0.1', 9521, timeout=60)
+connection.request('GET', sys.argv[1])
+print(connection.getresponse().status)
+";
+
+/// Starts a command on `node1` that runs until the lab ends. Returns its output once that contains a text.
+fn read_until(lab: &TestLab, command: &str, text: &str) -> String {
+    let start = format!("file=$(mktemp -p /run); {command} >$file 2>/dev/null & echo $file");
+    let file = lab.shell("node1", &start);
+    let read = || lab.run("node1", &format!("cat {file}"));
+    wait_for_text(text, read);
+    read()
+}
 
 /// Sends `METHOD PATH BODY` to the agent of `node1`. The body is optional.
 fn request(lab: &TestLab, line: &str) -> String {
@@ -102,6 +115,17 @@ impl KeyRecorder {
         }
     }
 
+    /// Records the keys of a command that does not end, until it has printed a text.
+    fn record_until(&mut self, step: &str, last: &str) {
+        let command = format!("{} --json {step}", self.program());
+        let text = read_until(&self.lab, &command, last);
+        let values = serde_json::Deserializer::from_str(&text).into_iter();
+        for value in values.map_while(Result::ok) {
+            collect_keys(&format!("{step}: "), &value, &mut self.keys);
+        }
+        self.transcript += &format!("{step}: {text}\n");
+    }
+
     /// Compares the keys with a list, or adds those of a release to it.
     fn finish(mut self, file: &str) {
         let path = format!("{}/tests/released/{file}", env!("CARGO_MANIFEST_DIR"));
@@ -139,6 +163,19 @@ fn routes() {
     let missing: Vec<_> = routes.filter(is_missing).collect();
     assert!(missing.is_empty(), "released, but missing: {missing:#?}");
 
+    read_until(&lab, &format!("{BINARY} ui"), "http://");
+    let is_missing = |page: &&str| {
+        let path = page.replace(['{', '}'], "");
+        lab.run_args(
+            "node1",
+            &["/usr/bin/python3", "-S", "-c", PAGE_STATUS, &path],
+        ) != "200"
+    };
+    assert!(is_missing(&"/unknown"));
+    let pages = include_str!("../released/pages.txt").lines();
+    let missing: Vec<_> = pages.filter(is_missing).collect();
+    assert!(missing.is_empty(), "released, but missing: {missing:#?}");
+
     // The paths and bodies of the first release have their effects.
     assert_eq!(request(&lab, "DELETE /v1/planes/docker"), "null");
     assert_eq!(lab.status("node1")["hidden"][0], "docker");
@@ -158,19 +195,31 @@ fn json_keys_of_the_embedded_stack() {
     recorder.record(&["setup --dry-run"]);
     recorder.run("node1", "boot 0.1 Apples");
     recorder.record(&["passwd Plums", r#"POST /v1/password {"password": "Pears"}"#]);
-    // e80c219 is the only release that rejects this request.
-    if recorder.release.is_some() {
-        recorder.run("node1", "passwd Pears");
-    }
     recorder.run("node2", &format!("client 0.2 Pears 0.1 {SEED}"));
     recorder.record(&[
         "networks create shop 10.1.0.0/16",
         r#"POST /v1/networks {"name": "back", "net": "10.2.0.0/16"}"#,
-        "run --name web --net 10.1.0.5/16 --service web --port 80 --tags a --check tcp --check-interval 1 -- sleep 3600",
+        "run --name web --net 10.1.0.5/16 --service web --port 80 --tags a --check tcp --check-interval 1 --ingress 8080:80 -- sleep 3600",
         r#"POST /v1/containers {"name": "db", "command": ["sleep", "3600"], "nets": ["10.2.0.5/16"]}"#,
     ]);
     // Only an instance whose check has failed has a reason.
     wait_for_text("refused", || recorder.run("node1", "--json services"));
+    wait_for_text("failing", || recorder.run("node1", "ingress"));
+    recorder.record(&[
+        "token create",
+        "token ls",
+        "POST /v1/tokens {}",
+        "GET /v1/tokens",
+        "ingress",
+        "GET /v1/ingress",
+        "ps --cluster",
+        "GET /v1/cluster/containers",
+        "promote 0.2",
+        "demote 0.2",
+        "backup /run/backup.tar",
+    ]);
+    recorder.record_until("events --state", "synced");
+    recorder.record_until("ui", "}");
     recorder.record(&[
         "addr 0.1",
         "doctor",
@@ -206,7 +255,12 @@ fn json_keys_of_docker_and_consul() {
     let mut recorder = KeyRecorder::new(lab);
     recorder.record(&["setup --dry-run --docker-api daemon"]);
     recorder.run("node1", "boot 0.1 Apples");
+    let endpoint = "-H unix:///run/arpanet2/docker.sock";
+    let create = format!("{endpoint} run -d --name placed arpanet2-lab sleep 3600");
+    recorder.lab.docker("node1", &create);
     recorder.record(&[
+        "push arpanet2-lab",
+        "why placed",
         "kv put key value",
         "kv get key",
         "GET /v1/kv/watch",

@@ -5,14 +5,16 @@
 
 use std::fs::Permissions;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::process::Output;
 use std::thread;
 
 use arpanet_consul::agent::find_program;
 use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig, StopMode};
 use arpanet_netlink::Namespace;
+use arpanet_test_support::weave_router;
 use arpanet_testkit::prerequisites;
 use tempfile::TempDir;
 
@@ -28,11 +30,6 @@ pub(crate) const DOCKER: &str = "/usr/bin/docker";
 const NOBODY: u32 = 65534;
 /// Names the program of a real weave router.
 const WEAVER_VARIABLE: &str = "ARPANET_WEAVER";
-/// Starts the simulated weave router.
-pub(crate) const SIMULATED_WEAVER: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../arpanet-weave/tests/fake/weaver.sh"
-);
 
 /// Connects to an address with an ordinary socket, and with one that is bound to each link. Prints the successful attempts.
 const CONNECT: &str = "
@@ -84,6 +81,12 @@ pub(crate) fn consul_program() -> PathBuf {
 /// Returns the program of the previous release.
 pub(crate) fn previous_release() -> String {
     std::env::var("ARPANET_PREVIOUS").expect("ARPANET_PREVIOUS; see .ci/previous-release")
+}
+
+/// Returns the program of the second release, e80c219.
+pub(crate) fn second_release() -> String {
+    let program = std::env::var("ARPANET_SECOND_RELEASE");
+    program.expect("ARPANET_SECOND_RELEASE; see .ci/previous-release")
 }
 
 /// Returns the program of a real weave router, if `ARPANET_WEAVER` is set.
@@ -242,9 +245,8 @@ impl TestLab {
             let host = format!("node{host}");
             let directory = self.weave_directory(&host);
             std::fs::create_dir(&directory).unwrap();
-            symlink(SIMULATED_WEAVER, directory.join("weaver")).unwrap();
-            symlink(std::env::current_exe().unwrap(), directory.join("program")).unwrap();
-            let program = program.clone().unwrap_or_else(|| directory.join("weaver"));
+            let simulated = weave_router::install(&directory);
+            let program = program.clone().unwrap_or(simulated);
             let program = program.display();
             self.add_settings(&host, &format!("{settings}\nweaver = \"{program}\""));
             // The first query creates the kernel's tables. Tests would otherwise find them after a reset.
@@ -619,11 +621,23 @@ pub(crate) fn assert_contains(text: &str, parts: &[&str]) {
 
 /// Completes a future on a new thread with its own runtime, so that tests with and without a runtime can call it.
 pub(crate) fn block_on<F: Future<Output: Send>>(start: impl FnOnce() -> F + Send) -> F::Output {
+    let mut output = None;
+    let slot = &mut output;
+    run_on_thread(Box::new(move || {
+        Box::pin(async move { *slot = Some(start().await) })
+    }));
+    output.unwrap()
+}
+
+type BoxedFuture<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// Not generic, so that the code of the thread and of the runtime is compiled once.
+fn run_on_thread<'a>(start: Box<dyn FnOnce() -> BoxedFuture<'a> + Send + 'a>) {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
-        runtime.unwrap().block_on(start())
+        runtime.unwrap().block_on(start());
     };
-    thread::scope(|threads| threads.spawn(run).join()).unwrap()
+    thread::scope(|threads| threads.spawn(run).join()).unwrap();
 }

@@ -3,7 +3,9 @@
 use itertools::Itertools;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, check_error, previous_release};
+use crate::test_lab::{
+    BINARY, SEED, TestLab, assert_contains, check_error, previous_release, second_release,
+};
 use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
 /// Each host has its own copy.
@@ -12,8 +14,18 @@ const STATE: &str = "/var/lib/arpanet2";
 
 #[arpanet_live::needs(docker, previous)]
 #[test]
-fn upgrades_and_downgrades_one_node_after_the_other() {
-    let previous = previous_release();
+fn upgrades_and_downgrades_the_previous_release() {
+    upgrade_and_downgrade(&previous_release(), |_, _| {});
+}
+
+#[arpanet_live::needs(docker, second-release)]
+#[test]
+fn upgrades_and_downgrades_the_second_release() {
+    upgrade_and_downgrade(&second_release(), assert_old_routes_are_gone);
+}
+
+/// Upgrades one node after the other, and goes back. `check_upgraded` gets the rules of `node1` before the upgrade.
+fn upgrade_and_downgrade(previous: &str, check_upgraded: fn(&TestLab, &str)) {
     let lab = TestLab::start_with_docker(3);
     let hosts = ["node1", "node2", "node3"];
     let joins = [
@@ -54,7 +66,7 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
     for host in hosts {
         lab.run(host, &format!("install -s {BINARY} /var/lib/new"));
     }
-    for (step, program) in [("new", "/var/lib/new"), ("old", &previous)] {
+    for (step, program) in [("new", "/var/lib/new"), ("old", previous)] {
         for host in hosts {
             let [a, b, c] = streams.each_mut();
             check_stalls([a, b, c, &mut between_hosts], || {
@@ -74,7 +86,7 @@ fn upgrades_and_downgrades_one_node_after_the_other() {
             check_networks_of_both_releases(&lab, hosts);
         }
         if step == "new" {
-            assert_old_routes_are_gone(&lab, &old_rules);
+            check_upgraded(&lab, &old_rules);
         }
     }
 }
@@ -108,7 +120,7 @@ fn check_networks_of_both_releases(lab: &TestLab, hosts: [&str; 3]) {
     wait_for_networks(&["shop"]);
 }
 
-/// The previous release has routed all of 10.0.0.0/8 to the overlay.
+/// The second release has routed all of 10.0.0.0/8 to the overlay.
 fn assert_old_routes_are_gone(lab: &TestLab, old_rules: &str) {
     let rules = lab.run("node1", "ip rule");
     let remaining = old_rules

@@ -1,16 +1,16 @@
-//! A node without other nodes keeps the networks and drains that the previous release has only in memory.
+//! A node without other nodes keeps the networks and drains that the second release has only in memory.
 
-use crate::test_lab::{BINARY, TestLab, assert_contains, previous_release};
+use crate::test_lab::{BINARY, TestLab, assert_contains, second_release};
 
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
-/// The previous release does not pass these options to the new program.
+/// The second release does not pass these options to the new program.
 const DIRECTORIES: &str = "--state-dir /var/lib/other --run-dir /run/other";
 
-/// Starts a drained node of the previous release with the networks `shop` and `gone`.
-fn start_previous_release(options: &str) -> TestLab {
-    let previous = previous_release();
+/// Starts a drained node of the second release with the networks `shop` and `gone`.
+fn start_second_release(options: &str) -> TestLab {
+    let old = second_release();
     let lab = TestLab::start(1);
-    lab.run("node1", &format!("install -D {previous} {PROGRAM}"));
+    lab.run("node1", &format!("install -D {old} {PROGRAM}"));
     for line in [
         "boot 0.1 Apples",
         "networks create shop 10.7.0.0/16",
@@ -35,20 +35,20 @@ fn check_records(lab: &TestLab, options: &str) -> String {
     networks
 }
 
-#[arpanet_live::needs(root, previous)]
+#[arpanet_live::needs(root, second-release)]
 #[test]
-fn with_the_upgrade_command_of_the_previous_release() {
-    let lab = start_previous_release(DIRECTORIES);
+fn with_the_upgrade_command_of_the_second_release() {
+    let lab = start_second_release(DIRECTORIES);
     lab.run("node1", &format!("install -s {BINARY} /var/lib/new"));
     let upgrade = format!("{PROGRAM} upgrade /var/lib/new {DIRECTORIES}");
     lab.run("node1", &upgrade);
     check_records(&lab, DIRECTORIES);
 }
 
-#[arpanet_live::needs(root, previous)]
+#[arpanet_live::needs(root, second-release)]
 #[test]
 fn after_failed_attempts() {
-    let lab = start_previous_release("");
+    let lab = start_second_release("");
     // A later attempt replaces the records of the same agent.
     lab.arpanet2("node1", "save-records");
     lab.run("node1", &format!("{PROGRAM} networks rm gone"));

@@ -1,46 +1,56 @@
-//! Waits for conditions.
+//! Repeats queries until they have the expected result. A failure shows the last one.
 
-use std::fmt::Debug;
-use std::thread;
+use std::cell::RefCell;
+use std::fmt::{self, Debug};
 use std::time::{Duration, Instant};
+
+use arpanet_testkit::waiting::{block_until, pause_polling};
 
 use crate::test_lab::ProcessOutput;
 
 /// The default time limit of [`wait_for`], for machines that run several tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Repeats a query until its result is as expected, and returns the elapsed time. Fails after [`TIMEOUT`].
 #[track_caller]
 pub(crate) fn wait_for<T: Debug>(
     description: &str,
-    query: impl FnMut() -> T,
+    mut query: impl FnMut() -> T,
     is_expected: impl Fn(&T) -> bool,
 ) -> Duration {
-    wait_for_within(description, TIMEOUT, query, is_expected)
+    repeat_query(description, TIMEOUT, &mut query, &is_expected)
 }
 
 /// Repeats a query until it returns this value.
 #[track_caller]
 pub(crate) fn wait_for_eq<T: Debug + PartialEq<E>, E: Debug>(
     expected: E,
-    query: impl FnMut() -> T,
+    mut query: impl FnMut() -> T,
 ) {
-    wait_for(&format!("expected {expected:?}"), query, |now| {
-        *now == expected
-    });
+    repeat_until_eq(expected, &mut query);
+}
+
+#[track_caller]
+fn repeat_until_eq<T: Debug + PartialEq<E>, E: Debug>(expected: E, query: &mut dyn FnMut() -> T) {
+    let description = format!("expected {expected:?}");
+    repeat_query(&description, TIMEOUT, query, &|now| *now == expected);
 }
 
 /// Repeats a query until its result contains this text.
 #[track_caller]
-pub(crate) fn wait_for_text(part: &str, query: impl FnMut() -> String) {
-    wait_for(part, query, |text| text.contains(part));
+pub(crate) fn wait_for_text(part: &str, mut query: impl FnMut() -> String) {
+    repeat_until_text(part, &mut query);
+}
+
+#[track_caller]
+fn repeat_until_text(part: &str, query: &mut dyn FnMut() -> String) {
+    repeat_query(part, TIMEOUT, query, &|text| text.contains(part));
 }
 
 /// Repeats a command until it succeeds.
 #[track_caller]
-pub(crate) fn wait_for_success(command: impl FnMut() -> ProcessOutput) {
-    wait_for("success", command, ProcessOutput::is_success);
+pub(crate) fn wait_for_success(mut command: impl FnMut() -> ProcessOutput) {
+    repeat_query("success", TIMEOUT, &mut command, &ProcessOutput::is_success);
 }
 
 /// Like [`wait_for`], with another time limit.
@@ -51,19 +61,24 @@ pub(crate) fn wait_for_within<T: Debug>(
     mut query: impl FnMut() -> T,
     is_expected: impl Fn(&T) -> bool,
 ) -> Duration {
-    let started = Instant::now();
-    loop {
+    repeat_query(description, timeout, &mut query, &is_expected)
+}
+
+/// Compiled once for each type of result, instead of once for each caller.
+#[track_caller]
+fn repeat_query<T: Debug>(
+    description: &str,
+    timeout: Duration,
+    query: &mut dyn FnMut() -> T,
+    is_expected: &dyn Fn(&T) -> bool,
+) -> Duration {
+    let last = RefCell::new(String::new());
+    let failure = fmt::from_fn(|f| write!(f, "{description}: {}", last.borrow()));
+    block_until(&failure, timeout, &mut || {
         let result = query();
-        let elapsed = started.elapsed();
-        if is_expected(&result) {
-            return elapsed;
-        }
-        assert!(
-            elapsed < timeout,
-            "{description}: {result:?} after {timeout:?}"
-        );
-        pause_polling(elapsed);
-    }
+        last.replace(format!("{result:?}"));
+        is_expected(&result)
+    })
 }
 
 /// Repeats a check for this time.
@@ -73,9 +88,4 @@ pub(crate) fn check_for(duration: Duration, mut check: impl FnMut()) {
         check();
         pause_polling(started.elapsed());
     }
-}
-
-/// Sleeps between two queries of a wait that has taken this long. Their processes would otherwise slow down the awaited work.
-pub(crate) fn pause_polling(elapsed: Duration) {
-    thread::sleep((elapsed / 4).min(MAX_POLL_INTERVAL));
 }

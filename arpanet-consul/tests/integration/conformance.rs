@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::consul_cluster::{self, ConsulCluster};
 use arpanet_consul::{ConsulDiscovery, ConsulKeyValue};
 use arpanet_core::admission::Membership;
 use arpanet_core::roster::{NodePublicKey, Role, RosterEntry};
 use arpanet_core::{Discovery, KeyValue};
 use arpanet_testkit::conformance::{self, DiscoveryHarness, KeyValueHarness};
 use async_trait::async_trait;
-use crate::consul_cluster::{self, ConsulCluster};
 
 const NODES: u8 = 3;
 

@@ -14,11 +14,12 @@ use arpanet_core::kv::{Key, KeyValue};
 use arpanet_core::roster::Role;
 use arpanet_core::{Discovery, ErrorKind};
 use arpanet_netlink::Namespace;
+use arpanet_testkit::waiting::{wait_for, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::consul_cluster::{
-    consul_program, create_hosts, get, memberships, memberships_as, wait_for, wait_until,
+    TEST_TIMEOUT, consul_program, create_hosts, get, memberships, memberships_as,
 };
 
 // Statuses of members in Serf.
@@ -113,17 +114,23 @@ impl ConsulHost {
     }
 
     async fn wait_for_status(&self, name: &str, status: i64) {
-        wait_until(name, || self.serf_status(name) == Some(status)).await;
+        wait_until(name, TEST_TIMEOUT, async || {
+            self.serf_status(name) == Some(status)
+        })
+        .await;
     }
 
     async fn wait_for_peers(&self, count: usize) {
-        wait_until("the number of Raft peers", || self.peers() == Some(count)).await;
+        wait_until("the number of Raft peers", TEST_TIMEOUT, async || {
+            self.peers() == Some(count)
+        })
+        .await;
     }
 
     /// Writes the value `one` as soon as there is a leader.
     async fn wait_for_write(&self, key: &Key) {
         let write = async || self.store().put(key, "one".into()).await.ok();
-        wait_for("the store accepts writes", write).await;
+        wait_for("the store accepts writes", TEST_TIMEOUT, write).await;
     }
 }
 
@@ -134,7 +141,10 @@ impl Drop for ConsulHost {
 }
 
 async fn wait_for_rotation(agent: &ConsulAgent, key: &ClusterKey) {
-    wait_for("a rotation", async || agent.rotate_key(key).await.ok()).await;
+    wait_for("a rotation", TEST_TIMEOUT, async || {
+        agent.rotate_key(key).await.ok()
+    })
+    .await;
 }
 
 fn running_pid(agent: &ConsulAgent) -> Option<i32> {
@@ -168,7 +178,10 @@ async fn bootstraps_once_and_finds_its_process_again() {
     later_agent.stop().await.unwrap();
     later_agent.stop().await.unwrap();
     let process = PathBuf::from(format!("/proc/{first}"));
-    wait_until("the process exited", || !process.exists()).await;
+    wait_until("the process exited", TEST_TIMEOUT, async || {
+        !process.exists()
+    })
+    .await;
     // With this record, Consul 1.15 and later would not start.
     let last_seen = host.directory.join("data/server_metadata.json");
     let old_record = r#"{"last_seen_unix":1}"#;
@@ -179,7 +192,7 @@ async fn bootstraps_once_and_finds_its_process_again() {
         old_record
     );
     assert_ne!(running_pid(&later_agent), Some(first));
-    let stored = wait_for("the store responds", async || {
+    let stored = wait_for("the store responds", TEST_TIMEOUT, async || {
         host.store().get(&key).await.ok()
     })
     .await;
@@ -206,7 +219,7 @@ async fn restarts_a_killed_server_and_rejoins_the_cluster() {
     state.mark_unchanged();
     hosts[1].kill();
     let has_restarted = || running_pid(&second).is_some_and(|new| new != pid);
-    wait_until("a new process", has_restarted).await;
+    wait_until("a new process", TEST_TIMEOUT, async || has_restarted()).await;
     assert!(state.has_changed().unwrap());
     let key = "paas/web".parse().unwrap();
     hosts[1].wait_for_write(&key).await;
@@ -253,7 +266,10 @@ async fn kills_a_process_that_cannot_be_recorded() {
     let agent = ConsulAgent::new(config, spawn).unwrap();
     agent.start(&memberships(1)[0]).await.unwrap_err();
     let process = PathBuf::from(format!("/proc/{}", pids.try_recv().unwrap()));
-    wait_until("the process exited", || !process.exists()).await;
+    wait_until("the process exited", TEST_TIMEOUT, async || {
+        !process.exists()
+    })
+    .await;
 }
 
 #[arpanet_live::needs(consul)]
@@ -305,7 +321,10 @@ async fn rotates_the_gossip_key_with_the_cluster_key() {
     }
     let wait_for_status = async |name, status| {
         let is_reported = |host: &ConsulHost| host.serf_status(name) == Some(status);
-        wait_until(name, || hosts[..2].iter().all(is_reported)).await;
+        wait_until(name, TEST_TIMEOUT, async || {
+            hosts[..2].iter().all(is_reported)
+        })
+        .await;
     };
     wait_for_status("node3", ALIVE).await;
     agents[2].stop().await.unwrap();
@@ -333,7 +352,7 @@ async fn rotates_the_gossip_key_with_the_cluster_key() {
         "agents that did not restart have both keys"
     );
     let old_key = &all[0].key;
-    wait_for("the old key is removed", async || {
+    wait_for("the old key is removed", TEST_TIMEOUT, async || {
         agents[1].remove_key(old_key, &key).await.ok()
     })
     .await;
@@ -357,7 +376,10 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     }
     let others = ["node2", "node3"];
     let have_status = |status| others.map(|name| hosts[0].serf_status(name)) == [Some(status); 2];
-    wait_until("all agents are alive", || have_status(ALIVE)).await;
+    wait_until("all agents are alive", TEST_TIMEOUT, async || {
+        have_status(ALIVE)
+    })
+    .await;
     let netlink = switch.netlink().unwrap();
     for name in others {
         netlink.set_link_up(name, false).await.unwrap();
@@ -372,7 +394,7 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
                 .count()
                 == 1
         };
-        wait_until("the others failed", is_alone).await;
+        wait_until("the others failed", TEST_TIMEOUT, async || is_alone()).await;
     }
     agents[0].rotate_key(&key).await.unwrap();
     agents[0].remove_key(&all[0].key, &key).await.unwrap();
@@ -405,7 +427,10 @@ async fn reconnects_agents_that_missed_a_key_rotation() {
     // A client can't change keys, and no server responds to it.
     assert!(agents[2].rotate_key(&key).await.is_err());
     agents[2].restart_with_key(&key).await.unwrap();
-    wait_until("all agents are alive again", || have_status(ALIVE)).await;
+    wait_until("all agents are alive again", TEST_TIMEOUT, async || {
+        have_status(ALIVE)
+    })
+    .await;
     wait_for_rotation(&agents[2], &key).await;
     for node in [1, 2] {
         let mut rotated = all[node].clone();
@@ -468,7 +493,7 @@ async fn clients_leave_and_servers_stay_until_they_are_removed() {
     let [client, server] = [1, 2].map(|at| hosts[at].managed_consul());
     start(&client, &all[1]).await;
     start(&server, &all[2]).await;
-    wait_until("both agents are alive", || {
+    wait_until("both agents are alive", TEST_TIMEOUT, async || {
         let status = ["node2", "node3"].map(|name| hosts[0].serf_status(name));
         status == [Some(ALIVE); 2] && hosts[0].peers() == Some(2)
     })

@@ -5,14 +5,14 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use crate::consul_cluster::{instance, memberships};
+use crate::scripted::{RecordedRequest, ScriptedAgent, ScriptedReply};
 use arpanet_consul::{AclToken, Consistency, ConsulConfig, ConsulDiscovery, ConsulKeyValue};
 use arpanet_core::discovery::{Health, MemberState, Selector};
 use arpanet_core::kv::{KeyValue, Revision, SessionId};
 use arpanet_core::roster::Role;
 use arpanet_core::watch::Change;
 use arpanet_core::{Discovery, ErrorKind};
-use crate::consul_cluster::{instance, memberships};
-use crate::scripted::{RecordedRequest, ScriptedAgent, ScriptedReply};
 use serde_json::json;
 
 fn config(agent: &ScriptedAgent) -> ConsulConfig {
@@ -42,7 +42,12 @@ async fn parses_responses_of_newer_versions() {
     agent.respond("/v1/health/service/web", |_| {
         ScriptedReply::index(
             40,
-            json!([crate::scripted::entry("banana", "arpanet:w1", "web", "passing")]),
+            json!([crate::scripted::entry(
+                "banana",
+                "arpanet:w1",
+                "web",
+                "passing"
+            )]),
         )
     });
     let found = discovery.lookup(&"web".parse().unwrap()).await.unwrap();
@@ -72,7 +77,12 @@ async fn ignores_serf_health_when_node_health_is_off() {
         agent.respond("/v1/health/service/web", |_| {
             ScriptedReply::index(
                 40,
-                json!([crate::scripted::entry("banana", "arpanet:w1", "web", "critical")]),
+                json!([crate::scripted::entry(
+                    "banana",
+                    "arpanet:w1",
+                    "web",
+                    "critical"
+                )]),
             )
         });
         agent.respond("/v1/catalog/services", |_| {
@@ -184,7 +194,12 @@ async fn a_streamed_watch_is_stale_only_without_a_leader() {
         agent.respond("/v1/status/leader", move |_| {
             ScriptedReply::json(json!(leader))
         });
-        let web = json!([crate::scripted::entry("banana", "arpanet:w1", "web", "passing")]);
+        let web = json!([crate::scripted::entry(
+            "banana",
+            "arpanet:w1",
+            "web",
+            "passing"
+        )]);
         agent.respond("/v1/health/service/web", move |request| {
             match request.count {
                 1 => ScriptedReply::index(40, json!([])),

@@ -3,11 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use crate::test_server::resolver::{Resolver, addresses};
+use crate::test_server::{TestServer, ask_stream, ips, question, sockets};
 use arpanet_dns::DnsConfig;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
-use crate::test_server::resolver::{Resolver, addresses};
-use crate::test_server::{TestServer, ask_stream, ips, question, sockets};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 

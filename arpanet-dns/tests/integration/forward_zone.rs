@@ -4,12 +4,12 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::test_server::resolver::{Resolver, addresses, failure};
+use crate::test_server::{Catalog, TestServer, ask_stream, ips, question, sockets};
 use arpanet_core::ErrorKind;
 use arpanet_dns::{DnsConfig, DnsServer};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use crate::test_server::resolver::{Resolver, addresses, failure};
-use crate::test_server::{Catalog, TestServer, ask_stream, ips, question, sockets};
 
 const INSIDE: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 5);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);

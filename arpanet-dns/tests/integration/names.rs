@@ -1,9 +1,9 @@
 //! Tests the responses to names of the domain.
 
+use crate::test_server::{TestServer, instance, ips, member};
 use arpanet_core::discovery::{Health, MemberState};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
-use crate::test_server::{TestServer, instance, ips, member};
 
 fn is_negative_answer(answer: &hickory_proto::op::Message, code: ResponseCode) -> bool {
     answer.metadata.response_code == code

@@ -4,11 +4,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::test_server::resolver::addresses;
+use crate::test_server::{Catalog, ips, question, sockets};
 use arpanet_dns::{DnsConfig, DnsServer};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
-use crate::test_server::resolver::addresses;
-use crate::test_server::{Catalog, ips, question, sockets};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;

@@ -3,12 +3,12 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
+use crate::test_server::resolver::{Resolver, addresses, failure};
+use crate::test_server::{Catalog, TestServer, ask, ask_stream, exchange, ips, question, sockets};
 use arpanet_core::ErrorKind;
 use arpanet_dns::{DnsConfig, DnsServer};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
-use crate::test_server::resolver::{Resolver, addresses, failure};
-use crate::test_server::{Catalog, TestServer, ask, ask_stream, exchange, ips, question, sockets};
 
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const NAME: &str = "www.example.com.";

@@ -140,10 +140,9 @@ mod tests {
 
     #[tokio::test]
     async fn state_formats_open_whole() {
-        for format in [0, 1] {
+        for release in arpanet_testkit::state_fixtures::releases() {
             let file = tempfile::NamedTempFile::new().unwrap();
-            let fixture = crate::first_release::fixture(format, "docker/driver-journal.jsonl");
-            fs::copy(fixture, &file).unwrap();
+            fs::copy(release.join("docker/driver-journal.jsonl"), &file).unwrap();
             let journal = RequestJournal::lock(file.path()).await.unwrap();
             let requests = journal.read().await.unwrap();
             assert_eq!(requests.len(), 3);

@@ -247,12 +247,11 @@ mod tests {
 
     #[test]
     fn state_format_1_opens_whole() {
-        let path = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../fixtures/state/format-1/docker/driver.json"
-        );
-        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
-        let decoded: DriverState = serde_json::from_value(stored.clone()).unwrap();
-        assert_eq!(serde_json::json!(decoded), stored);
+        for path in arpanet_testkit::state_fixtures::find("docker/driver.json") {
+            let stored: serde_json::Value =
+                serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+            let decoded: DriverState = serde_json::from_value(stored.clone()).unwrap();
+            assert_eq!(serde_json::json!(decoded), stored);
+        }
     }
 }

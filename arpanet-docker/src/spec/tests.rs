@@ -1,3 +1,5 @@
+use arpanet_testkit::state_fixtures;
+
 use super::*;
 use bollard::models::{ContainerConfig, ContainerState as State};
 
@@ -300,8 +302,8 @@ fn ignores_build_arguments() {
 }
 
 /// Returns a container with the labels in a file of `fixtures/state`.
-fn with_stored_labels(format: u32, file: &str, name: &str) -> ContainerInspectResponse {
-    let labels = std::fs::read(first_release::fixture(format, file)).unwrap();
+fn with_stored_labels(file: &std::path::Path, name: &str) -> ContainerInspectResponse {
+    let labels = std::fs::read(file).unwrap();
     let body = ContainerCreateBody {
         labels: serde_json::from_slice(&labels).unwrap(),
         ..ContainerCreateBody::default()
@@ -311,12 +313,12 @@ fn with_stored_labels(format: u32, file: &str, name: &str) -> ContainerInspectRe
 
 #[test]
 fn state_formats_of_labels_open_whole() {
-    let specs = [0, 1].map(|format| {
-        let file = first_release::fixture(format, "docker/labels.json");
+    let specs = state_fixtures::releases().into_iter().map(|release| {
+        let file = release.join("docker/labels.json");
         let store = crate::label_store::LabelStore::open(Some(file)).unwrap();
         let mut changes = store.container_ids().into_iter().map(|id| store.get(&id));
         let is_attached = |it: &LabelChanges| format!("{it:?}").contains("+10.3.0.5/16@");
-        let job = with_stored_labels(format, "job-labels.json", "job");
+        let job = with_stored_labels(&release.join("job-labels.json"), "job");
         let job = read_with_changes(&job, changes.find(is_attached).unwrap());
         let mut spec = job.container.spec;
         let labels = std::mem::take(&mut spec.labels);
@@ -327,21 +329,42 @@ fn state_formats_of_labels_open_whole() {
         );
         assert_eq!(std::mem::take(&mut spec.nets).len(), 1);
 
-        let consul = with_stored_labels(format, "consul-labels.json", "arpanet2-consul");
+        let consul = with_stored_labels(&release.join("consul-labels.json"), "arpanet2-consul");
         assert!(!read(&consul).is_managed);
         spec
     });
-    assert_eq!(specs[0], specs[1]);
+    let specs: Vec<_> = specs.collect();
+    assert!(specs.iter().all(|spec| *spec == specs[0]), "{specs:#?}");
     assert_eq!(specs[0].service.as_ref().unwrap().port, 80);
 }
 
 #[test]
+fn state_formats_of_mounts_ports_and_limits_open_whole() {
+    for file in state_fixtures::find("limited-labels.json") {
+        let container = with_stored_labels(&file, "limited");
+        let spec = serde_json::json!(read(&container).container.spec);
+        let label = &container.config.unwrap().labels.unwrap()[SPEC_LABEL];
+        let stored: serde_json::Value = serde_json::from_str(label).unwrap();
+        assert!(stored["spec"]["mounts"].is_array());
+        assert_eq!(spec, stored["spec"]);
+    }
+}
+
+#[test]
 fn state_formats_of_a_sidecar_open_whole() {
-    let label = |format, label: &str| {
-        let container = with_stored_labels(format, "consul-labels.json", "arpanet2-consul");
+    let label = |file: &std::path::Path, label: &str| {
+        let container = with_stored_labels(file, "arpanet2-consul");
         container.config.unwrap().labels.unwrap()[label].clone()
     };
-    let current: crate::SidecarConfig = serde_json::from_str(&label(1, "arpanet.sidecar")).unwrap();
-    let old = first_release::parse_part_label(&label(0, first_release::PART_LABEL));
-    assert_eq!(old, Some(current));
+    let first = state_fixtures::release(state_fixtures::FIRST_RELEASE).join("consul-labels.json");
+    let old = first_release::parse_part_label(&label(&first, first_release::PART_LABEL));
+    for file in state_fixtures::find("consul-labels.json") {
+        let stored: serde_json::Value =
+            serde_json::from_str(&label(&file, "arpanet.sidecar")).unwrap();
+        let current: crate::SidecarConfig = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::json!(current), stored);
+        if file.starts_with(state_fixtures::release(state_fixtures::SECOND_RELEASE)) {
+            assert_eq!(old, Some(current));
+        }
+    }
 }

@@ -8,12 +8,12 @@ use arpanet_core::Runtime;
 use arpanet_core::runtime::{ContainerState, RestartPolicy};
 use arpanet_docker::{DockerConfig, DockerRuntime};
 use arpanet_lab::{DockerVariant, IMAGE};
+use arpanet_test_support::registry::TestRegistry;
 use arpanet_testkit::conformance::{self, RuntimeHarness};
 use arpanet_testkit::prerequisites::current_docker;
 use async_trait::async_trait;
 
-use self::engines::{EngineFixture, shell};
-use self::registry::TestRegistry;
+use crate::engines::{EngineFixture, shell};
 
 /// A host with an engine and a registry.
 struct EngineHost {

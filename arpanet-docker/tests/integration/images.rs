@@ -11,7 +11,7 @@ use arpanet_core::runtime::{Container, Runtime};
 use arpanet_docker::DockerRuntime;
 use arpanet_lab::{IMAGE, StopMode};
 
-use self::engines::{EngineFixture, shell};
+use crate::engines::{EngineFixture, shell};
 
 const NET: &str = "10.1.0.0/16";
 

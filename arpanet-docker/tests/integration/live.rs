@@ -12,11 +12,12 @@ use arpanet_core::runtime::{
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{ContainerName, ErrorKind};
 use arpanet_lab::{IMAGE, StopMode};
+use arpanet_testkit::waiting::wait_until;
 use bytes::Bytes;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use self::engines::{EngineFixture, shell, within};
+use crate::engines::{EngineFixture, shell, within};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -410,16 +411,10 @@ async fn applies_mounts_published_ports_and_limits() {
     fixture.run(&server("second")).await;
     for port in [8080, 8081] {
         let url = format!("http://127.0.0.1:{port}/page");
-        let answered = async {
-            loop {
-                let mut wget = fixture.engine.command("busybox");
-                let output = wget.args(["wget", "-qO-", &url]).output().unwrap();
-                if output.stdout == b"of the host" {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        within(TIMEOUT, "the published port does not answer", answered).await;
+        wait_until("the published port answers", TIMEOUT, async || {
+            let mut wget = fixture.engine.command("busybox");
+            wget.args(["wget", "-qO-", &url]).output().unwrap().stdout == b"of the host"
+        })
+        .await;
     }
 }

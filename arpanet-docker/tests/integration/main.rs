@@ -11,5 +11,4 @@ mod images;
 mod live;
 mod other_engines;
 mod pull;
-mod registry;
 mod sidecar;

@@ -11,9 +11,10 @@ use arpanet_core::runtime::{
 };
 use arpanet_core::{Error, ErrorKind};
 use arpanet_lab::StopMode;
+use arpanet_test_support::registry::TestRegistry;
+use arpanet_testkit::waiting::wait_until;
 
-use self::engines::{EngineFixture, within};
-use self::registry::TestRegistry;
+use crate::engines::{EngineFixture, within};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -83,13 +84,12 @@ async fn dropping_a_pull_cancels_it_in_the_engine() {
     drop(pull);
     // The engine notices the cancellation when it receives the next bytes, and only writes it to its log.
     let log = fixture.engine.log_path();
-    let cancelled = async {
-        let log_text = || std::fs::read_to_string(&log).unwrap();
-        while !log_text().contains("context canceled") {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    within(TIMEOUT, "the pull continues", cancelled).await;
+    wait_until("the pull is cancelled", TIMEOUT, async || {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .contains("context canceled")
+    })
+    .await;
     registry.set_paused(false);
     registry.wait_until_idle().await;
     let local_only = request.clone().policy(PullPolicy::Never);

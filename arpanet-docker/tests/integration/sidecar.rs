@@ -7,7 +7,7 @@ use arpanet_core::runtime::Runtime;
 use arpanet_docker::{SidecarConfig, SidecarContainer};
 use arpanet_lab::IMAGE;
 
-use self::engines::EngineFixture;
+use crate::engines::EngineFixture;
 
 #[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]

@@ -163,6 +163,17 @@ pub(super) fn with_tag(name: &str, tag: &str) -> String {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn state_format_1_opens_whole() {
+        for path in arpanet_testkit::state_fixtures::find("docker/endpoint-tags.json") {
+            let stored: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+            let table = Tags::open(path).await.unwrap().table.into_inner();
+            assert!(table.tags.contains_key("web:1"));
+            assert_eq!(serde_json::json!(table), stored);
+        }
+    }
+
     #[test]
     fn normalizes_names_like_an_engine() {
         for (name, expected) in [

@@ -151,3 +151,63 @@ pub(crate) async fn start(context: &Arc<Context>, peers: Arc<dyn CallTransport>)
     context.spawn(publisher::run(Arc::clone(context)));
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use arpanet_testkit::state_fixtures;
+    use serde_json::json;
+
+    use super::*;
+    use crate::labels;
+
+    fn read_json(path: &Path) -> Value {
+        serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+    }
+
+    /// Parses the texts, because the order of keys is not part of the format.
+    fn parse(records: &Records) -> BTreeMap<&String, Value> {
+        let parse = |text| serde_json::from_str(text).unwrap();
+        records
+            .iter()
+            .map(|(key, text)| (key, parse(text)))
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn state_format_1_opens_whole() {
+        for path in state_fixtures::find("docker/endpoint.json") {
+            let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap());
+            let state = state.await.unwrap();
+            let stored = state.stored.get();
+            assert_eq!(json!(*stored), read_json(&path));
+            assert_eq!(state.removals().len(), 1);
+
+            let mut data = BTreeSet::new();
+            for node in &stored.nodes {
+                let inventory = records::decode(&node.records);
+                assert_eq!(parse(&records::encode(&inventory)), parse(&node.records));
+                data.extend(inventory.volumes.into_keys());
+                data.extend(inventory.containers.into_values().filter_map(|it| it.data));
+            }
+            let expected = ["data", "files", "the volume data", "the volume files"];
+            assert_eq!(Vec::from_iter(data), expected);
+        }
+    }
+
+    #[test]
+    fn state_format_1_has_the_labels_of_a_placed_container() {
+        let names = [
+            label::PLACEMENT,
+            labels::ID,
+            labels::NODE,
+            labels::GROUP,
+            labels::PORTS,
+        ];
+        for path in state_fixtures::find("web-labels.json") {
+            let stored = read_json(&path);
+            for name in names {
+                assert!(stored[name].is_string(), "{name}: {stored}");
+            }
+        }
+    }
+}

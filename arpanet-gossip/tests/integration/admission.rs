@@ -9,8 +9,8 @@ use arpanet_core::discovery::Discovery;
 use arpanet_core::discovery::MemberState::{Alive, Down};
 use arpanet_core::roster::Roster;
 
-use self::loopback::{LoopbackNode, entry, three_nodes, with_timeout};
-use self::nodes::addr;
+use crate::loopback::{LoopbackNode, entry, three_nodes, with_timeout};
+use crate::nodes::addr;
 
 #[tokio::test]
 async fn admits_nodes_one_by_one() {

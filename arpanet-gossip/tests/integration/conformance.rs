@@ -84,7 +84,8 @@ fn index(node: usize) -> u16 {
 impl GossipHarness {
     async fn new() -> Self {
         let roster: Roster = (0..NODES).map(entry).collect();
-        let memberships = (0..NODES).map(|node| crate::nodes::membership(entry(node), roster.clone()));
+        let memberships =
+            (0..NODES).map(|node| crate::nodes::membership(entry(node), roster.clone()));
         let harness = Self {
             switch: Arc::default(),
             memberships: memberships.collect(),

@@ -13,8 +13,8 @@ use arpanet_core::{ErrorKind, Tag};
 use arpanet_gossip::{GossipConfig, GossipDiscovery, UdpTransport};
 use bytes::Bytes;
 
-use self::loopback::{LoopbackNode, entry, service, three_nodes, with_timeout};
-use self::nodes::addr;
+use crate::loopback::{LoopbackNode, entry, service, three_nodes, with_timeout};
+use crate::nodes::addr;
 
 #[tokio::test]
 async fn every_node_finds_a_registered_instance() {

@@ -6,14 +6,14 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use crate::test_seed::proxy::{ByteChange, TamperingProxy};
+use crate::test_seed::{PASSWORD, TestSeed, admission, admission_with, config, info, join};
 use arpanet_core::admission::Seed;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind};
 use arpanet_join::JoinAdmission;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_oneof};
 use proptest::test_runner::TestRunner;
-use crate::test_seed::proxy::{ByteChange, TamperingProxy};
-use crate::test_seed::{PASSWORD, TestSeed, admission, admission_with, config, info, join};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;

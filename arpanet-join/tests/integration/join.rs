@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use crate::test_seed::{
+    PASSWORD, TestSeed, admission, admission_with, config, info, join, password, serve,
+};
 use arpanet_core::ErrorKind;
 use arpanet_core::admission::{Admission, Seed};
 use arpanet_core::roster::Role;
 use arpanet_join::{JoinAdmission, JoinState, NodeIdentity};
-use crate::test_seed::{
-    PASSWORD, TestSeed, admission, admission_with, config, info, join, password, serve,
-};
 
 #[tokio::test]
 async fn joins_with_the_correct_password() {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::test_seed::{TestPolicy, TestSeed, admission, info, join, password, serve};
 use arpanet_core::admission::{Admission, AdmissionPolicy, JoinToken, Seed, TokenVerifier};
 use arpanet_core::roster::{NodePublicKey, Role, Roster, RosterEntry};
 use arpanet_core::{ErrorKind, Result};
 use arpanet_join::find_seed;
 use async_trait::async_trait;
-use crate::test_seed::{TestPolicy, TestSeed, admission, info, join, password, serve};
 
 /// Admits every holder of one token.
 #[derive(Debug)]

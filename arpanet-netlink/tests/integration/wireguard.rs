@@ -26,9 +26,10 @@ async fn passes_on_the_kernel_of_debian() {
         .modules(["wireguard", "veth"])
         .program(&tests);
     let mut command = vec![tests.as_os_str()];
-    command.extend(["--include-ignored", "--skip", "of_debian"].map(OsStr::new));
+    command.extend(["wireguard::", "--include-ignored", "--skip", "of_debian"].map(OsStr::new));
     let run = vm.run(&command, Duration::from_secs(120)).await.unwrap();
     let summary = run.assert_success();
+    assert!(!summary.contains(" 0 passed"), "{summary}");
     // Writes directly, because the test harness hides the output of `eprintln!` in successful tests.
     let _ = writeln!(std::io::stderr(), "{summary}");
 }

@@ -3,12 +3,13 @@
 use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, ExecSpec, OutputStream, Runtime};
 use arpanet_process::ProcessRuntime;
+use arpanet_testkit::waiting::wait_until;
 use bytes::Bytes;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
 use crate::fixture::{
-    ProcessFixture, TIMEOUT, name, namespace_path, processes_with_argument, run, shell, wait_until,
+    ProcessFixture, TIMEOUT, name, namespace_path, processes_with_argument, run, shell,
 };
 
 pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![
@@ -141,7 +142,7 @@ async fn dropping_both_ends_kills_the_command(fixture: ProcessFixture) {
     let is_running = || !processes_with_argument(&marker).is_empty();
     for first_dropped in ["input", "output", "both"] {
         let exec = exec(&runtime, &spec).await;
-        wait_until("the command runs", async || is_running()).await;
+        wait_until("the command runs", TIMEOUT, async || is_running()).await;
         let Exec { input, output, .. } = exec;
         match first_dropped {
             "input" => {
@@ -160,7 +161,7 @@ async fn dropping_both_ends_kills_the_command(fixture: ProcessFixture) {
                 drop((input, output));
             }
         }
-        wait_until("the command was killed", async || !is_running()).await;
+        wait_until("the command was killed", TIMEOUT, async || !is_running()).await;
     }
 }
 

@@ -9,6 +9,7 @@ use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerState, ExecSpec, LogOptions, RestartPolicy, Runtime};
 use arpanet_core::watch::Change;
 use arpanet_process::ProcessRuntime;
+use arpanet_testkit::waiting::wait_until;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,7 +19,7 @@ use crate::agent::{AGENT_ARGUMENT, CREATE_AND_REMOVE, RUN_TWO};
 use crate::exec::run_command;
 use crate::fixture::{
     ProcessFixture, TIMEOUT, init_pid, inspect, name, namespace_path, processes_with_argument, run,
-    run_on_this_thread, send_signal, shell, shim_pids, unshare_mounts, wait_for_exit, wait_until,
+    run_on_this_thread, send_signal, shell, shim_pids, unshare_mounts, wait_for_exit,
     wait_until_reaped,
 };
 use crate::logs::wait_for_text;
@@ -77,7 +78,7 @@ async fn containers_outlive_a_killed_agent(fixture: ProcessFixture) {
     drop(Agent::start(&fixture, RUN_TWO));
     // The container exits while no agent runs.
     fs::write(fixture.file("go"), "").unwrap();
-    wait_until("the short container has exited", async || {
+    wait_until("the short container has exited", TIMEOUT, async || {
         fs::read_to_string(fixture.state_dir().join("short/status.json"))
             .unwrap()
             .contains("exited")
@@ -121,7 +122,7 @@ async fn recovers_from_an_agent_killed_at_any_moment(fixture: ProcessFixture) {
             runtime.remove(&container.name).await.unwrap();
         }
         drop(runtime);
-        wait_until("all shims have exited", async || {
+        wait_until("all shims have exited", TIMEOUT, async || {
             processes_with_argument(fixture.state_dir().to_str().unwrap()).is_empty()
         })
         .await;
@@ -146,7 +147,7 @@ async fn killing_a_shim_kills_its_container(fixture: ProcessFixture) {
     always.restart = RestartPolicy::Always;
     let container = run(&runtime, &always).await;
     send_signal(fixture.shim_pid(), Signal::SIGKILL);
-    wait_until("the container was restarted", async || {
+    wait_until("the container was restarted", TIMEOUT, async || {
         let restarted = inspect(&runtime, "always").await;
         restarted.state == ContainerState::Running && restarted.namespace != container.namespace
     })
@@ -195,7 +196,7 @@ async fn restarts_containers_with_policy_always_after_a_reboot(fixture: ProcessF
         let _ = kill(Pid::from_raw(shim), Signal::SIGKILL);
     }
     let runtime = fixture.open_runtime().await;
-    wait_until("the container was restarted", async || {
+    wait_until("the container was restarted", TIMEOUT, async || {
         inspect(&runtime, "always").await.state == ContainerState::Running
     })
     .await;
@@ -216,7 +217,7 @@ async fn starts_a_container_right_after_its_shim_was_killed(fixture: ProcessFixt
         send_signal(fixture.shim_pid(), Signal::SIGKILL);
         // The container is still running, or has already exited.
         runtime.start(&name("w1")).await.unwrap();
-        wait_until("the container was restarted", async || {
+        wait_until("the container was restarted", TIMEOUT, async || {
             let current = inspect(&runtime, "w1").await;
             if current.state != ContainerState::Running {
                 runtime.start(&name("w1")).await.unwrap();
@@ -321,7 +322,7 @@ async fn test_full_disk(disk: &Path) {
     assert_eq!(state("idle").await, ContainerState::Created);
     assert_eq!(runtime.list().await.unwrap().len(), 2);
     // The running container continues. A notice in its log reports the lost output later.
-    wait_until("output was lost", async || {
+    wait_until("output was lost", TIMEOUT, async || {
         let log = state_dir.join("w1/log");
         let length = fs::metadata(&log).unwrap().len();
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
@@ -340,7 +341,7 @@ async fn test_full_disk(disk: &Path) {
     assert_eq!(runtime.stop(&name("w1")).await.unwrap(), 9);
     assert_eq!(state("w1").await, ContainerState::Exited { code: 9 });
     fs::remove_file(&ballast).unwrap();
-    wait_until("the exit code is saved", async || {
+    wait_until("the exit code is saved", TIMEOUT, async || {
         let status = fs::read_to_string(state_dir.join("w1/status.json"));
         status.unwrap().contains("exited")
     })
@@ -364,7 +365,7 @@ async fn recovers_from_a_deleted_state_directory(fixture: ProcessFixture) {
     let shim = fixture.shim_pid();
     fs::remove_dir_all(fixture.state_dir().join("w1")).unwrap();
     runtime.remove(&name("w1")).await.unwrap();
-    wait_until("the processes have exited", async || {
+    wait_until("the processes have exited", TIMEOUT, async || {
         !namespace_path(&container).exists() && !fs::exists(format!("/proc/{shim}")).unwrap()
     })
     .await;
@@ -379,9 +380,11 @@ async fn restarts_keep_the_network_namespace(fixture: ProcessFixture) {
     let mut spec = shell("w1", &format!("echo x >> {}; exit 1", count.display()));
     spec.restart = RestartPolicy::OnFailure;
     let first = run(&runtime, &spec).await;
-    wait_until("the container was started three times", async || {
-        fs::read_to_string(&count).is_ok_and(|text| text.lines().count() >= 3)
-    })
+    wait_until(
+        "the container was started three times",
+        TIMEOUT,
+        async || fs::read_to_string(&count).is_ok_and(|text| text.lines().count() >= 3),
+    )
     .await;
     assert_eq!(inspect(&runtime, "w1").await, first);
     assert_eq!(runtime.stop(&name("w1")).await.unwrap(), 1);

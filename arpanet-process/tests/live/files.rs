@@ -5,11 +5,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::runtime::{ExecSpec, Runtime};
+use arpanet_testkit::waiting::wait_until;
 
 use crate::exec::run_command;
 use crate::fixture::{
     ProcessFixture, TIMEOUT, init_pid, name, read_output_file, run, run_on_this_thread, shell,
-    unshare_mounts, wait_until,
+    unshare_mounts,
 };
 
 pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![
@@ -114,17 +115,26 @@ fn restores_resolv_conf_after_the_host_replaces_its_own() {
         for _ in 0..3 {
             fs::write(etc.join("fresh"), "nameserver 192.0.2.2\n").unwrap();
             fs::rename("/etc/fresh", "/etc/resolv.conf").unwrap();
-            wait_until("the container's file is restored", async || is_mounted()).await;
+            wait_until("the container's file is restored", TIMEOUT, async || {
+                is_mounted()
+            })
+            .await;
         }
         // The new file is a link to another directory, where the next one replaces its target.
         fs::create_dir(etc.join("run")).unwrap();
         fs::write(etc.join("run/stub"), "nameserver 192.0.2.3\n").unwrap();
         std::os::unix::fs::symlink("run/stub", etc.join("fresh")).unwrap();
         fs::rename("/etc/fresh", "/etc/resolv.conf").unwrap();
-        wait_until("the container's file is restored", async || is_mounted()).await;
+        wait_until("the container's file is restored", TIMEOUT, async || {
+            is_mounted()
+        })
+        .await;
         fs::write(etc.join("run/fresh"), "nameserver 192.0.2.4\n").unwrap();
         fs::rename("/etc/run/fresh", "/etc/run/stub").unwrap();
-        wait_until("the container's file is restored", async || is_mounted()).await;
+        wait_until("the container's file is restored", TIMEOUT, async || {
+            is_mounted()
+        })
+        .await;
         let host = fs::read_to_string("/etc/resolv.conf").unwrap();
         assert_eq!(host, "nameserver 192.0.2.4\n");
         runtime.remove(&name("w1")).await.unwrap();

@@ -10,11 +10,12 @@ use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerSpec, ContainerState, Runtime};
 use arpanet_core::{ContainerName, ErrorKind};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
+use arpanet_testkit::waiting::wait_until;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 /// Argument that makes this binary a shim.
 pub(crate) const SHIM_ARGUMENT: &str = "shim-of-the-live-tests";
@@ -139,7 +140,7 @@ pub(crate) fn send_signal(pid: i32, signal: Signal) {
 /// Waits until a process has exited and was reaped.
 pub(crate) async fn wait_until_reaped(pid: i32) {
     let is_reaped = async || !fs::exists(format!("/proc/{pid}")).unwrap();
-    wait_until(&format!("the process {pid} has exited"), is_reaped).await;
+    wait_until(&format!("the process {pid} has exited"), TIMEOUT, is_reaped).await;
 }
 
 /// All processes with an argument that contains this text.
@@ -159,22 +160,10 @@ pub(crate) fn shell(container: &str, script: &str) -> ContainerSpec {
     ContainerSpec::command(["sh", "-c", script]).named(name(container))
 }
 
-/// Waits until the condition is true.
-pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            Instant::now() < deadline,
-            "timeout while waiting until {what}"
-        );
-        sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Waits until a container has exited, and returns its exit code.
 pub(crate) async fn wait_for_exit(runtime: &ProcessRuntime, container: &str) -> i32 {
     let mut code = None;
-    wait_until(&format!("{container} has exited"), async || {
+    wait_until(&format!("{container} has exited"), TIMEOUT, async || {
         if let ContainerState::Exited { code: exit_code } = inspect(runtime, container).await.state
         {
             code = Some(exit_code);
@@ -217,9 +206,11 @@ pub(crate) fn init_pid(container: &Container) -> i32 {
 
 /// Waits until a container has written `end` to a file, and returns the text before it.
 pub(crate) async fn read_output_file(path: &Path) -> String {
-    wait_until(&format!("{} is written", path.display()), async || {
-        fs::read_to_string(path).is_ok_and(|text| text.ends_with("end\n"))
-    })
+    wait_until(
+        &format!("{} is written", path.display()),
+        TIMEOUT,
+        async || fs::read_to_string(path).is_ok_and(|text| text.ends_with("end\n")),
+    )
     .await;
     let text = fs::read_to_string(path).unwrap();
     text.trim_end_matches("end\n").to_owned()

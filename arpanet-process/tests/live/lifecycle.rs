@@ -6,11 +6,12 @@ use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerSpec, ContainerState, Runtime};
 use arpanet_netlink::Namespace;
 use arpanet_process::ProcessRuntime;
+use arpanet_testkit::waiting::wait_until;
 use tokio::task::JoinSet;
 
 use crate::fixture::{
-    ProcessFixture, init_pid, inspect, is_removed, name, namespace_path, processes_with_argument,
-    run, shell, wait_for_exit, wait_until, wait_until_reaped,
+    ProcessFixture, TIMEOUT, init_pid, inspect, is_removed, name, namespace_path,
+    processes_with_argument, run, shell, wait_for_exit, wait_until_reaped,
 };
 
 pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![
@@ -78,7 +79,7 @@ async fn stop_sends_sigterm_then_sigkill(fixture: ProcessFixture) {
         ready.display()
     );
     run(&runtime, &shell("graceful", &script)).await;
-    wait_until("the trap is set", async || ready.exists()).await;
+    wait_until("the trap is set", TIMEOUT, async || ready.exists()).await;
     assert_eq!(runtime.stop(&name("graceful")).await.unwrap(), 5);
 
     let mut ignoring = shell("ignoring", "trap '' TERM; while :; do sleep 0.01; done");

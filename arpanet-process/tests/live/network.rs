@@ -8,9 +8,10 @@ use std::process::ExitCode;
 use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, RestartPolicy, Runtime};
 use arpanet_netlink::{Namespace, VethEnd};
 use arpanet_process::ProcessRuntime;
+use arpanet_testkit::waiting::wait_until;
 
 use crate::exec::run_command;
-use crate::fixture::{ProcessFixture, name, namespace_path, wait_until};
+use crate::fixture::{ProcessFixture, TIMEOUT, name, namespace_path};
 
 pub(crate) const TESTS: &[(&str, fn())] = fixture_tests![attached_containers_reach_each_other];
 
@@ -50,7 +51,7 @@ fn hello_command(address: Option<&str>) -> Vec<String> {
 /// Runs clients in a container until one reaches the server, and returns what it received.
 async fn request_hello(runtime: &ProcessRuntime, container: &str, server: &str) -> String {
     let mut received = String::new();
-    wait_until("the server responds", async || {
+    wait_until("the server responds", TIMEOUT, async || {
         let spec = ExecSpec::new(hello_command(Some(server)));
         let (out, err, code) = run_command(runtime, container, &spec).await;
         received.extend([out, err]);

@@ -21,10 +21,10 @@ pub use probe::{ProbeResult, assert_transfers, probe, probe_from, tcp_connection
 
 use std::net::Ipv4Addr;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arpanet_netlink::Namespace;
-use arpanet_testkit::prerequisites;
+use arpanet_testkit::{prerequisites, waiting};
 
 /// Time limit for everything that tests wait for.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,15 +51,8 @@ pub fn ip(text: &str) -> Ipv4Addr {
 ///
 /// # Panics
 /// Panics after [`TEST_TIMEOUT`].
-pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(
-            start.elapsed() < TEST_TIMEOUT,
-            "timed out waiting until {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+pub async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    waiting::wait_until(what, TEST_TIMEOUT, condition).await;
 }
 
 /// Polls a future up to `polls` times and drops it. Returns its output if it has completed.

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod browser;
 mod page;
 mod server;
 mod simulated_agent;

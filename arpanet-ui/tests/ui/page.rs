@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
+use arpanet_test_support::browser::{Browser, ENTER, TAB};
 use serde_json::json;
 
-use crate::browser::{Browser, ENTER, TAB};
 use crate::simulated_agent::{SimulatedAgent, container_events};
 
 fn open(nodes: usize) -> (SimulatedAgent, Browser) {

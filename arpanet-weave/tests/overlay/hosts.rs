@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use arpanet_core::Overlay;
 use arpanet_router::testing::{TEST_TIMEOUT, TestBackend, TestHost};
+use arpanet_test_support::weave_router;
 use arpanet_weave::{RouterConfig, Weave, WeaveConfig, WeaveOverlay};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -30,15 +30,12 @@ impl TestBackend for WeaveBackend {
     type Transport = Weave;
 
     fn new(router: RouterConfig, directory: &Path) -> Self {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fake/weaver.sh");
-        symlink(script, directory.join("weaver")).unwrap();
-        symlink(std::env::current_exe().unwrap(), directory.join("program")).unwrap();
         // The first call creates the kernel's firewall tables, which must not count as a change.
         firewall_rules();
         Self {
             config: WeaveConfig::new(router, directory.join("weave"))
                 .http_addr(directory.join("weave.sock").to_str().unwrap())
-                .binary(directory.join("weaver"))
+                .binary(weave_router::install(directory))
                 .launch_timeout_ms(60_000),
             directory: directory.to_owned(),
             initial_firewall: firewall_rules(),

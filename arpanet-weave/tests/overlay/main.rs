@@ -5,8 +5,6 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod conformance;
-#[path = "../fake/mod.rs"]
-mod fake;
 mod faults;
 mod hosts;
 mod real;

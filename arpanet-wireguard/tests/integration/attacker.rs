@@ -6,12 +6,13 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::tunnel_pair::{LIMIT, PORT, TunnelHost, echo, tunnel_pair};
+use arpanet_testkit::waiting::block_until;
 use arpanet_wireguard::tunnel::{PublicKey, Tunnel};
 use blake2::digest::consts::U16;
 use blake2::digest::{KeyInit, Mac};
 use blake2::{Blake2s256, Blake2sMac, Digest};
 use socket2::{Domain, Protocol, Socket, Type};
-use crate::tunnel_pair::{LIMIT, PORT, TunnelHost, echo, tunnel_pair, wait_until};
 
 /// All protocols (`linux/if_ether.h`), in network byte order.
 const ETH_P_ALL: u16 = 3_u16.to_be();
@@ -176,7 +177,7 @@ async fn rejects_replayed_datagrams() {
         count.0 + received.len() as u64,
         count.1 + 2 * sent.len() as u64,
     );
-    wait_until("all replays are rejected", || {
+    block_until(&"all replays are rejected", LIMIT, &mut || {
         (rejected_count(&a), rejected_count(&b)) == expected
     });
     assert_eq!((device_counters(&a), device_counters(&b)), delivered);

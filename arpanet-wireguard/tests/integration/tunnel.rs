@@ -6,15 +6,16 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::tunnel_pair::{
+    LIMIT, PORT, TunnelHost, echo, new_namespace, tcp_connection, tunnel_pair,
+    tunnel_pair_with_threads,
+};
 use arpanet_core::{DatagramTransport, ErrorKind};
+use arpanet_testkit::waiting::block_until;
 use arpanet_wireguard::tunnel::{
     DemuxChannel, PrivateKey, Tunnel, UserspaceTunnel, UserspaceTunnelConfig,
 };
 use tokio::time::timeout;
-use crate::tunnel_pair::{
-    LIMIT, PORT, TunnelHost, echo, new_namespace, tcp_connection, tunnel_pair,
-    tunnel_pair_with_threads, wait_until,
-};
 
 #[arpanet_live::needs(root)]
 #[tokio::test]
@@ -102,7 +103,7 @@ async fn multi_queue_device_has_one_owner_and_survives_restarts() {
 #[arpanet_live::needs(root)]
 #[tokio::test]
 async fn single_queue_device_keeps_one_thread() {
-    if !is_alone("single_queue_device_keeps_one_thread") {
+    if !is_alone() {
         return;
     }
     let (mut a, b) = tunnel_pair().await;
@@ -153,11 +154,11 @@ async fn learns_the_endpoint_from_a_handshake() {
     b.start(PORT);
     b.add_peer(&a, None, &[a.overlay]);
     assert_eq!(b.peer_status(&a).unwrap().endpoint, None);
-    wait_until("the initiation is received", || {
+    block_until(&"the initiation is received", LIMIT, &mut || {
         a.tunnel().start_handshake(&b.public_key()).unwrap();
         b.peer_status(&a).unwrap().endpoint.is_some()
     });
-    wait_until("the response is received", || {
+    block_until(&"the response is received", LIMIT, &mut || {
         a.peer_status(&b).unwrap().last_handshake.is_some()
     });
     echo(&a, &b);
@@ -220,7 +221,7 @@ async fn changing_allowed_ips_keeps_the_session() {
     let after = a.peer_status(&b).unwrap();
     assert!(after.last_handshake >= before.last_handshake);
     // The counter is updated after sending, possibly after the receiver has the packet.
-    wait_until("the bytes are counted", || {
+    block_until(&"the bytes are counted", LIMIT, &mut || {
         a.peer_status(&b).unwrap().tx_bytes > before.tx_bytes
     });
     a.tunnel().remove_peer(&b.public_key()).unwrap();
@@ -238,7 +239,7 @@ fn longest_stall(
     // Waits until the stream makes progress.
     let flows = || {
         let before = arrived.load(Ordering::Acquire);
-        wait_until("the stream continues", || {
+        block_until(&"the stream continues", LIMIT, &mut || {
             arrived.load(Ordering::Acquire) > before + 1_000_000
         });
     };
@@ -336,12 +337,14 @@ async fn stages_32_packets_until_the_handshake_completes() {
     for number in 0..200 {
         client.send(&[number; 100]).unwrap();
     }
-    wait_until("32 packets are staged and the others are dropped", || {
-        format!("{:?}", a.tunnel()).contains("no_session: 168")
-    });
+    block_until(
+        &"32 packets are staged and the others are dropped",
+        LIMIT,
+        &mut || format!("{:?}", a.tunnel()).contains("no_session: 168"),
+    );
     b.start(PORT);
     b.add_peer(&a, Some(a.endpoint()), &[a.overlay]);
-    wait_until("there is a session", || {
+    block_until(&"there is a session", LIMIT, &mut || {
         a.peer_status(&b).unwrap().last_handshake.is_some()
     });
     client.send(&[255; 100]).unwrap();
@@ -429,16 +432,19 @@ fn count_entries(path: &str) -> usize {
 }
 
 /// Whether this process runs only this test. If not, runs it in such a process, because other tests create threads and descriptors too.
-fn is_alone(test: &str) -> bool {
+fn is_alone() -> bool {
     const ALONE: &str = "ARPANET_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {
         return true;
     }
-    let status = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
+    let thread = std::thread::current();
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", thread.name().unwrap(), "--include-ignored"])
         .env(ALONE, "1")
-        .status();
-    assert!(status.unwrap().success());
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{report}");
     false
 }
 
@@ -454,7 +460,7 @@ fn count_sending_threads() -> usize {
 #[arpanet_live::needs(root)]
 #[test]
 fn leaks_no_threads_or_descriptors() {
-    if !is_alone("leaks_no_threads_or_descriptors") {
+    if !is_alone() {
         return;
     }
     let namespace = new_namespace().unwrap();
@@ -475,5 +481,7 @@ fn leaks_no_threads_or_descriptors() {
     for _ in 0..50 {
         cycle();
     }
-    wait_until("threads and descriptors are freed", || counts() == before);
+    block_until(&"threads and descriptors are freed", LIMIT, &mut || {
+        counts() == before
+    });
 }

@@ -1,7 +1,8 @@
 //! The commands for other nodes, with each runtime and each stack.
 
+use arpanet_test_support::registry::TestRegistry;
+
 use super::{Background, WEB, cluster_containers, json, run_greeter};
-use crate::registry::TestRegistry;
 use crate::test_lab::{BINARY, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 

@@ -1,9 +1,9 @@
-//! Nodes that are unknown, unreachable, closed or of the previous release.
+//! Nodes that are unknown, unreachable, closed or of the second release.
 
 use serde_json::Value;
 
 use super::{Background, GREETER, WEB, cluster_containers, json, run_greeter};
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, second_release};
 use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
 #[arpanet_live::needs(root)]
@@ -147,12 +147,12 @@ fn repeating_an_interrupted_run_creates_one_container() {
     lab.wait_for_addresses("node1", "web", 1);
 }
 
-#[arpanet_live::needs(previous)]
+#[arpanet_live::needs(root, second-release)]
 #[test]
-fn works_beside_a_node_of_the_previous_release() {
+fn works_beside_a_node_of_the_second_release() {
     let lab = TestLab::start(2);
     lab.arpanet2("node1", "boot 0.1 Apples");
-    let join = format!("{} server 0.2 Apples 0.1 {SEED}", previous_release());
+    let join = format!("{} server 0.2 Apples 0.1 {SEED}", second_release());
     lab.run("node2", &join);
     for line in ["run --node 0.2 true", "label 0.2 zone=a"] {
         lab.expect_error("node1", line, 1, &["0.2", "upgrade"]);
@@ -161,7 +161,7 @@ fn works_beside_a_node_of_the_previous_release() {
     wait_for_eq("incompatible", || unreachable()["error"]["kind"].take());
     assert_eq!(json(&lab, "node1", "nodes")[1]["resources"], Value::Null);
 
-    // This program, with the agent of the previous release.
+    // This program, with the agent of the second release.
     lab.shell("node2", &format!("{BINARY} run --name old {GREETER}"));
     wait_for_text("hello from old", || lab.arpanet2("node2", "logs old"));
     assert_eq!(lab.arpanet2("node2", "exec old hostname"), "old");

@@ -29,6 +29,7 @@ mod project;
 mod shop;
 mod testcontainers;
 mod traefik;
+mod upgrade;
 
 use crate::test_lab::TestLab;
 use crate::waiting::wait_for;

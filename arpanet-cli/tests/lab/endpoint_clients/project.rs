@@ -32,6 +32,11 @@ pub(super) struct Project {
 impl Project {
     /// Starts a cluster. The project's directory is empty.
     pub(super) fn new(compose: Compose) -> Self {
+        Self::with_cluster(compose, start_cluster())
+    }
+
+    /// Uses a running cluster. The project's directory is empty.
+    pub(super) fn with_cluster(compose: Compose, lab: TestLab) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let packages = prerequisites::current_docker().unwrap();
         let packaged = packages.join("usr/libexec/docker/cli-plugins");
@@ -45,10 +50,7 @@ impl Project {
             assert!(program.exists(), "{} is missing", program.display());
             symlink(&program, plugins.join(program.file_name().unwrap())).unwrap();
         }
-        Self {
-            lab: start_cluster(),
-            directory,
-        }
+        Self { lab, directory }
     }
 
     pub(super) fn path(&self, file: &str) -> PathBuf {

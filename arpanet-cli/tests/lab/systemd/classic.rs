@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
+use arpanet_test_support::weave_router;
+
 use super::machine::NetworkStack::{Ifupdown, Networkd};
 use super::machine::{self, FETCH, create_cluster};
 use super::service::INSTALL;
 use crate::consul_container::{IMAGE, import_script};
-use crate::test_lab::{SIMULATED_WEAVER, consul_program, weave_image_script};
+use crate::test_lab::{consul_program, weave_image_script};
 
 /// Removes a capability of weave's container that the machines do not have.
 const INSTALL_RUNC_WRAPPER: &str = r#"cat > /usr/local/bin/runc <<'END'
@@ -22,7 +24,7 @@ fn images_of_weave_and_consul_return_after_restarts() {
     let consul = consul_program();
     let [mut first, second] = machine::start([Ifupdown, Networkd]);
     first.share(&consul, "consul");
-    first.share(Path::new(SIMULATED_WEAVER), "weaver");
+    first.share(Path::new(weave_router::SCRIPT), "weaver");
     first.share(&std::env::current_exe().unwrap(), "program");
     for machine in [&first, &second] {
         machine.run(INSTALL);

@@ -2,7 +2,7 @@
 
 use super::machine::NetworkStack::{Ifupdown, NetworkManager, Networkd};
 use super::machine::{self, FETCH, Machine, create_cluster};
-use crate::test_lab::{assert_contains, check_error, previous_release};
+use crate::test_lab::{assert_contains, check_error, second_release};
 
 const INSTALL: &str = "sh /release/install.sh /release";
 
@@ -69,13 +69,13 @@ fn containers_stay_connected_from_installation_to_purge() {
     assert_eq!(machines.each_ref().map(Machine::footprint), footprints);
 }
 
-#[arpanet_live::needs(systemd, previous)]
+#[arpanet_live::needs(systemd, second-release)]
 #[test]
-fn the_package_keeps_the_networks_and_drains_of_the_previous_release() {
-    let previous = previous_release();
+fn the_package_keeps_the_networks_and_drains_of_the_second_release() {
+    let old = second_release();
     let [machine] = machine::start([Ifupdown]);
     machine.build_release();
-    machine.share(previous.as_ref(), "previous");
+    machine.share(old.as_ref(), "previous");
     machine.run(
         "dpkg --install /release/*.deb; install /release/previous /usr/bin/arpanet2; arpanet2 boot 0.1 Apples
         arpanet2 networks create shop 10.7.0.0/16; arpanet2 drain 0.1; dpkg --install /release/*.deb",

@@ -1,8 +1,5 @@
 //! `arpanet2 ui`: the command, and its page in headless Chromium.
 
-#[allow(dead_code)]
-#[path = "../../../../arpanet-ui/tests/ui/browser.rs"]
-mod browser;
 mod command;
 mod failures;
 mod views;
@@ -10,9 +7,9 @@ mod views;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use arpanet_test_support::browser::Browser;
 use serde::Deserialize;
 
-use self::browser::Browser;
 use crate::test_lab::{BINARY, TestLab};
 
 /// The output of `arpanet2 ui --json`.

@@ -1,7 +1,8 @@
 //! Each view of the page, for Docker containers on two hosts.
 
+use arpanet_test_support::browser::{Browser, ENTER, TAB};
+
 use super::Server;
-use super::browser::{Browser, ENTER, TAB};
 use crate::test_lab::{DOCKER, TestLab};
 use crate::waiting::wait_for_success;
 

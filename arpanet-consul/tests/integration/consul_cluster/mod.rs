@@ -1,8 +1,5 @@
 //! Real Consul agents in network namespaces, connected by a bridge. They are killed when the value is dropped.
 
-// Each test binary uses only some of these items.
-#![allow(dead_code)]
-
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
@@ -17,9 +14,9 @@ use arpanet_core::admission::{ClusterKey, Membership, NodeInfo, Secret};
 use arpanet_core::discovery::Instance;
 use arpanet_core::roster::{ClusterId, NodePublicKey, Role, Roster, RosterEntry};
 use arpanet_netlink::{Namespace, VethEnd};
+use arpanet_testkit::waiting::{poll_until, wait_for};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::Instant;
 
 /// Time limit of every condition, for busy machines.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,27 +27,6 @@ pub(crate) fn consul_program() -> Option<PathBuf> {
         return Some(program.into());
     }
     find_program("consul", &std::env::var_os("PATH")?)
-}
-
-/// Waits until `check` returns a value.
-pub(crate) async fn wait_for<T>(condition: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(value) = check().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out: {condition}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Waits for a condition.
-pub(crate) async fn wait_until(condition: &str, mut check: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !check() {
-        assert!(Instant::now() < deadline, "timed out: {condition}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 pub(crate) struct TestConsul {
@@ -88,10 +64,6 @@ impl TestConsul {
             runtime.block_on(future())
         };
         self.namespace.run(run).unwrap()
-    }
-
-    pub(crate) fn data(&self) -> PathBuf {
-        self.directory.join("data")
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -156,7 +128,7 @@ impl TestConsul {
     async fn join(&self, other: &Self) {
         let path = format!("/v1/agent/join/{}", other.ip);
         let has_joined = || matches!(self.request("PUT", &path, ""), Some((200, _)));
-        wait_until("an agent joined", has_joined).await;
+        poll_until("an agent joined", TEST_TIMEOUT, has_joined).await;
     }
 
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
@@ -386,7 +358,10 @@ impl ConsulCluster {
     pub(crate) async fn join(&self) {
         let running = self.running();
         for agent in &running {
-            wait_until("a response", || agent.get("/v1/agent/self").is_some()).await;
+            poll_until("a response", TEST_TIMEOUT, || {
+                agent.get("/v1/agent/self").is_some()
+            })
+            .await;
         }
         for agent in &running[1..] {
             running[0].join(agent).await;
@@ -396,7 +371,7 @@ impl ConsulCluster {
     /// Waits until every running agent knows a leader.
     pub(crate) async fn wait_until_ready(&self) {
         for agent in self.running() {
-            wait_until("the agent is ready", || agent.is_ready()).await;
+            poll_until("the agent is ready", TEST_TIMEOUT, || agent.is_ready()).await;
         }
     }
 
@@ -406,7 +381,10 @@ impl ConsulCluster {
             let address = Some(format!("{}:8300", agent.ip));
             agent.is_running() && self.running().iter().all(|other| other.leader() == address)
         };
-        wait_for("a leader", async || self.agents.iter().position(is_leader)).await
+        wait_for("a leader", TEST_TIMEOUT, async || {
+            self.agents.iter().position(is_leader)
+        })
+        .await
     }
 
     /// Disconnects an agent from the network.

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use arpanet_core::discovery::{Health, Instance, Selector};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Discovery, ErrorKind, InstanceId};
+use arpanet_testkit::waiting::{wait_for, wait_until};
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
 
-use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for, wait_until};
+use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT};
 use crate::live::{instance, lookup_ids, register_web, started, wait_for_ids};
 
 /// Waits for a change that matches, and skips others.
@@ -82,10 +83,14 @@ async fn without_a_quorum_lookups_work_and_registrations_are_deferred() {
     let mut watch = backends[0].watch(Selector::All).await.unwrap();
     watch.next().await;
     // Wait for replication: without a leader, the remaining server only returns what it knows to be committed.
-    wait_for("the remaining server has the entry", async || {
-        let entries = cluster.agents[0].get("/v1/health/service/web?stale")?;
-        (entries.as_array()?.len() == 1).then_some(())
-    })
+    wait_for(
+        "the remaining server has the entry",
+        TEST_TIMEOUT,
+        async || {
+            let entries = cluster.agents[0].get("/v1/health/service/web?stale")?;
+            (entries.as_array()?.len() == 1).then_some(())
+        },
+    )
     .await;
     for agent in &cluster.agents[1..] {
         agent.kill();
@@ -130,7 +135,7 @@ async fn keeps_the_catalog_when_all_servers_crash() {
     cluster.leader().await;
     // The backends keep running, and register nothing again.
     for backend in &backends {
-        wait_for("the instances are unchanged", async || {
+        wait_for("the instances are unchanged", TEST_TIMEOUT, async || {
             (lookup_ids(backend, "web").await? == previous).then_some(())
         })
         .await;
@@ -177,7 +182,7 @@ async fn heartbeats_write_nothing_to_the_raft_log() {
     let previous = index();
     // Several TTLs pass, and the check never fails.
     let started = Instant::now();
-    wait_until("several TTLs have passed", || {
+    wait_until("several TTLs have passed", TEST_TIMEOUT, async || {
         let checks = agent.get("/v1/agent/checks").unwrap();
         assert_eq!(checks["arpanet"]["Status"], "passing");
         started.elapsed() > Duration::from_secs(4)
@@ -186,7 +191,7 @@ async fn heartbeats_write_nothing_to_the_raft_log() {
     assert_eq!(index(), previous);
     // Without heartbeats, the check fails.
     backend.stop().await.unwrap();
-    wait_until("the check fails", || {
+    wait_until("the check fails", TEST_TIMEOUT, async || {
         let checks = agent.get("/v1/agent/checks").unwrap();
         checks["arpanet"]["Status"] == "critical"
     })
@@ -207,13 +212,17 @@ async fn registers_everything_again_at_an_agent_that_lost_its_state() {
         agent.put(&format!("/v1/agent/service/deregister/{id}"), "");
     }
     agent.put("/v1/agent/check/deregister/arpanet", "");
-    wait_for("the instances are registered again", async || {
-        let services = backend.services().await.ok()?;
-        let web = services
-            .iter()
-            .find(|instance| instance.service.as_str() == "web")?;
-        ((web.passing, web.total) == (1, 2)).then_some(())
-    })
+    wait_for(
+        "the instances are registered again",
+        TEST_TIMEOUT,
+        async || {
+            let services = backend.services().await.ok()?;
+            let web = services
+                .iter()
+                .find(|instance| instance.service.as_str() == "web")?;
+            ((web.passing, web.total) == (1, 2)).then_some(())
+        },
+    )
     .await;
     assert_eq!(backend.members().await.unwrap().len(), 1);
 }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use arpanet_core::kv::{HeldLock, Key, KeyValue};
 use arpanet_core::{Error, ErrorKind};
+use arpanet_testkit::waiting::wait_for;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT, wait_for};
+use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT};
 use crate::live::store;
 
 fn key(text: &str) -> Key {
@@ -143,7 +144,10 @@ async fn keeps_entries_when_all_servers_crash() {
     for node in 0..3 {
         let kv = store(&cluster, node);
         for (key, value, revision) in &written {
-            let entry = wait_for("the store responds", async || kv.get(key).await.ok()).await;
+            let entry = wait_for("the store responds", TEST_TIMEOUT, async || {
+                kv.get(key).await.ok()
+            })
+            .await;
             let entry = entry.unwrap();
             assert_eq!((&entry.value, entry.revision), (value, *revision));
         }

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use arpanet_consul::{ConsulConfig, ConsulDiscovery, ConsulKeyValue};
 use arpanet_core::Discovery;
+use arpanet_testkit::waiting::wait_for;
 
-use crate::consul_cluster::{self, ConsulCluster, instance, wait_for};
+use crate::consul_cluster::{self, ConsulCluster, TEST_TIMEOUT, instance};
 
 /// Creates the backend of a node with changed settings.
 fn backend(
@@ -51,7 +52,7 @@ async fn register_web(backend: &ConsulDiscovery, node: usize, id: &str) {
 /// Waits until a lookup of the service `web` returns these IDs.
 async fn wait_for_ids(backend: &ConsulDiscovery, expected: &[&str]) {
     let is_found = async || (lookup_ids(backend, "web").await? == expected).then_some(());
-    wait_for(&format!("{expected:?} is found"), is_found).await;
+    wait_for(&format!("{expected:?} is found"), TEST_TIMEOUT, is_found).await;
 }
 
 /// Returns the IDs of a service's instances.

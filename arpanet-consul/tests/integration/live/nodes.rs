@@ -6,8 +6,9 @@ use arpanet_consul::ServiceCheck;
 use arpanet_core::discovery::{Health, MemberState, Selector};
 use arpanet_core::watch::Change;
 use arpanet_core::{Discovery, ErrorKind};
+use arpanet_testkit::waiting::wait_for;
 
-use crate::consul_cluster::{self, ConsulCluster, wait_for};
+use crate::consul_cluster::{self, ConsulCluster, TEST_TIMEOUT};
 use crate::live::{backend, instance, lookup_ids, register_web, started, wait_for_ids};
 
 #[arpanet_live::needs(consul)]
@@ -99,7 +100,7 @@ async fn removes_a_failed_member() {
     let error = backends[0].remove_member(failed_node).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     cluster.agents[2].kill();
-    wait_for("the member is down", async || {
+    wait_for("the member is down", TEST_TIMEOUT, async || {
         let members = backends[0].members().await.ok()?;
         let member = members
             .into_iter()
@@ -108,18 +109,22 @@ async fn removes_a_failed_member() {
     })
     .await;
     // If the member was the leader, the next leader considers it alive until its failure is detected.
-    wait_for("the member is removed", async || {
+    wait_for("the member is removed", TEST_TIMEOUT, async || {
         backends[0].remove_member(failed_node).await.ok()
     })
     .await;
     backends[0].remove_member(failed_node).await.unwrap();
-    wait_for("no member list contains the node", async || {
-        let members = backends[1].members().await.ok()?;
-        members
-            .iter()
-            .all(|member| member.node != failed_node)
-            .then_some(())
-    })
+    wait_for(
+        "no member list contains the node",
+        TEST_TIMEOUT,
+        async || {
+            let members = backends[1].members().await.ok()?;
+            members
+                .iter()
+                .all(|member| member.node != failed_node)
+                .then_some(())
+        },
+    )
     .await;
     let result = backends[0].remove_member("9.9".parse().unwrap()).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::NotFound);

@@ -3,8 +3,9 @@
 use arpanet_consul::{restore_snapshot, save_snapshot};
 use arpanet_core::ErrorKind;
 use arpanet_core::kv::KeyValue;
+use arpanet_testkit::waiting::wait_for;
 
-use crate::consul_cluster::{ConsulCluster, wait_for};
+use crate::consul_cluster::{ConsulCluster, TEST_TIMEOUT};
 use crate::live::store;
 
 #[arpanet_live::needs(consul)]
@@ -30,7 +31,7 @@ async fn restores_a_snapshot() {
 
     let started = std::time::Instant::now();
     restore_snapshot(&config, snapshot).await.unwrap();
-    wait_for("the snapshot is restored", async || {
+    wait_for("the snapshot is restored", TEST_TIMEOUT, async || {
         let entry = kv.get(&existing).await.ok()??;
         (entry.value == "one" && kv.get(&added).await.ok()?.is_none()).then_some(())
     })
@@ -43,20 +44,24 @@ async fn restores_a_snapshot() {
         .await;
     assert_eq!(error.unwrap_err().kind(), ErrorKind::Conflict);
     let mut entries = std::collections::BTreeMap::new();
-    wait_for("the watch reports the restored state", async || {
-        while let Some(Some(change)) = watch.try_next() {
-            match change {
-                arpanet_core::watch::Change::Upsert(key, entry) => {
-                    entries.insert(key, entry.value);
+    wait_for(
+        "the watch reports the restored state",
+        TEST_TIMEOUT,
+        async || {
+            while let Some(Some(change)) = watch.try_next() {
+                match change {
+                    arpanet_core::watch::Change::Upsert(key, entry) => {
+                        entries.insert(key, entry.value);
+                    }
+                    arpanet_core::watch::Change::Removed(key) => {
+                        entries.remove(&key);
+                    }
+                    _ => {}
                 }
-                arpanet_core::watch::Change::Removed(key) => {
-                    entries.remove(&key);
-                }
-                _ => {}
             }
-        }
-        (entries.len() == 1 && entries[&existing] == "one").then_some(())
-    })
+            (entries.len() == 1 && entries[&existing] == "one").then_some(())
+        },
+    )
     .await;
     // The watch must not wait for the timeout of its query, a minute.
     assert!(started.elapsed().as_secs() < 45, "{:?}", started.elapsed());

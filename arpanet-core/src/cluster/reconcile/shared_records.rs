@@ -347,3 +347,39 @@ impl NodeInner {
         writes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn state_format_1_opens_whole() {
+        for directory in arpanet_testkit::state_fixtures::find("docker/records") {
+            let mut stored = BTreeMap::<String, Value>::new();
+            for file in std::fs::read_dir(directory).unwrap() {
+                let content = std::fs::read(file.unwrap().path()).unwrap();
+                stored.append(&mut serde_json::from_slice(&content).unwrap());
+            }
+            let kinds = BTreeSet::from_iter(stored.keys().filter_map(|key| key.split('/').next()));
+            assert!(kinds.is_superset(&["app", "drain", "networks", "token"].into()));
+            let mut records = SharedRecords::default();
+            for (key, value) in &stored {
+                records.set(key, Some(&value.to_string()));
+            }
+
+            // The view decodes each record, and encodes it again.
+            let mut view = NodeView::default();
+            view.restore_shared_records(&records);
+            for (key, value) in view.records.networks.take_changes().records {
+                view.shared.set(&key, value.as_deref());
+            }
+            let restored = view.shared.records.iter();
+            let restored =
+                restored.map(|(key, text)| (key.to_owned(), serde_json::from_str(text).unwrap()));
+            assert_eq!(BTreeMap::<_, Value>::from_iter(restored), stored);
+            assert!(view.is_drained("0.2".parse().unwrap()));
+        }
+    }
+}

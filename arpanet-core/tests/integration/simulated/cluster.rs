@@ -7,7 +7,9 @@ use arpanet_core::runtime::{ContainerSpec, ContainerState};
 use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Runtime};
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{builder, join, password, received, stored, three_nodes, web, web_in};
+use crate::simulated::fixtures::{
+    builder, join, password, received, stored, three_nodes, web, web_in,
+};
 
 #[tokio::test(start_paused = true)]
 async fn three_nodes_see_the_same_cluster() {

@@ -10,7 +10,9 @@ use arpanet_core::runtime::{ContainerSpec, EngineHealth, NetRequest, Runtime};
 use arpanet_core::{AppAddr, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{attached, lookup_ips, name, net, received, restarting, resume_node, web_in};
+use crate::simulated::fixtures::{
+    attached, lookup_ips, name, net, received, restarting, resume_node, web_in,
+};
 
 fn web(container: &str) -> ContainerSpec {
     restarting(web_in(container, net()))

@@ -17,7 +17,9 @@ use async_trait::async_trait;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::Instant;
 
-use crate::simulated::fixtures::{boot, builder, name, password, received, restarting, stored, web, web_in};
+use crate::simulated::fixtures::{
+    boot, builder, name, password, received, restarting, stored, web, web_in,
+};
 
 /// Longer than any operation in these tests takes.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);

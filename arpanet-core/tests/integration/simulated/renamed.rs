@@ -32,7 +32,9 @@ use arpanet_core::{
 };
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{boot, builder, name, net, password, received, stored, three_nodes, web};
+use crate::simulated::fixtures::{
+    boot, builder, name, net, password, received, stored, three_nodes, web,
+};
 
 fn node(text: &str) -> NodeAddr {
     text.parse().unwrap()

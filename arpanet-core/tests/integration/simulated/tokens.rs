@@ -9,7 +9,9 @@ use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{builder, join, one_node, password, resume_node, seed, stored, three_nodes};
+use crate::simulated::fixtures::{
+    builder, join, one_node, password, resume_node, seed, stored, three_nodes,
+};
 
 async fn create(node: &Cluster, role: Role, uses: u32) -> CreatedToken {
     let request = TokenRequest::default().role(role).uses(uses);

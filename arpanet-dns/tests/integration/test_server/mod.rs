@@ -1,5 +1,5 @@
 //! A DNS server on loopback with an in-memory catalog, and functions to query it.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+#![allow(unreachable_pub)]
 
 pub mod resolver;
 

@@ -94,3 +94,19 @@ pub(super) fn open(path: PathBuf) -> Result<PersistedValue<SyncState>> {
         write().map_err(|error| file_error(&path, "written", error))
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_format_1_opens_whole() {
+        for path in arpanet_testkit::state_fixtures::find("docker/engine-networks.json") {
+            let stored: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+            let decoded: SyncState = serde_json::from_value(stored.clone()).unwrap();
+            assert!(!decoded.copies.is_empty());
+            assert_eq!(serde_json::json!(decoded), stored);
+        }
+    }
+}

@@ -2,5 +2,4 @@
 
 mod real;
 mod scripted;
-mod speed;
 mod tls;

@@ -7,6 +7,7 @@ mod network_sync;
 mod socket_proxy;
 
 use arpanet_lab::StopMode;
+use arpanet_testkit::waiting::wait_until;
 
 use crate::driver::fixture::{CREATE_NETWORK, DriverFixture, SHOP};
 
@@ -154,18 +155,13 @@ async fn keeps_endpoints_over_restarts_of_engine_and_driver() {
         fixture.engine.stop(mode).await.unwrap();
         fixture.engine.start_again().await.unwrap();
         // The engine can respond before it has restarted its containers.
-        let restart = async {
-            while fixture
-                .docker("ps -q --filter name=c1 --filter status=running")
-                .is_empty()
-            {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            }
-        };
-        crate::engines::within(
+        wait_until(
+            "c1 is restarted",
             std::time::Duration::from_secs(30),
-            "c1 is not restarted",
-            restart,
+            async || {
+                let running = fixture.docker("ps -q --filter name=c1 --filter status=running");
+                !running.is_empty()
+            },
         )
         .await;
         // `c1` was restarted with its address. `c2` has ended and has no endpoint.

@@ -1,7 +1,5 @@
 //! Fixtures for tests with real engines.
 
-#![allow(dead_code, reason = "each test binary uses a part of this module")]
-
 use std::time::Duration;
 
 use arpanet_core::runtime::ContainerSpec;

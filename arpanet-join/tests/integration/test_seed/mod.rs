@@ -1,5 +1,5 @@
 //! A seed with a simple admission policy, on loopback.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+#![allow(unreachable_pub)]
 
 pub mod proxy;
 

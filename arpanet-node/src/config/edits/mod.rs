@@ -18,7 +18,7 @@ use crate::agent::start_protocol::NodeSpec;
 use crate::state::json_files::{NodeState, read_json, write_json};
 
 /// The keys of the settings that flags have chosen, each with the configured value that the flag overrides.
-type Flags = BTreeMap<String, Option<String>>;
+pub(crate) type Flags = BTreeMap<String, Option<String>>;
 
 /// A difference between the configuration and the stored settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

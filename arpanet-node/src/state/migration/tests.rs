@@ -8,6 +8,7 @@ use arpanet_core::admission::Membership;
 use arpanet_core::network::NetworkSettings;
 use arpanet_core::{ErrorKind, InstanceId, NodeAddr};
 use arpanet_netlink::{RecordedChange, UndoLog};
+use arpanet_testkit::state_fixtures::{self, FIRST_RELEASE, SECOND_RELEASE};
 use arpanet_util::boot::BootId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::backends::peer_search::PeerHistory;
+use crate::config::edits::Flags;
 use crate::state::backup::Backup;
 use crate::state::json_files::{NodeState, load_or_create_identity, read_json};
 use crate::state::records;
@@ -41,9 +43,8 @@ fn read_tree(directory: &Path) -> Files {
     files
 }
 
-fn fixture(format: u32, node: &str) -> Files {
-    let directory = format!("../fixtures/state/format-{format}/{node}");
-    read_tree(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory))
+fn fixture(release: &str, node: &str) -> Files {
+    read_tree(&state_fixtures::release(release).join(node))
 }
 
 fn install(files: &Files) -> (TempDir, Paths) {
@@ -152,8 +153,17 @@ fn open_whole(files: &Files) {
                 assert!(settings.internal && !settings.aux_addresses.is_empty());
                 assert_whole(&spec, &settings);
             }
+            "flags.json" => assert_whole(&stored(), &decode::<Flags>(&path)),
+            "docker-contexts.json" => assert_whole(&stored(), &decode::<Vec<PathBuf>>(&path)),
+            _ if name.starts_with("records/") => {
+                let records = records::read(&paths).unwrap();
+                for (key, value) in stored().as_object().unwrap() {
+                    assert_eq!(parse(records.get(key).unwrap().as_bytes()), *value);
+                }
+            }
             // The crates of their readers have tests named `state_format_…`.
             "gossip.json" | "driver.json" | "driver-journal.jsonl" | "labels.json" => {}
+            "engine-networks.json" | "endpoint.json" | "endpoint-tags.json" => {}
             "consul/process.json" | "weave/router.json" => {}
             _ => assert!(name.starts_with("containers/"), "nothing reads {name}"),
         }
@@ -163,14 +173,14 @@ fn open_whole(files: &Files) {
 #[tokio::test]
 async fn state_format_0_opens_whole_after_the_migration() {
     for node in NODES {
-        open_whole(&migrated(&fixture(0, node)).await);
+        open_whole(&migrated(&fixture(FIRST_RELEASE, node)).await);
     }
 }
 
 #[tokio::test]
 async fn state_format_1_opens_whole_and_is_not_migrated() {
-    for node in NODES {
-        let mut files = fixture(1, node);
+    for directory in NODES.into_iter().flat_map(state_fixtures::find) {
+        let mut files = read_tree(&directory);
         open_whole(&files);
         assert_eq!(migrated(&files).await, files);
 
@@ -179,6 +189,26 @@ async fn state_format_1_opens_whole_and_is_not_migrated() {
         files.insert("node.json".to_owned(), state.to_string().into());
         open_whole(&files);
         assert_eq!(migrated(&files).await, files);
+    }
+}
+
+#[test]
+fn state_format_1_of_a_backup_is_restored_whole() {
+    for archive in state_fixtures::find("backup.tar") {
+        let backup = Backup::read(fs::File::open(&archive).unwrap()).unwrap();
+        let (directory, paths) = install(&Files::new());
+        backup.install(&paths).unwrap();
+        let restored = read_tree(directory.path());
+        open_whole(&restored);
+        let mut entries = tar::Archive::new(fs::File::open(archive).unwrap());
+        for entry in entries.entries().unwrap() {
+            let path = entry.unwrap().path().unwrap().display().to_string();
+            let name = path.strip_prefix("state/");
+            assert!(
+                name.is_none_or(|name| restored.contains_key(name)),
+                "{path} is lost"
+            );
+        }
     }
 }
 
@@ -200,7 +230,7 @@ async fn state_format_0_gets_the_fields_of_format_1_and_keeps_its_values() {
     };
     let mut compared = BTreeSet::new();
     for node in NODES {
-        let (old, current) = (fixture(0, node), fixture(1, node));
+        let (old, current) = (fixture(FIRST_RELEASE, node), fixture(SECOND_RELEASE, node));
         let new = migrated(&old).await;
         for (name, _) in CONVERTED_FILES.iter().filter(|it| old.contains_key(it.0)) {
             let known = fields(&current[*name]);
@@ -221,7 +251,7 @@ async fn state_format_0_gets_the_fields_of_format_1_and_keeps_its_values() {
 #[tokio::test]
 async fn each_address_keeps_exactly_one_owner() {
     let owned = |node| {
-        let stored = parse(&fixture(0, node)["node.json"])["membership"].take();
+        let stored = parse(&fixture(FIRST_RELEASE, node)["node.json"])["membership"].take();
         let converted = migrate_membership(stored);
         assert_eq!(migrate_membership(converted.clone()), converted);
         let membership: Membership = serde_json::from_value(converted).unwrap();
@@ -233,7 +263,7 @@ async fn each_address_keeps_exactly_one_owner() {
 
 #[tokio::test]
 async fn the_undo_log_has_all_changes_of_the_ledger() {
-    let mut old = fixture(0, "docker");
+    let mut old = fixture(FIRST_RELEASE, "docker");
     let changes = active_changes(&old["ledger.jsonl"]);
     let torn = b"{\"change\":{\"number\":99,";
     old.get_mut("ledger.jsonl").unwrap().extend(torn);
@@ -247,7 +277,7 @@ async fn the_undo_log_has_all_changes_of_the_ledger() {
     assert!(rules.contains(&(1020, false)) && rules.contains(&(1004, true)));
 
     // An operator has joined again with a later release, and has left the ledger.
-    let mut mixed = fixture(1, "docker");
+    let mut mixed = fixture(SECOND_RELEASE, "docker");
     let existing = read_undo_log(&mixed["undo-log.jsonl"]);
     mixed.insert("ledger.jsonl".to_owned(), old["ledger.jsonl"].clone());
     let both = read_undo_log(&migrated(&mixed).await["undo-log.jsonl"]);
@@ -258,7 +288,7 @@ async fn the_undo_log_has_all_changes_of_the_ledger() {
 #[tokio::test]
 async fn an_interruption_at_any_step_loses_nothing() {
     for node in NODES {
-        let mut old = fixture(0, node);
+        let mut old = fixture(FIRST_RELEASE, node);
         // Their conversion is slow in a debug build.
         let mut state = parse(&old["node.json"]);
         state["membership"]["holdings"]["ranges"] = json!({});
@@ -291,7 +321,7 @@ async fn an_interruption_at_any_step_loses_nothing() {
 
 #[tokio::test]
 async fn commands_read_the_old_state_without_changing_it() {
-    let old = fixture(0, "docker");
+    let old = fixture(FIRST_RELEASE, "docker");
     let (directory, paths) = install(&old);
     let state = NodeState::read(&paths).unwrap().unwrap();
     assert_eq!(state.membership.local_node.node.to_string(), "0.1");
@@ -309,7 +339,7 @@ async fn commands_read_the_old_state_without_changing_it() {
 
 #[tokio::test]
 async fn damaged_files_are_reported_and_stay_unchanged() {
-    let mut old = fixture(0, "docker");
+    let mut old = fixture(FIRST_RELEASE, "docker");
     let mut state = parse(&old["node.json"]);
     state["membership"]["holdings"]["ranges"] = 7.into();
     old.insert("node.json".to_owned(), state.to_string().into());
@@ -319,7 +349,7 @@ async fn damaged_files_are_reported_and_stay_unchanged() {
     let error = NodeState::read(&paths).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
 
-    let mut old = fixture(0, "docker");
+    let mut old = fixture(FIRST_RELEASE, "docker");
     old.get_mut("ledger.jsonl").unwrap().insert(0, b'x');
     let (directory, paths) = install(&old);
     let error = migrate(&paths).await.unwrap_err();

@@ -10,6 +10,7 @@ use arpanet_core::{Error, ErrorKind, Overlay, Result};
 use arpanet_netlink::{HostSnapshot, Route};
 use arpanet_router::testing::ProbeResult::Reached;
 use arpanet_router::testing::{TEST_TIMEOUT, TestContainer, ip, poll_times, probe, wait_for_probe};
+use arpanet_testkit::waiting::wait_until;
 use arpanet_wireguard::{LaunchedTunnel, TunnelFactory, TunnelKind, TunnelSpec};
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -255,11 +256,8 @@ async fn deleted_namespace_releases_its_address() {
     host.overlay.attach(&attachment).await.unwrap();
     drop(removed_container);
     // The kernel deletes the links of a namespace with some delay.
-    let start = std::time::Instant::now();
-    while !host.overlay.attached().await.unwrap().is_empty() {
-        assert!(start.elapsed() < TEST_TIMEOUT);
-        tokio::task::yield_now().await;
-    }
+    let is_detached = async || host.overlay.attached().await.unwrap().is_empty();
+    wait_until("the container is detached", TEST_TIMEOUT, is_detached).await;
     assert_unchanged(&before, &router_snapshot(&host).await, "the router");
     let error = host.overlay.attach(&attachment).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);

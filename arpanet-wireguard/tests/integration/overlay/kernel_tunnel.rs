@@ -2,7 +2,6 @@
 
 use std::net::UdpSocket;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use arpanet_core::overlay::PeerSpec;
 use arpanet_core::{ErrorKind, Overlay};
@@ -11,6 +10,7 @@ use arpanet_router::testing::ProbeResult::Reached;
 use arpanet_router::testing::{
     PacketLossProbe, TEST_TIMEOUT, ip, probe, wait_for_probe, wait_until,
 };
+use arpanet_testkit::waiting;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
 use arpanet_wireguard::{RecordingTunnelFactory, TunnelFactory, TunnelKind};
 
@@ -97,19 +97,13 @@ async fn removes_peers_of_the_previous_agent() {
     assert_eq!(kernel_device(one).await.peers.len(), 2);
     one.crash_and_restart().await;
     connect(one, two).await;
-    let start = Instant::now();
     assert_eq!(
         kernel_device(one).await.peers.len(),
         2,
         "the third peer is kept for some time"
     );
-    while kernel_device(one).await.peers.len() > 1 {
-        assert!(
-            start.elapsed() < TEST_TIMEOUT * 3,
-            "the third peer was not removed"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_removed = async || kernel_device(one).await.peers.len() <= 1;
+    waiting::wait_until("the third peer is removed", TEST_TIMEOUT * 3, is_removed).await;
     assert_eq!(probe(one.namespace(), ip("10.255.0.2")), Reached);
     for host in [one, two, three] {
         host.reset_and_verify().await;

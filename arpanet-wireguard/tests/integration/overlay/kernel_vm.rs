@@ -1,4 +1,4 @@
-//! Runs these tests in a virtual machine whose kernel has WireGuard, because not every host has it.
+//! Runs the tests of the overlay in a virtual machine whose kernel has WireGuard, because not every host has it.
 
 use std::io::Write;
 use std::time::Duration;
@@ -27,12 +27,17 @@ async fn passes_with_kernel_wireguard_in_a_vm() {
         .modules(["wireguard", "tun", "veth", "bridge"])
         .program(&tests)
         .env("ARPANET_LIVE", "root,wireguard");
-    let mut command = vec![tests.as_os_str(), "--include-ignored".as_ref()];
+    let mut command = vec![
+        tests.as_os_str(),
+        "overlay::".as_ref(),
+        "--include-ignored".as_ref(),
+    ];
     for name in SKIPPED_TESTS {
         command.extend(["--skip", *name].map(std::ffi::OsStr::new));
     }
     let run = vm.run(&command, VM_TIMEOUT).await.unwrap();
-    // `eprintln!` would be captured for tests that pass.
     let summary = run.assert_success();
+    assert!(!summary.contains(" 0 passed"), "{summary}");
+    // `eprintln!` would be captured for tests that pass.
     let _ = writeln!(std::io::stderr(), "{summary}");
 }

@@ -1,8 +1,5 @@
 //! Two simulated hosts with a direct link and a userspace tunnel between them.
 
-// Each test binary uses only a part of this module.
-#![allow(dead_code)]
-
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -18,14 +15,6 @@ use ipnet::Ipv4Net;
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(5);
 pub(crate) const PORT: u16 = 51820;
-
-pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < LIMIT, "timed out waiting until {what}");
-        std::thread::park_timeout(Duration::from_millis(5));
-    }
-}
 
 pub(crate) struct TunnelHost {
     pub(crate) net: Netlink,

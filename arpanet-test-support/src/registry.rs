@@ -3,8 +3,6 @@
 //! It has all images except those whose names start with `nonexistent`. Each image has a layer with busybox, and two layers of
 //! its own.
 
-#![allow(clippy::unwrap_used, unreachable_pub, dead_code)]
-
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,6 +3,8 @@
 //! over UDP.
 //!
 //! It is slow and does not encrypt. Unrecorded requests get the status 501.
+//!
+//! The router is part of each test program that uses this module, because cargo builds no programs of dev-dependencies.
 
 mod api;
 mod capture;
@@ -13,22 +15,43 @@ mod options;
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::signal::{SigSet, Signal};
 
 use self::mesh::Mesh;
 use self::options::Options;
 
+/// The script that starts the router. It runs the test program, which must be the file `program` in the script's directory.
+pub const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/weaver.sh");
 /// The directory with the link to the script. Tests control the router by files in it.
-pub(crate) const DIRECTORY_VARIABLE: &str = "ARPANET_FAKE_WEAVER";
+const DIRECTORY_VARIABLE: &str = "ARPANET_FAKE_WEAVER";
 
-/// Not a test: the tests start their own program again with this name, as the router.
-#[test]
-fn weaver() {
+/// Creates links to the script and to this program in a directory. Returns the path that replaces the program `weaver`.
+pub fn install(directory: &Path) -> PathBuf {
+    let weaver = directory.join("weaver");
+    symlink(SCRIPT, &weaver).unwrap();
+    symlink(std::env::current_exe().unwrap(), directory.join("program")).unwrap();
+    weaver
+}
+
+/// Runs before the `main` function of the test harness, which has no other way to start code that is not a test.
+#[allow(
+    unsafe_code,
+    reason = "the section holds pointers to C functions, and this is one"
+)]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = run_if_started_by_script;
+
+extern "C" fn run_if_started_by_script() {
     if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
+        // Rust ignores this signal only from the start of `main`.
+        SigSet::from(Signal::SIGPIPE).thread_block().unwrap();
         run(Path::new(&directory));
     }
 }

@@ -1,4 +1,4 @@
-//! Measures how many queries a DNS server answers. The benchmarks of `arpanet-dns`  use this file, too.
+//! Measures how many queries a DNS server answers.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,12 +13,13 @@ const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// The number of clients and their queries.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DnsLoad {
-    pub(crate) clients: usize,
+pub struct DnsLoad {
+    /// Number of sockets, each with its own thread.
+    pub clients: usize,
     /// Number of queries of each client that wait for a response.
-    pub(crate) concurrent_queries: usize,
+    pub concurrent_queries: usize,
     /// A client sends all its queries again after this time without a response.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
 }
 
 impl DnsLoad {
@@ -26,7 +27,7 @@ impl DnsLoad {
     ///
     /// # Errors
     /// Errors of the sockets, and a first response that `is_expected` rejects.
-    pub(crate) fn measure(
+    pub fn measure(
         self,
         server: SocketAddr,
         queries: &[Vec<u8>],

@@ -1,7 +1,9 @@
 //! Measures the overhead of the API: sends one gigabyte through an upgraded stream, and the same directly to the engine's
 //! socket.
 //!
-//! Run it alone: `cargo test --release -p arpanet-docker --test api -- --ignored --nocapture`.
+//! Run `cargo bench -p arpanet-docker`.
+
+#![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use std::time::{Duration, Instant};
 
@@ -27,9 +29,8 @@ async fn send_gigabyte(mut client: impl AsyncWrite + AsyncRead + Unpin) -> Durat
     started.elapsed()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-async fn compares_throughput_with_the_engine_socket() {
+#[tokio::main]
+async fn main() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("docker.sock");
     let engine = UnixListener::bind(&socket).unwrap();
@@ -52,7 +53,7 @@ async fn compares_throughput_with_the_engine_socket() {
         let direct = send_gigabyte(UnixStream::connect(&socket).await.unwrap()).await;
         let proxied = send_gigabyte(TcpStream::connect(api.address()).await.unwrap()).await;
         let ratio = direct.as_secs_f64() / proxied.as_secs_f64();
-        eprintln!("1 GiB: {direct:?} on the socket, {proxied:?} by the API, ratio {ratio:.2}");
+        println!("1 GiB: {direct:?} on the socket, {proxied:?} by the API, ratio {ratio:.2}");
     }
     api.stop().await;
     serving.abort();

@@ -1,11 +1,13 @@
-//! Headless Chromium, driven by `chromedriver` from the search path. The lab tests and the benchmark use this file, too.
+//! Headless Chromium, driven by `chromedriver` from the search path.
 
+use std::fmt;
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use arpanet_testkit::waiting::block_until;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, geteuid};
 use serde_json::{Value, json};
@@ -13,11 +15,13 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The codes of WebDriver for keys.
-pub(crate) const ENTER: char = '\u{e007}';
-pub(crate) const TAB: char = '\u{e004}';
+/// WebDriver's code for the enter key.
+pub const ENTER: char = '\u{e007}';
+/// WebDriver's code for the tab key.
+pub const TAB: char = '\u{e004}';
 
 /// Kills the driver and its browser when it is dropped.
+#[derive(Debug)]
 struct Driver(Child);
 
 impl Drop for Driver {
@@ -27,7 +31,9 @@ impl Drop for Driver {
     }
 }
 
-pub(crate) struct Browser {
+/// A browser with one window. Its methods panic on errors.
+#[derive(Debug)]
+pub struct Browser {
     session: String,
     http: reqwest::Client,
     runtime: Runtime,
@@ -36,7 +42,8 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    pub(crate) fn start() -> Self {
+    /// Starts the driver and the browser.
+    pub fn start() -> Self {
         let files = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
         command
@@ -86,8 +93,9 @@ impl Browser {
         browser
     }
 
+    /// Sends a WebDriver command of this session, and returns its value.
     #[track_caller]
-    pub(crate) fn post(&self, path: &str, body: Value) -> Value {
+    pub fn post(&self, path: &str, body: Value) -> Value {
         let request = self.http.post(format!("{}{path}", self.session));
         let send = async {
             request
@@ -107,12 +115,13 @@ impl Browser {
         value
     }
 
-    pub(crate) fn open(&self, url: &str) {
+    /// Loads a page.
+    pub fn open(&self, url: &str) {
         self.post("/url", json!({"url": url}));
     }
 
     /// Opens another path of the same server, with a reload.
-    pub(crate) fn visit(&self, path: &str) {
+    pub fn visit(&self, path: &str) {
         self.open(&format!(
             "{}{path}",
             self.evaluate("location.origin").as_str().unwrap()
@@ -121,7 +130,7 @@ impl Browser {
 
     /// Returns the value of a JavaScript expression, which can be a promise.
     #[track_caller]
-    pub(crate) fn evaluate(&self, expression: &str) -> Value {
+    pub fn evaluate(&self, expression: &str) -> Value {
         self.post(
             "/execute/sync",
             json!({"script": format!("return {expression}"), "args": []}),
@@ -129,7 +138,7 @@ impl Browser {
     }
 
     /// Returns the visible text of all elements that match a CSS selector, with single spaces.
-    pub(crate) fn text(&self, selector: &str) -> String {
+    pub fn text(&self, selector: &str) -> String {
         let all = format!("[...document.querySelectorAll({})]", json!(selector));
         let text = self.evaluate(&format!("{all}.map(it => it.innerText).join(' ')"));
         Vec::from_iter(text.as_str().unwrap().split_whitespace()).join(" ")
@@ -137,7 +146,7 @@ impl Browser {
 
     /// Waits until the elements that match a selector contain all these texts.
     #[track_caller]
-    pub(crate) fn expect(&self, selector: &str, parts: &[&str]) {
+    pub fn expect(&self, selector: &str, parts: &[&str]) {
         self.wait(&format!("{parts:?} in {selector}"), || {
             let text = self.text(selector);
             parts.iter().all(|part| text.contains(part))
@@ -146,7 +155,7 @@ impl Browser {
 
     /// Waits until this number of elements match a selector.
     #[track_caller]
-    pub(crate) fn expect_count(&self, selector: &str, count: usize) {
+    pub fn expect_count(&self, selector: &str, count: usize) {
         let expression = format!("document.querySelectorAll({}).length", json!(selector));
         self.wait(&format!("{count} of {selector}"), || {
             self.evaluate(&expression) == count
@@ -154,22 +163,17 @@ impl Browser {
     }
 
     #[track_caller]
-    fn wait(&self, description: &str, is_done: impl Fn() -> bool) {
-        let started = Instant::now();
-        while !is_done() {
-            let page = || format!("{:.4000}\n{:?}", self.text("body"), self.errors());
-            assert!(
-                started.elapsed() < TIMEOUT,
-                "expected {description}:\n{}",
-                page()
-            );
-            thread::sleep(Duration::from_millis(100));
-        }
+    fn wait(&self, description: &str, mut is_done: impl FnMut() -> bool) {
+        let failure = fmt::from_fn(|f| {
+            let (page, errors) = (self.text("body"), self.errors());
+            write!(f, "expected {description}:\n{page:.4000}\n{errors:?}")
+        });
+        block_until(&failure, TIMEOUT, &mut is_done);
     }
 
     /// Clicks the first element that matches a selector, with the mouse.
     #[track_caller]
-    pub(crate) fn click(&self, selector: &str) {
+    pub fn click(&self, selector: &str) {
         let element = self.post(
             "/element",
             json!({"using": "css selector", "value": selector}),
@@ -182,7 +186,7 @@ impl Browser {
     }
 
     /// Presses a key for each character.
-    pub(crate) fn press(&self, keys: &str) {
+    pub fn press(&self, keys: &str) {
         let press = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
         let actions = Vec::from_iter(keys.chars().flat_map(press));
         self.post(
@@ -192,7 +196,7 @@ impl Browser {
     }
 
     /// Sends a command of the DevTools protocol.
-    pub(crate) fn devtools(&self, command: &str, parameters: Value) {
+    pub fn devtools(&self, command: &str, parameters: Value) {
         self.post(
             "/goog/cdp/execute",
             json!({"cmd": command, "params": parameters}),
@@ -200,7 +204,7 @@ impl Browser {
     }
 
     /// Returns the exceptions and the violations of the security policy since the last call. Failed requests are not among them.
-    pub(crate) fn errors(&self) -> Vec<Value> {
+    pub fn errors(&self) -> Vec<Value> {
         let log = self.post("/se/log", json!({"type": "browser"}));
         let entries = log.as_array().unwrap().iter();
         entries

@@ -204,7 +204,8 @@ fn json_keys_of_the_embedded_stack() {
     ]);
     // Only an instance whose check has failed has a reason.
     wait_for_text("refused", || recorder.run("node1", "--json services"));
-    wait_for_text("failing", || recorder.run("node1", "ingress"));
+    // A host without Docker forwards no packets, so the port has a problem.
+    wait_for_text("forwards no packets", || recorder.run("node1", "ingress"));
     recorder.record(&[
         "token create",
         "token ls",

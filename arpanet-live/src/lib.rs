@@ -3,7 +3,7 @@
 //! Rust's test harness cannot skip a test that has started: one that returns early counts as passed. So the decision is made by the
 //! compiler. Cargo builds the tests again when `ARPANET_LIVE` changes.
 
-use proc_macro::TokenStream;
+use proc_macro::{Ident, TokenStream, TokenTree};
 
 /// CONTRIBUTING.md describes each of these.
 const NAMES: [&str; 16] = [
@@ -27,14 +27,30 @@ const NAMES: [&str; 16] = [
 
 /// Ignores a test unless `ARPANET_LIVE` lists all these names, for example `#[arpanet_live::needs(docker, consul)]`.
 ///
-/// An unknown name is a compile error.
+/// The test's name gets the suffix `__needs_docker_consul`, by which `.ci/test-groups.toml` selects it. An unknown name is a compile error.
 #[proc_macro_attribute]
 pub fn needs(names: TokenStream, test: TokenStream) -> TokenStream {
     let live = option_env!("ARPANET_LIVE").unwrap_or_default();
     let prefix = test_prefix(&names.to_string(), live);
+    let prefix = format!("{prefix} #[allow(non_snake_case)]");
     let mut tokens: TokenStream = prefix.parse().expect("the prefix is valid Rust");
-    tokens.extend(test);
+    let mut follows_fn = false;
+    for mut token in test {
+        let word = token.to_string();
+        if follows_fn {
+            let name = word.clone() + &name_suffix(&names.to_string());
+            token = TokenTree::Ident(Ident::new(&name, token.span()));
+        }
+        follows_fn = word == "fn";
+        tokens.extend([token]);
+    }
     tokens
+}
+
+fn name_suffix(needs: &str) -> String {
+    let words = needs.split(|character: char| !character.is_ascii_alphanumeric());
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    format!("__needs_{}", words.join("_"))
 }
 
 /// Returns the code to put before a test. Both arguments are lists with commas.
@@ -55,7 +71,13 @@ fn test_prefix(needs: &str, live: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::test_prefix;
+    use super::{name_suffix, test_prefix};
+
+    #[test]
+    fn names_the_needs_as_an_identifier() {
+        let suffix = name_suffix("docker, second - release");
+        assert_eq!(suffix, "__needs_docker_second_release");
+    }
 
     #[test]
     fn runs_a_test_only_if_all_its_needs_are_listed() {

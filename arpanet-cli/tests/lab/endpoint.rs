@@ -70,8 +70,8 @@ impl Cluster {
     }
 }
 
-#[test]
 #[arpanet_live::needs(docker)]
+#[test]
 fn serves_three_engines_as_one() {
     let cluster = Cluster::start();
     // Docker 20.10 lacks `context show`.
@@ -346,8 +346,8 @@ fn fails_a_creation_while_node3_dies(cluster: &Cluster) {
     });
 }
 
-#[test]
 #[arpanet_live::needs(docker)]
+#[test]
 fn keeps_the_data_of_a_lost_host() {
     let cluster = Cluster::start();
     let lab = &cluster.0;

@@ -70,8 +70,9 @@ fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str], modules: &[&st
         .env("ARPANET_LIVE", "root,wireguard");
     // One after the other, because each test starts three agents.
     let mut command = vec![tests.as_os_str()];
-    command.extend(["--exact", "--include-ignored", "--test-threads=1"].map(OsStr::new));
-    command.extend(names.iter().map(OsStr::new));
+    command.extend(["--include-ignored", "--test-threads=1"].map(OsStr::new));
+    let filters = Vec::from_iter(names.iter().map(|name| format!("{name}__needs_")));
+    command.extend(filters.iter().map(OsStr::new));
     let run = block_on(|| guest.run(&command, GUEST_TIMEOUT)).unwrap();
     let summary = run.assert_success();
     let expected = format!("ok. {} passed", names.len());

@@ -30,7 +30,7 @@ fn commands_work_beside_it() {
     // The embedding program does not read this file.
     lab.add_settings("node1", "stack = \"classic\"\ndomain = \"other\"");
     let program = std::env::current_exe().unwrap().display().to_string();
-    let test = "--exact any_node::embedded::commands_work_beside_it --nocapture";
+    let test = "--exact any_node::embedded::commands_work_beside_it__needs_root --nocapture";
     let command = format!("{EMBEDDER_VARIABLE}=1 {program} {test}");
     let embedder = Background::start(&lab, "embedder", &command);
     wait_for_success(|| lab.try_arpanet2("node1", "status --check"));

@@ -8,9 +8,10 @@ use arpanet_core::discovery::{
     Discovery, DiscoveryCapabilities, Health, Instance, Member, MemberState, Selector,
     ServiceSummary, WriteResult, summarize,
 };
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::Watch;
 use arpanet_core::{ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -268,7 +269,7 @@ impl RunningDiscovery {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Discovery for ConsulDiscovery {
     fn name(&self) -> &'static str {
         BACKEND
@@ -306,7 +307,7 @@ impl Discovery for ConsulDiscovery {
         let running = self.set_running(membership, registry);
         let (registry, catalog) = (Arc::clone(&running.registry), running.catalog.clone());
         let cleanup_delay = ms(self.config.cleanup_delay_ms);
-        tokio::spawn(catalog.cancel.run_until_cancelled_owned(async move {
+        spawn_boxed(catalog.cancel.run_until_cancelled_owned(async move {
             let heartbeat = registry.run_heartbeat(catalog.has_leader);
             let cleanup = async {
                 tokio::time::sleep(cleanup_delay).await;

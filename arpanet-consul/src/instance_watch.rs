@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::discovery::{Instance, Selector};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::Watch;
 use arpanet_core::{InstanceId, Result};
 use tokio_util::sync::DropGuard;
@@ -49,7 +50,7 @@ impl InstanceWatch {
         }
         let cancel = catalog.cancel.child_token();
         let _guard = cancel.clone().drop_guard();
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             if let Some(index) = names_index {
                 cancel.run_until_cancelled(tasks.follow_names(index)).await;
             }
@@ -89,7 +90,7 @@ impl ServiceTasks {
     fn add(&mut self, name: String, index: u64) {
         self.by_name.entry(name.clone()).or_insert_with(|| {
             let task = follow_service(self.catalog.clone(), Arc::clone(&self.cache), name, index);
-            AbortOnDropHandle::new(tokio::spawn(task))
+            AbortOnDropHandle::new(spawn_boxed(task))
         });
     }
 

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::kv::{Entry, HeldLock, Key, KeyValue, Revision, SessionId};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{Error, ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -179,7 +180,7 @@ fn to_entries(pairs: Vec<KvPair>) -> BTreeMap<Key, Entry> {
         .collect()
 }
 
-#[async_trait]
+#[async_impl]
 impl KeyValue for ConsulKeyValue {
     fn name(&self) -> &'static str {
         BACKEND
@@ -241,7 +242,7 @@ impl KeyValue for ConsulKeyValue {
         let mut query = WatchQuery::new(query, &self.leadership);
         let cancel = CancellationToken::new();
         let subscriber = watch_with_guard(&hub, &cancel);
-        tokio::spawn(cancel.run_until_cancelled_owned(async move {
+        spawn_boxed(cancel.run_until_cancelled_owned(async move {
             loop {
                 let read = |options| client.key_values(&prefix, options);
                 let pairs = query.next(read).await;

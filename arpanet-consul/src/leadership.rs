@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use tokio::sync::watch;
 
 use crate::client::ConsulClient;
@@ -30,7 +31,7 @@ impl LeaderMonitor {
     pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
         let mut sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
         let start_polling = || {
-            tokio::spawn(self.clone().poll());
+            spawn_boxed(self.clone().poll());
             watch::Sender::new(true)
         };
         sender.get_or_insert_with(start_polling).subscribe()

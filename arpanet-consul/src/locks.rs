@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::kv::{HeldLock, Key, SessionId};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::keyed_mutex::KeyedMutex;
 use serde_json::json;
@@ -165,7 +166,7 @@ impl Locks {
     async fn acquire_if_free(&self, key: &Key, session: &SessionId) -> Result<LockAttempt> {
         let (result_sender, result) = oneshot::channel();
         let (locks, key, session) = (self.clone(), key.clone(), session.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let _guard = locks.serialize(&key, &session).await;
             if result_sender.is_closed() {
                 return;

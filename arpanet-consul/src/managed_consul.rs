@@ -10,7 +10,7 @@ use arpanet_core::discovery::{
 };
 use arpanet_core::watch::Watch;
 use arpanet_core::{InstanceId, NodeAddr, Result, ServiceName};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 
 use crate::agent::ConsulAgent;
 use crate::discovery::ConsulDiscovery;
@@ -39,7 +39,7 @@ impl ManagedConsul {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Discovery for ManagedConsul {
     fn name(&self) -> &'static str {
         self.discovery.name()

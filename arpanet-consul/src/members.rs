@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::discovery::{Member, MemberState};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{NodeAddr, Result};
 use tokio::sync::watch;
@@ -74,7 +75,7 @@ pub(crate) async fn watch(catalog: &CatalogReader) -> Result<Watch<NodeAddr, Mem
     let subscriber = watch_with_guard(&hub, &cancel);
     let (client, mut query) = (catalog.client.clone(), catalog.watch_query(first.index));
     let (latest, mut changes) = watch::channel(first);
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let follow_catalog = async {
             loop {
                 let read = |options| client.health_service(MEMBER_SERVICE, options);

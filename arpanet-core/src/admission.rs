@@ -14,6 +14,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use arpanet_macros::async_impl;
 use async_trait::async_trait;
 use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
@@ -529,7 +530,7 @@ pub trait MembershipStore: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DiscardingStore;
 
-#[async_trait]
+#[async_impl]
 impl MembershipStore for DiscardingStore {
     async fn save(&self, _: &Membership) -> Result<()> {
         Ok(())

@@ -28,6 +28,7 @@ pub mod roster;
 pub mod runtime;
 #[cfg(feature = "schema")]
 mod schema;
+pub mod task;
 pub mod transport;
 #[doc(hidden)]
 pub mod unstructured;

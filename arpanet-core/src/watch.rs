@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
+use crate::task::spawn_boxed;
 use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -268,7 +269,7 @@ impl<K: Ord + Clone, V: Clone> Stream for Watch<K, V> {
 impl<K: Ord + Clone, V: Clone> Watch<K, V> {
     /// Runs the task that updates the hub until this watch is dropped.
     pub(crate) fn fed_by(mut self, source: impl Future<Output = ()> + Send + 'static) -> Self {
-        self._source = Some(AbortOnDropHandle::new(tokio::spawn(source)));
+        self._source = Some(AbortOnDropHandle::new(spawn_boxed(source)));
         self
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arpanet_core::discovery::Instance;
 use arpanet_core::discovery::{Member, Selector};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::Watch;
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, InstanceId, NodeAddr, Result};
 use tokio::net::{TcpListener, UdpSocket};
@@ -298,7 +299,7 @@ impl DnsServer {
         self.tasks
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .spawn(task);
+            .spawn_boxed(task);
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::task::JoinSetExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -40,7 +41,7 @@ pub(crate) async fn serve(socket: TcpListener, listener: Arc<DnsListener>) {
                     continue;
                 };
                 let (listener, pass) = (Arc::clone(&listener), gate.pass());
-                connections.spawn(async move {
+                connections.spawn_boxed(async move {
                     let _slot = permit;
                     if let Err(error) = handle_connection(stream, peer.ip(), &listener, pass).await
                     {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use arpanet_core::task::spawn_boxed;
 use tokio::net::UdpSocket;
 
 use crate::batch::DatagramBatch;
@@ -61,7 +62,7 @@ fn handle_batch(
                 // A pending query must not keep the port in use after the server has stopped.
                 let (socket, listener) = (Arc::downgrade(socket), Arc::clone(listener));
                 let pass = pass.clone();
-                tokio::spawn(async move {
+                spawn_boxed(async move {
                     let _pass = pass;
                     let response = listener
                         .handler

@@ -214,8 +214,7 @@ impl EngineClient {
         self.connect(QUERY_TIMEOUT).await?;
         // With a limit, the labels of one container could make the list of all containers unreadable.
         let body = self.get_at_most(uri, usize::MAX).await?;
-        let parsed = serde_json::from_slice(&body)
-            .or_else(|_| lenient_json::from_value(serde_json::from_slice(&body)?));
+        let parsed = serde_json::from_slice(&body).and_then(lenient_json::from_value);
         parsed.map_err(|error| self.map_error(error.into()))
     }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerState};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::{Watch, WatchHub};
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::{EventMessage, EventMessageTypeEnum};
@@ -101,7 +102,7 @@ impl EventWatcher {
             is_lost: false,
             failed_inspections: BTreeSet::new(),
         };
-        let task = tokio::spawn(watcher.run()).abort_handle();
+        let task = spawn_boxed(watcher.run()).abort_handle();
         Self {
             hub,
             is_initialized,

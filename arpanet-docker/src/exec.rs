@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, ExecSpec};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::Docker;
 use bollard::container::LogOutput;
@@ -98,7 +99,7 @@ pub(crate) async fn exec(
     }
     let (to_command, commands) = mpsc::channel(CHANNEL_CAPACITY);
     let (results, output) = mpsc::channel(CHANNEL_CAPACITY);
-    tokio::spawn(session.relay(frames, input, commands, results));
+    spawn_boxed(session.relay(frames, input, commands, results));
     Ok(Exec::new(to_command, output))
 }
 

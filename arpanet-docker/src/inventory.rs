@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arpanet_core::runtime::{Container, ContainerState, NetRequest};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::models::ContainerInspectResponse;
 use futures_util::future::join_all;
@@ -226,7 +227,7 @@ impl ContainerInventory {
             return;
         }
         let label_store = Arc::clone(&self.label_store);
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             if let Err(error) = label_store.remove(&deleted).await {
                 // The next list repeats this.
                 tracing::warn!(%error, "cannot remove the labels of deleted containers");

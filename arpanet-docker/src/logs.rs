@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::runtime::{ContainerState, LogOptions, Output, OutputStream};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::container::LogOutput;
 use bollard::query_parameters::{EventsOptionsBuilder, LogsOptionsBuilder};
@@ -49,7 +50,7 @@ pub(crate) async fn stream_logs(
         started_at: container.started_at,
         output: sender,
     };
-    tokio::spawn(reader.run(options));
+    spawn_boxed(reader.run(options));
     Ok(receiver)
 }
 

@@ -11,8 +11,8 @@ use arpanet_core::runtime::{
 };
 use arpanet_core::watch::Watch;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_util::keyed_mutex::{KeyedMutex, run_to_completion};
-use async_trait::async_trait;
 use bollard::errors::Error as Failure;
 use bollard::models::{ContainerUpdateBody, RestartPolicy as Restart, RestartPolicyNameEnum};
 use futures_util::StreamExt;
@@ -383,7 +383,7 @@ fn reuse_existing(existing: InspectedContainer, spec: &ContainerSpec) -> Result<
     Err(backend_error(ErrorKind::Conflict, message))
 }
 
-#[async_trait]
+#[async_impl]
 impl Runtime for DockerRuntime {
     fn name(&self) -> &'static str {
         BACKEND

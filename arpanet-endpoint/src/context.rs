@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arpanet_core::Cluster;
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -68,7 +69,7 @@ impl Context {
     /// Runs a task until it ends, or the endpoint stops.
     pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
         let task = self.stopped.clone().run_until_cancelled_owned(task);
-        self.tasks.spawn(async move { drop(task.await) });
+        self.tasks.spawn(async move { drop(task.await) }.boxed());
     }
 
     /// Runs a change with several steps to its end, also if the client disconnects.
@@ -77,7 +78,7 @@ impl Context {
         change: impl Future<Output = ApiResult<T>> + Send + 'static,
     ) -> ApiResult<T> {
         let change = self.stopped.clone().run_until_cancelled_owned(change);
-        let result = self.tasks.spawn(change).await.ok().flatten();
+        let result = self.tasks.spawn(change.boxed()).await.ok().flatten();
         result.unwrap_or_else(|| Err(ApiError::unavailable("the agent is stopping")))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::task::spawn_boxed;
 use hyper::header::LOCATION;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -93,7 +94,7 @@ impl Engine {
             }
             stalled.is_stalled.store(false, Ordering::Relaxed);
         };
-        tokio::spawn(self.down.clone().run_until_cancelled_owned(probe));
+        spawn_boxed(self.down.clone().run_until_cancelled_owned(probe));
     }
 
     /// Sends a request. An error status becomes an error with the node's name.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::NodeAddr;
+use arpanet_core::task::JoinSetExt;
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ pub(crate) async fn stream(context: &Arc<Context>, request: ApiRequest) -> ApiRe
         match opened {
             Ok(events) => {
                 let opened = Some((engine.clone(), events));
-                followers.spawn(Arc::clone(&subscription).follow(engine.node, opened));
+                followers.spawn_boxed(Arc::clone(&subscription).follow(engine.node, opened));
                 followed.insert(engine.node);
             }
             Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {}
@@ -54,7 +55,7 @@ pub(crate) async fn stream(context: &Arc<Context>, request: ApiRequest) -> ApiRe
                 let nodes = subscription.context.nodes();
                 for node in nodes.engines().map(|engine| engine.node) {
                     if followed.insert(node) {
-                        followers.spawn(Arc::clone(&subscription).follow(node, None));
+                        followers.spawn_boxed(Arc::clone(&subscription).follow(node, None));
                     }
                 }
                 let _ = changes.changed().await;

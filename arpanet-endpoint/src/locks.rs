@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::task::spawn_boxed;
 use http_body_util::BodyExt;
 
 use crate::context::Context;
@@ -28,7 +29,7 @@ impl Drop for HeldLocks {
         for (request, response) in self.0.drain(..) {
             drop(request);
             // A connection can only be used again after its response has been read.
-            tokio::spawn(response.collect());
+            spawn_boxed(response.collect());
         }
     }
 }

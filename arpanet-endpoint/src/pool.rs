@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::cluster::{CallStream, CallTransport};
+use arpanet_core::task::spawn_boxed;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{CONNECTION, HOST, UPGRADE};
@@ -133,7 +134,7 @@ impl Pool {
         let connected = self.closed.run_until_cancelled(self.route.connect()).await;
         let stream = connected.ok_or_else(|| io::Error::other("the node is down"))??;
         let (mut sender, connection) = start_http(stream).await?;
-        tokio::spawn(self.closed.clone().run_until_cancelled_owned(connection));
+        spawn_boxed(self.closed.clone().run_until_cancelled_owned(connection));
         let response = sender.send_request(request).await;
         Ok(self.keep(
             sender,
@@ -149,7 +150,7 @@ impl Pool {
     fn keep(&self, mut sender: SendRequest<Body>, response: Response) -> Response {
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             let idle = Arc::clone(&self.idle);
-            tokio::spawn(async move {
+            spawn_boxed(async move {
                 if sender.ready().await.is_ok() && idle.lock().len() < MAX_IDLE_CONNECTIONS {
                     idle.lock().push(sender);
                 }

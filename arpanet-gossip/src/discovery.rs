@@ -17,7 +17,7 @@ use arpanet_core::{
     DatagramTransport, Error, ErrorKind, InstanceId, NodeAddr, Result, Roster, RosterEntry,
     ServiceName,
 };
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -167,7 +167,7 @@ fn with_context(operation: &'static str, error: Error) -> Error {
     error.operation(operation).backend(BACKEND)
 }
 
-#[async_trait]
+#[async_impl]
 impl Discovery for GossipDiscovery {
     fn name(&self) -> &'static str {
         BACKEND

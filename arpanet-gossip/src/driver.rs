@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arpanet_core::discovery::WriteResult;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use bytes::Bytes;
 use rand::TryRng;
@@ -88,7 +89,7 @@ impl EngineDriver {
             started_at: Instant::now(),
             wake: Notify::new(),
         });
-        let task = tokio::spawn(run_driver(Arc::clone(&shared), transport));
+        let task = spawn_boxed(run_driver(Arc::clone(&shared), transport));
         Ok(Self {
             shared,
             task: Mutex::new(Some(task)),

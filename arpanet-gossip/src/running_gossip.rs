@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arpanet_core::admission::{ClusterKeys, Membership, Secret};
 use arpanet_core::roster::{ClusterId, NodePublicKey};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, NodeAddr, Result, RosterEntry};
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -106,7 +107,7 @@ impl RunningGossip {
                 run_state,
                 Arc::clone(&writer_signals),
             );
-            AbortOnDropHandle::new(tokio::spawn(task))
+            AbortOnDropHandle::new(spawn_boxed(task))
         });
         Ok(Self {
             node: membership.local_node.node,

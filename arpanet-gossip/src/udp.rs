@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_util::dual_stack;
-use async_trait::async_trait;
 use bytes::Bytes;
 use socket2::SockRef;
 use tokio::net::UdpSocket;
@@ -77,7 +77,7 @@ impl UdpTransport {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl DatagramTransport for UdpTransport {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         match self.socket.send_to(datagram, to).await {

@@ -9,9 +9,10 @@ use arpanet_core::admission::{
     PasswordVerifier, SOLICITATION_PREFIX, Secret, Seed, TokenVerifier,
 };
 use arpanet_core::roster::{ClusterId, Roster, RosterEntry};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_util::dual_stack;
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, timeout};
@@ -189,7 +190,7 @@ async fn next_sender(socket: &UdpSocket) -> SocketAddr {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for JoinAdmission {
     async fn create_cluster(&self, password: &Password, node: &NodeInfo) -> Result<Membership> {
         let cluster = ClusterId::from_bytes(*random_bytes()?);
@@ -311,7 +312,7 @@ impl Admission for JoinAdmission {
             state,
             Arc::clone(&self.guess_queue),
         ));
-        let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&server).run(listener)));
+        let task = AbortOnDropHandle::new(spawn_boxed(Arc::clone(&server).run(listener)));
         *running = Some(RunningServer {
             server,
             task,

@@ -4,7 +4,7 @@ use arpanet_core::admission::Secret;
 use arpanet_core::roster::NodePublicKey;
 use arpanet_core::{Error, ErrorKind, Result};
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
-use rand::TryRngCore;
+use rand::TryRng;
 use zeroize::Zeroizing;
 
 /// An Ed25519 signature.
@@ -83,7 +83,7 @@ fn signed_bytes(purpose: &str, message: &[u8]) -> Vec<u8> {
 /// Returns random bytes of the operating system.
 pub(crate) fn random_bytes<const N: usize>() -> Result<Zeroizing<[u8; N]>> {
     let mut bytes = Zeroizing::new([0; N]);
-    rand::rngs::OsRng
+    rand::rngs::SysRng
         .try_fill_bytes(bytes.as_mut())
         .map_err(|source| {
             Error::new(

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ErrorKind, Result};
 use futures_util::StreamExt;
 use rtnetlink::packet_core::{
@@ -55,7 +56,7 @@ impl Namespace {
         // Without these messages, a completed request could not be distinguished from a closed connection.
         worker.set_forward_ack(true);
         worker.set_forward_done(true);
-        tokio::spawn(worker);
+        spawn_boxed(worker);
         Ok(Netlink {
             namespace: self.clone(),
             connection,

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::runtime::{ContainerState, RestartPolicy};
+use arpanet_core::task::spawn_boxed;
 use tokio::time::{Instant, sleep};
 
 use crate::container::ManagedContainer;
@@ -47,7 +48,7 @@ impl ContainerManager {
     /// Starts a task that receives the container's status from its shim.
     pub(crate) fn watch_status(self: &Arc<Self>, container: &Arc<ManagedContainer>) {
         let watcher = watch_until_exit(Arc::clone(container), Arc::downgrade(self));
-        container.set_status_watcher(Some(tokio::spawn(watcher)));
+        container.set_status_watcher(Some(spawn_boxed(watcher)));
     }
 
     /// Determines the last status of a container whose shim has exited. Returns `false` while a shim runs.
@@ -99,7 +100,7 @@ impl ContainerManager {
 
     fn restart(self: &Arc<Self>, container: &Arc<ManagedContainer>) {
         let (manager, name) = (Arc::downgrade(self), container.name.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let Some(manager) = manager.upgrade() else {
                 return;
             };

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::runtime::{Container, ContainerSpec, ContainerState};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
 use arpanet_util::keyed_mutex::KeyedMutex;
 use nix::errno::Errno;
@@ -88,7 +89,7 @@ impl ContainerManager {
         let adoptions: Vec<_> = manager
             .list()
             .into_iter()
-            .map(|container| tokio::spawn(Arc::clone(&manager).adopt(container)))
+            .map(|container| spawn_boxed(Arc::clone(&manager).adopt(container)))
             .collect();
         for adoption in adoptions {
             let _ = adoption.await;

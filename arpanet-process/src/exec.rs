@@ -6,6 +6,7 @@ use std::time::Duration;
 use arpanet_core::runtime::{
     ContainerState, Exec, ExecInput, ExecOutput, ExecSpec, Output, OutputStream,
 };
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ErrorKind, Result};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -53,7 +54,7 @@ pub(crate) async fn exec(container: Arc<ManagedContainer>, spec: ExecSpec) -> Re
     }
     let (input, commands) = mpsc::channel(QUEUE_LENGTH);
     let (results, output) = mpsc::channel(QUEUE_LENGTH);
-    tokio::spawn(forward_streams(
+    spawn_boxed(forward_streams(
         stream,
         input.downgrade(),
         commands,
@@ -74,8 +75,8 @@ async fn forward_streams(
     let window = Arc::new(Semaphore::new(INPUT_WINDOW_BYTES));
     let output = results.clone();
     // This task keeps the connection open after the end of the input, while output can still follow.
-    let writing = tokio::spawn(forward_input(writer, commands, Arc::clone(&window)));
-    let mut reading = tokio::spawn(forward_output(reader, results, window));
+    let writing = spawn_boxed(forward_input(writer, commands, Arc::clone(&window)));
+    let mut reading = spawn_boxed(forward_output(reader, results, window));
     let abandoned = async {
         output.closed().await;
         while input.strong_count() > 0 {

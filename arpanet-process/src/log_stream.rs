@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arpanet_core::runtime::{LogOptions, Output};
+use arpanet_core::task::spawn_boxed;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -24,7 +25,7 @@ pub(crate) fn stream_log(
     options: LogOptions,
 ) -> mpsc::Receiver<Output> {
     let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let result = if options.follow {
             follow_log(&container, &options, &sender).await
         } else {

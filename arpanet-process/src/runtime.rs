@@ -7,8 +7,8 @@ use arpanet_core::runtime::{
 };
 use arpanet_core::watch::Watch;
 use arpanet_core::{ContainerName, Result};
+use arpanet_macros::async_impl;
 use arpanet_util::keyed_mutex::run_to_completion;
-use async_trait::async_trait;
 use tokio::sync::mpsc;
 
 use crate::config::ProcessConfig;
@@ -64,7 +64,7 @@ async fn run_exclusive<T: Send + 'static>(
         .map_err(|error| error.operation(operation).backend(BACKEND))
 }
 
-#[async_trait]
+#[async_impl]
 impl Runtime for ProcessRuntime {
     fn name(&self) -> &'static str {
         BACKEND

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::process::Stdio;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::process::ProcessIdentity;
 use nix::fcntl::Flock;
@@ -62,7 +63,7 @@ pub(crate) async fn start_shim(
     let mut child = spawned.map_err(failed)?;
     let stdout = child.stdout.take();
     // Reaps the shim after its exit.
-    tokio::spawn(async move { child.wait().await });
+    spawn_boxed(async move { child.wait().await });
     let mut output = Vec::new();
     if let Some(mut stdout) = stdout {
         timeout(START_TIMEOUT, stdout.read_to_end(&mut output))

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_netlink::ChangeMonitor;
 use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
@@ -26,10 +27,10 @@ pub(crate) struct BackgroundTasks(Vec<JoinHandle<()>>);
 impl BackgroundTasks {
     pub(crate) fn spawn<S: RunningTransport>(transport: &Arc<S>) -> Self {
         Self(vec![
-            tokio::spawn(run_maintenance(Arc::downgrade(transport))),
-            tokio::spawn(delete_stale_routes(Arc::downgrade(transport))),
-            tokio::spawn(repair_host(Arc::downgrade(transport))),
-            tokio::spawn(probe_paths(Arc::downgrade(transport))),
+            spawn_boxed(run_maintenance(Arc::downgrade(transport))),
+            spawn_boxed(delete_stale_routes(Arc::downgrade(transport))),
+            spawn_boxed(repair_host(Arc::downgrade(transport))),
+            spawn_boxed(probe_paths(Arc::downgrade(transport))),
         ])
     }
 

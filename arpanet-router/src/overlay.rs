@@ -16,8 +16,8 @@ use arpanet_core::overlay::{
 use arpanet_core::{
     AppAddr, AppNet, ContainerName, EndpointId, Error, ErrorKind, NodeAddr, Result, SystemSubnet,
 };
+use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, UndoLog};
-use async_trait::async_trait;
 use tokio::sync::Mutex;
 
 use crate::background_tasks::BackgroundTasks;
@@ -266,7 +266,7 @@ fn with_operation<P: PacketTransport>(operation: &'static str) -> impl Fn(Error)
     move |error| error.operation(operation).backend(P::NAME)
 }
 
-#[async_trait]
+#[async_impl]
 impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     fn name(&self) -> &'static str {
         P::NAME

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
@@ -100,7 +101,7 @@ impl Pinger {
         let socket_reader = Arc::clone(&shared);
         Ok(Self {
             shared,
-            receive_task: tokio::spawn(async move { socket_reader.receive_replies().await }),
+            receive_task: spawn_boxed(async move { socket_reader.receive_replies().await }),
         })
     }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::health::{HttpResponse, Prober};
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
-use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Empty};
@@ -68,7 +68,7 @@ impl RouterProber {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Prober for RouterProber {
     fn name(&self) -> &'static str {
         "router"

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arpanet_client::{ErrorReport, NodeClient, NodeLinks};
 use arpanet_core::cluster::StateChange;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use axum::body::Body;
 use futures_util::stream;
@@ -64,7 +65,7 @@ pub(crate) fn body(agent: NodeClient) -> Body {
         any_change: Notify::new(),
         member_change: Notify::new(),
     };
-    let task = AbortOnDropHandle::new(tokio::spawn(feed.run()));
+    let task = AbortOnDropHandle::new(spawn_boxed(feed.run()));
     Body::from_stream(stream::unfold(
         (receiver, task),
         |(mut receiver, task)| async {

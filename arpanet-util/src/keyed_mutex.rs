@@ -1,6 +1,7 @@
 //! Serializes async operations, and completes them when their callers are cancelled.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::OwnedMutexGuard;
@@ -55,6 +56,8 @@ impl KeyedMutex {
 pub async fn run_to_completion<T: Send + 'static, E: From<JoinError> + Send + 'static>(
     operation: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {
+    // All operations with the same result share Tokio's code for the task.
+    let operation: Pin<Box<dyn Future<Output = Result<T, E>> + Send>> = Box::pin(operation);
     tokio::spawn(operation).await?
 }
 

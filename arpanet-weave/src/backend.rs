@@ -6,9 +6,9 @@ use arpanet_core::Result;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::OverlayCapabilities;
 use arpanet_core::runtime::HostContainerRuntime;
+use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, Netlink};
 use arpanet_router::{LaunchContext, PacketTransport, RoutedOverlay, RouterConfig, underlay_mtu};
-use async_trait::async_trait;
 
 use crate::PeerName;
 use crate::config::{MIN_MTU, WeaveConfig};
@@ -86,7 +86,7 @@ fn overlay_mtu(underlay: u16) -> u16 {
         .clamp(MIN_MTU, MAX_DEFAULT_MTU)
 }
 
-#[async_trait]
+#[async_impl]
 impl PacketTransport for Weave {
     const NAME: &'static str = BACKEND;
     type Config = WeaveConfig;

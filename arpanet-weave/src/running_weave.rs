@@ -9,9 +9,9 @@ use std::time::Duration;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_macros::async_impl;
 use arpanet_netlink::Netlink;
 use arpanet_router::{LaunchContext, PeerMonitor, PingStatus, Router, RunningTransport, Uplink};
-use async_trait::async_trait;
 use tokio::time::Instant;
 
 use crate::PeerName;
@@ -177,7 +177,7 @@ impl RunningWeave {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl RunningTransport for RunningWeave {
     fn membership(&self) -> &Membership {
         &self.membership

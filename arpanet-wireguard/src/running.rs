@@ -9,8 +9,8 @@ use std::time::Duration;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_macros::async_impl;
 use arpanet_router::{PeerMonitor, Router, RunningTransport, client_prefix};
-use async_trait::async_trait;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, interval_at};
 
@@ -100,7 +100,7 @@ impl RunningWireGuard {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl RunningTransport for RunningWireGuard {
     fn membership(&self) -> &Membership {
         &self.membership

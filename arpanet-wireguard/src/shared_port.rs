@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ impl SharedUdpPort {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl DatagramTransport for SharedUdpPort {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         let transport = self.current.borrow().clone();

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::OverlayCapabilities;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, Netlink};
 use arpanet_router::{
     LaunchContext, PacketTransport, PeerMonitor, RoutedOverlay, RouterConfig, Uplink, underlay_mtu,
 };
-use async_trait::async_trait;
 
 use crate::config::{TunnelKind, WireGuardConfig};
 use crate::descriptor_store::{self, DescriptorStore, NoStore, SOCKETS};
@@ -105,7 +105,7 @@ impl WireGuardTransport {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl PacketTransport for WireGuardTransport {
     const NAME: &'static str = BACKEND;
     type Config = WireGuardConfig;

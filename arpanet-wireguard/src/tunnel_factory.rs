@@ -6,6 +6,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
 use arpanet_router::UNDERLAY_MARK;
 use async_trait::async_trait;
@@ -127,7 +128,7 @@ pub trait TunnelFactory: fmt::Debug + Send + Sync + 'static {
     async fn launch(&self, spec: TunnelSpec) -> Result<LaunchedTunnel>;
 }
 
-#[async_trait]
+#[async_impl]
 impl TunnelFactory for TunnelKind {
     async fn preflight(&self) -> Result<()> {
         ProbedTunnelKind::new(*self).preflight().await
@@ -163,7 +164,7 @@ impl ProbedTunnelKind {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl TunnelFactory for ProbedTunnelKind {
     async fn preflight(&self) -> Result<()> {
         let uses_kernel = self.kind.uses_kernel().await?;

@@ -6,6 +6,7 @@ use arpanet_client::NodeClient;
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::runtime::ExecSpec;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
 use clap::Args;
 use console::Term;
@@ -92,7 +93,7 @@ pub(crate) async fn run(context: &CommandContext, args: ExecArgs) -> Result<Exit
     let _raw_mode = (args.tty && args.interactive).then(RawMode::enable);
     let (mut reader, writer) = tokio::io::split(stream);
     // Its errors mean that the connection is closed, which the reader detects, too.
-    tokio::spawn(forward_input(writer, args.interactive, args.tty));
+    spawn_boxed(forward_input(writer, args.interactive, args.tty));
     while let Some((kind, payload)) = stdio_frames::read(&mut reader).await? {
         if let (StdioFrameKind::Exit, Ok(code)) = (kind, payload[..].try_into()) {
             return Ok(u8::try_from(i32::from_be_bytes(code)).unwrap_or(255).into());

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use arpanet_core::admission::Membership;
 use arpanet_core::roster::Role;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -242,7 +243,7 @@ impl ConsulAgent {
             membership: membership.clone(),
             follows_roster: followed.is_some(),
             other_servers,
-            _supervisor: AbortOnDropHandle::new(tokio::spawn(supervisor.keep_running(process))),
+            _supervisor: AbortOnDropHandle::new(spawn_boxed(supervisor.keep_running(process))),
         });
         Ok(servers)
     }

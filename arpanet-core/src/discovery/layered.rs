@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use futures_util::future::Either;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use super::{
 };
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
 use crate::roster::{RecoveryConfirmation, Roster, RosterEntry};
+use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{Error, ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 
@@ -218,7 +219,7 @@ impl LayeredState {
                 forward_changes(Arc::downgrade(self), watches),
                 retry_pending(Arc::downgrade(self), Arc::clone(&state.pending_added)),
             );
-            state.catalog_state = CatalogState::Running(tokio::spawn(tasks).abort_handle());
+            state.catalog_state = CatalogState::Running(spawn_boxed(tasks).abort_handle());
         }
         Ok(())
     }
@@ -409,7 +410,7 @@ async fn retry_start(
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Discovery for LayeredDiscovery {
     fn name(&self) -> &'static str {
         self.shared.catalog.name()
@@ -455,7 +456,7 @@ impl Discovery for LayeredDiscovery {
         let (done, started) = oneshot::channel();
         shared.with_started("start after the overlay", |state| {
             let task = retry_start(Arc::downgrade(shared), membership, done);
-            state.catalog_state = CatalogState::Starting(tokio::spawn(task).abort_handle());
+            state.catalog_state = CatalogState::Starting(spawn_boxed(task).abort_handle());
             Ok(())
         })?;
         // After the timeout, the task continues in the background.

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{Error, ErrorKind, Result};
 
@@ -273,7 +274,7 @@ impl Pull {
         let layers = reporter.0.hub.watch();
         let close_on_drop = CloseOnDrop(reporter.clone());
         let work = work(reporter);
-        let work = tokio::spawn(async move {
+        let work = spawn_boxed(async move {
             let result = work.await;
             if result.is_ok() {
                 close_on_drop.0.mark_all_done();

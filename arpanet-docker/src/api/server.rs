@@ -3,6 +3,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_util::tcp::{self, ConnectionTask};
 use parking_lot::Mutex;
@@ -105,7 +106,7 @@ impl DockerApi {
         })?;
         let dns = Mutex::new(config.dns.clone());
         let context = Arc::new(ServerContext { config, dns, tls });
-        let accept_task = tokio::spawn(accept(listener, Arc::clone(&context)));
+        let accept_task = spawn_boxed(accept(listener, Arc::clone(&context)));
         Ok(Self {
             address,
             context,

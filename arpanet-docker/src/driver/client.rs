@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use arpanet_core::task::spawn_boxed;
 use axum::BoxError;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, header};
@@ -32,7 +33,7 @@ pub(super) async fn send(stream: UnixStream, method: &str, body: &[u8]) -> Plugi
         .header(header::CONTENT_TYPE, CONTENT_TYPE)
         .body(Body::from(body.to_vec()))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = AbortOnDropHandle::new(spawn_boxed(connection));
     let response = sender.send_request(request).await?;
     let status = response.status();
     let body = to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await?;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{EndpointId, Result};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -34,7 +35,7 @@ impl EngineRepair {
     #[must_use]
     pub fn start(driver: Arc<NetworkDriver>, engine: impl Into<PathBuf>) -> Self {
         Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(repair_after_starts(driver, engine.into()))),
+            _task: AbortOnDropHandle::new(spawn_boxed(repair_after_starts(driver, engine.into()))),
         }
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -51,7 +52,7 @@ impl HostsFiles {
         let files = Arc::clone(self);
         let _ = spawn_blocking(move || files.pending.lock().insert(ip, file)).await;
         let files = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let deadline = Instant::now() + ENTRY_TIMEOUT;
             while !files.correct_entry(ip).await && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use axum::Router;
 use axum::body::Bytes;
@@ -60,7 +61,7 @@ impl DriverServer {
             let driver = Arc::clone(&driver);
             async move { driver.handle_request(&method, &body).await }
         };
-        let task = tokio::spawn(serve(listener, handle, std::future::pending()));
+        let task = spawn_boxed(serve(listener, handle, std::future::pending()));
         Ok(Self { socket, task })
     }
 }
@@ -109,7 +110,7 @@ pub(super) async fn serve<F>(
     let handler = move |uri: Uri, body: Bytes| {
         let method = uri.path().trim_start_matches('/').to_owned();
         // Completes the request if the engine disconnects, because its next attempt has no body.
-        let handled = tokio::spawn(handle(method.clone(), body));
+        let handled = spawn_boxed(handle(method.clone(), body));
         async move {
             let Ok(response) = handled.await else {
                 return StatusCode::INTERNAL_SERVER_ERROR.into_response();

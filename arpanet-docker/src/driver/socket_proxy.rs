@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use serde_json::json;
@@ -123,7 +124,7 @@ pub async fn run_proxy(config: PluginProxyConfig, ready: impl FnOnce()) -> Resul
     });
     ready();
     if let Some(old_proxy) = old_proxy {
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             // A failure means that the old proxy has already stopped.
             let _ = timeout(REQUEST_TIMEOUT, client::send(old_proxy, STOP_METHOD, b"{}")).await;
         });

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use arpanet_core::runtime::{HostContainerRuntime, HostContainerSpec, PullReporter, PullRequest};
 use arpanet_core::{ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::TryStreamExt;
@@ -84,7 +84,7 @@ impl DockerHostContainers {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl HostContainerRuntime for DockerHostContainers {
     async fn start(&self, container: &HostContainerSpec) -> Result<i32> {
         let started = self.run(container).await;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_macros::async_impl;
 use async_trait::async_trait;
 
 use super::change::{RecordedChange, VethPair, is_within};
@@ -26,7 +27,7 @@ pub(crate) trait ChangeTarget: fmt::Debug + Send + Sync {
     async fn undo(&self, change: &RecordedChange) -> Result<()>;
 }
 
-#[async_trait]
+#[async_impl]
 impl ChangeTarget for Netlink {
     async fn is_in_effect(&self, change: &RecordedChange) -> Result<bool> {
         Ok(match change {

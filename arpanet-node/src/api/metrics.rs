@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, ServiceName};
 use axum::Router;
 use axum::extract::State;
@@ -90,7 +91,7 @@ pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHand
             .route("/metrics", get(render))
             .with_state(node),
     );
-    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+    Ok(AbortOnDropHandle::new(spawn_boxed(async move {
         let mut connections = VecDeque::new();
         loop {
             let Ok((stream, _)) = listener.accept().await else {
@@ -100,7 +101,7 @@ pub(crate) fn serve(addr: SocketAddr, node: NodeParts) -> Result<AbortOnDropHand
             let connection = http1::Builder::new()
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service.clone());
-            connections.push_front(AbortOnDropHandle::new(tokio::spawn(connection)));
+            connections.push_front(AbortOnDropHandle::new(spawn_boxed(connection)));
             connections.retain(|task| !task.is_finished());
             connections.truncate(MAX_CONNECTIONS);
         }

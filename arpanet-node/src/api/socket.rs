@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arpanet_core::Result;
+use arpanet_core::task::JoinSetExt;
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -53,7 +54,7 @@ impl ApiSocket {
                     Ok((stream, _)) => {
                         let service = TowerToHyperService::new(router.clone());
                         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-                        connections.spawn(connection.with_upgrades());
+                        connections.spawn_boxed(connection.with_upgrades());
                     }
                     Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
                 },

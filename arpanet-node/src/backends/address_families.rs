@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_gossip::GossipDiscovery;
 use arpanet_netlink::{Namespace, Netlink};
@@ -58,14 +59,14 @@ impl AddressFamilies {
         let host = Namespace::current()?.netlink()?;
         self.publish(&host).await;
         let this = self.clone();
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             loop {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
                 this.publish(&host).await;
             }
         });
         let this = self.clone();
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             if let Err(error) = this.report_unroutable_members().await {
                 tracing::debug!(%error, "stopped comparing the address families of members");
             }

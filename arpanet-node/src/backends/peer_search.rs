@@ -16,12 +16,13 @@ use std::time::Duration;
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::discovery::{Member, Record, RecordKey};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{DatagramTransport, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_gossip::GossipDiscovery;
+use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
 use arpanet_util::dual_stack::canonical;
-use async_trait::async_trait;
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use parking_lot::Mutex;
@@ -190,7 +191,7 @@ impl PeerSearch {
             let is_minority = 2 * missing.len() >= members.len();
             let missing = missing
                 .into_iter()
-                .choose_multiple(&mut rand::rng(), MEMBERS_PER_ROUND);
+                .sample(&mut rand::rng(), MEMBERS_PER_ROUND);
             if is_minority && let Err(error) = self.broadcast(&missing, &mut location).await {
                 tracing::debug!(%error, "could not search the local networks");
             }
@@ -344,7 +345,7 @@ async fn lan_addresses() -> Result<Vec<LanAddress>> {
         .collect())
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for PeerSearch {
     fn name(&self) -> &'static str {
         "the search for moved nodes"
@@ -357,18 +358,18 @@ impl Subsystem for PeerSearch {
                 .await?;
         }
         let mut tasks = JoinSet::new();
-        tasks.spawn(
+        tasks.spawn_boxed(
             self.clone()
                 .search_continuously(self.gossip.watch_members().await?),
         );
         let names = self.gossip.watch_records(HOST_NAME_KEY).await?;
-        tasks.spawn(self.clone().store_records(names, |history, record| {
+        tasks.spawn_boxed(self.clone().store_records(names, |history, record| {
             history.host_name = String::from_utf8(record.value.into()).ok();
         }));
         if let Some(families) = &self.families {
             families.start(&mut tasks).await?;
             let addresses = self.gossip.watch_records(ADDRESSES_KEY).await?;
-            tasks.spawn(self.clone().store_records(addresses, |history, record| {
+            tasks.spawn_boxed(self.clone().store_records(addresses, |history, record| {
                 history.published = decode_addresses(&record);
             }));
         }

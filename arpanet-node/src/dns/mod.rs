@@ -27,10 +27,11 @@ use std::time::Duration;
 use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, Runtime};
 use arpanet_dns::DnsServer;
+use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -143,7 +144,7 @@ impl ClusterDns {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for ClusterDns {
     fn name(&self) -> &'static str {
         "dns"
@@ -188,21 +189,21 @@ impl Subsystem for ClusterDns {
             clients_loaded,
         );
         let mut tasks = self.tasks.lock();
-        tasks.spawn(complete_restart(
+        tasks.spawn_boxed(complete_restart(
             Arc::clone(&server),
             self.descriptors.clone(),
             self.is_node_ready.subscribe(),
             first_clients,
         ));
         let (mut foreign, hiding) = (context.foreign_subnets(), Arc::clone(&server));
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             foreign.mark_changed();
             while foreign.changed().await.is_ok() {
                 hiding.set_hidden_subnets(foreign.borrow_and_update().clone());
             }
         });
         let (file_changes, changed_files) = watch::channel(());
-        tasks.spawn(resolv_conf::follow(
+        tasks.spawn_boxed(resolv_conf::follow(
             Arc::clone(&server),
             self.settings.uses_host_resolvers,
             file_changes,
@@ -211,7 +212,7 @@ impl Subsystem for ClusterDns {
         match self.settings.host.clone() {
             Some(settings) => {
                 let server = Arc::clone(&server);
-                tasks.spawn(
+                tasks.spawn_boxed(
                     HostDns {
                         settings,
                         server,
@@ -222,13 +223,13 @@ impl Subsystem for ClusterDns {
                 )
             }
             // An agent with other settings can have been killed.
-            None => tasks.spawn(async move { remove_entry_or_warn(&writes).await }),
+            None => tasks.spawn_boxed(async move { remove_entry_or_warn(&writes).await }),
         };
-        tasks.spawn(bridge.run());
-        tasks.spawn(clients);
+        tasks.spawn_boxed(bridge.run());
+        tasks.spawn_boxed(clients);
         if let Some(anonymous_access) = self.anonymous_access.clone() {
             let domain = self.settings.server.domain.clone();
-            tasks.spawn(anonymous_access.watch(server, domain, context.clone()));
+            tasks.spawn_boxed(anonymous_access.watch(server, domain, context.clone()));
         }
         Ok(())
     }

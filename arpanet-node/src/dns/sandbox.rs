@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::SubsystemContext;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{AppAddr, AppNet, Error, ErrorKind, Result};
 use arpanet_dns::{ContainerClient, DnsServer, EngineNames, EngineResolver};
 use arpanet_docker::local_path;
@@ -158,7 +159,7 @@ impl SandboxDns {
                 receiver,
                 attempt,
             );
-            let task = AbortOnDropHandle::new(tokio::spawn(serve));
+            let task = AbortOnDropHandle::new(spawn_boxed(serve));
             state.sandboxes.insert(
                 path.to_owned(),
                 Sandbox {

@@ -7,11 +7,12 @@ use arpanet_core::addr::{DOCKER_API_PORT, DOCKER_TLS_PORT, ROUTER_ADDRESS};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::discovery::{Health, Instance};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::Change;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
+use arpanet_macros::async_impl;
 use arpanet_netlink::nftables::OwnedTable;
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -76,7 +77,7 @@ impl DockerApiSubsystem {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for DockerApiSubsystem {
     fn name(&self) -> &'static str {
         "the Docker API"
@@ -103,7 +104,7 @@ impl Subsystem for DockerApiSubsystem {
         let dns = self.config.dns.clone();
         let dns_updates = update_bridge_dns(Arc::clone(&apis), dns, self.bridge_address.clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(dns_updates);
+        tasks.spawn_boxed(dns_updates);
         let router = self.router.router_namespace().await?;
         let tables = run_blocking(move || published_ports::install(node, &router)).await;
         if let Err(error) = &tables {
@@ -129,7 +130,7 @@ impl Subsystem for DockerApiSubsystem {
         if let (Some(running), Some(cluster)) =
             (self.running.lock().as_mut(), context.cluster.upgrade())
         {
-            running.tasks.spawn(async move {
+            running.tasks.spawn_boxed(async move {
                 if let Err(error) = report_engine_health(&cluster, instance).await {
                     tracing::warn!(%error, "could not update the health of the Docker API");
                 }

@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::admission::{ClusterKey, ClusterKeys};
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::{ApiCertificates, ClientTls, ServerTls};
+use arpanet_macros::async_impl;
 use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::input::{self, MAX_SECRET_BYTES};
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -76,7 +77,7 @@ impl DockerCertificates {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for DockerCertificates {
     fn name(&self) -> &'static str {
         "the certificates of the Docker API"
@@ -119,7 +120,7 @@ impl Subsystem for DockerCertificates {
                 "could not write the certificate of this host's Docker client: {error}"
             ));
         }
-        let task = tokio::spawn(renewal.run(keys, written.is_ok()));
+        let task = spawn_boxed(renewal.run(keys, written.is_ok()));
         *self.renewal.lock() = Some(AbortOnDropHandle::new(task));
         *self.server.lock() = Some(receiver);
         Ok(())

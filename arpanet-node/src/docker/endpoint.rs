@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_endpoint::{Endpoint, EndpointConfig};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use tokio::net::UnixListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -87,7 +88,7 @@ fn bind(path: &Path) -> io::Result<net::UnixListener> {
     fs::rename(&temporary, path).map(|()| listener)
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for EndpointSubsystem {
     fn name(&self) -> &'static str {
         "the cluster endpoint"
@@ -108,13 +109,13 @@ impl Subsystem for EndpointSubsystem {
             served.serve(stream);
             Box::pin(async { Ok(()) })
         });
-        tasks.spawn(self.port.listen(node, serve).await?);
+        tasks.spawn_boxed(self.port.listen(node, serve).await?);
         let listening = self.listen();
         let (socket, held) =
             listening.map_err(file_error("create the socket", &self.config.socket))?;
-        tasks.spawn(accept(socket, Arc::clone(&endpoint)));
+        tasks.spawn_boxed(accept(socket, Arc::clone(&endpoint)));
         let (mut removed, dns) = (endpoint.removed_containers(), Arc::clone(&self.dns));
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             while removed.changed().await.is_ok() {
                 dns.set_hidden_containers(&removed.borrow_and_update());
             }

@@ -13,12 +13,13 @@ use std::time::Duration;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
 use arpanet_docker::driver::{
     self, DriverServer, EngineRepair, EngineSync, NetworkBackend, NetworkDriver, NewNetwork,
     PluginProxyConfig, SubnetRequest,
 };
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -43,7 +44,7 @@ struct ClusterNetworkBackend {
     sync: Arc<EngineSync>,
 }
 
-#[async_trait]
+#[async_impl]
 impl NetworkBackend for ClusterNetworkBackend {
     async fn find_free_network(&self) -> Result<AppNet> {
         self.cluster.find_free_network(&[])
@@ -162,7 +163,7 @@ impl NetworkDriverSubsystem {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for NetworkDriverSubsystem {
     fn name(&self) -> &'static str {
         "Docker's network driver"
@@ -202,7 +203,7 @@ impl Subsystem for NetworkDriverSubsystem {
             _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,
-            _proxy_watch: AbortOnDropHandle::new(tokio::spawn(watch_proxy(
+            _proxy_watch: AbortOnDropHandle::new(spawn_boxed(watch_proxy(
                 self.paths.clone(),
                 self.helper.clone(),
             ))),

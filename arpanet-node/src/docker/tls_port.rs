@@ -10,8 +10,8 @@ use std::time::Duration;
 use arpanet_core::cluster::{CallStream, CallTransport};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_docker::ServerTls;
+use arpanet_macros::async_impl;
 use arpanet_util::tcp::{self, ConnectionTask};
-use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -36,7 +36,7 @@ pub(crate) struct TlsPort {
     certificates: Arc<DockerCertificates>,
 }
 
-#[async_trait]
+#[async_impl]
 impl CallTransport for TlsPort {
     async fn connect(&self, node: NodeAddr) -> Result<Box<dyn CallStream>> {
         let (tls, addr) = (

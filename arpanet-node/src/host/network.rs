@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::cluster::{Subsystem, SubsystemContext, WeakCluster};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -100,7 +101,7 @@ async fn wait_for_records(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for HostNetworkSubsystem {
     fn name(&self) -> &'static str {
         "the host's routes to the cluster"
@@ -120,7 +121,7 @@ impl Subsystem for HostNetworkSubsystem {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        *self.task.lock() = Some(AbortOnDropHandle::new(tokio::spawn(poll)));
+        *self.task.lock() = Some(AbortOnDropHandle::new(spawn_boxed(poll)));
         Ok(())
     }
 

@@ -9,9 +9,10 @@ use std::time::Duration;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{NodeResources, Subsystem, SubsystemContext};
 use arpanet_core::runtime::ContainerState;
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Cluster, Error, Result};
 use arpanet_docker::DockerConfig;
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -44,7 +45,7 @@ impl ResourceReporter {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for ResourceReporter {
     fn name(&self) -> &'static str {
         "the reports of capacity"
@@ -54,7 +55,7 @@ impl Subsystem for ResourceReporter {
         let mut task = self.task.lock().await;
         task.shutdown().await;
         if let Some(cluster) = context.cluster.upgrade() {
-            task.spawn(report(cluster, self.state_dir.clone(), self.engine.clone()));
+            task.spawn_boxed(report(cluster, self.state_dir.clone(), self.engine.clone()));
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use arpanet_core::admission::{Password, Seed};
 use arpanet_core::cluster::{Subsystem, check_labels};
 use arpanet_core::roster::Role;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{
     Discovery, Error, ErrorKind, NodeAddr, NodeName, Overlay, Prober, Result, Runtime,
 };
@@ -196,7 +197,7 @@ impl NodeBuilder {
     }
 
     async fn spawn_start(self, first: Option<FirstStart>) -> Result<Node> {
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let paths = self.plan.config.paths();
             let created_files = CreatedFiles::by_launcher(&paths);
             let node = self.start(first).await;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use arpanet_core::Result;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
-use async_trait::async_trait;
+use arpanet_core::task::JoinSetExt;
+use arpanet_macros::async_impl;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
@@ -27,7 +28,7 @@ impl CallServer {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for CallServer {
     fn name(&self) -> &'static str {
         "the port for other nodes"
@@ -42,7 +43,7 @@ impl Subsystem for CallServer {
             Box::pin(async move { cluster?.serve_call(stream).await })
         });
         let node = context.membership.local_node.node;
-        task.spawn(self.port.listen(node, serve).await?);
+        task.spawn_boxed(self.port.listen(node, serve).await?);
         Ok(())
     }
 

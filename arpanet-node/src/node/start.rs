@@ -6,6 +6,7 @@ use std::time::Duration;
 use arpanet_client::{ErrorReport, Shutdown};
 use arpanet_core::admission::Seed;
 use arpanet_core::cluster::{ClusterEvent, LabelChanges};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_netlink::TransportProtocol;
 use arpanet_util::file::{remove_temporary_files, replace_file};
@@ -223,7 +224,7 @@ impl StartPlan {
             ending,
         };
         let service_manager = self.service_manager;
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let until_end = async {
                 let shutdown = tokio::select! {
                     Some(shutdown) = receiver.recv() => shutdown,

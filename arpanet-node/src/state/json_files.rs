@@ -9,10 +9,10 @@ use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_gossip::GossipState;
 use arpanet_join::{JoinAdmission, NodeIdentity, PasswordHash};
+use arpanet_macros::async_impl;
 use arpanet_util::file::replace_file_durably;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, FormatVersion, NEWER_FORMAT_HINT, UnknownFields};
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -243,7 +243,7 @@ impl MembershipFile {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl MembershipStore for MembershipFile {
     async fn save(&self, membership: &Membership) -> Result<()> {
         let mut state = NodeState {

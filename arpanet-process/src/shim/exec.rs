@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ExecSpec, OutputStream};
+use arpanet_core::task::{JoinSetExt, spawn_boxed};
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
@@ -75,14 +76,14 @@ impl RunningExec {
         let mut outputs = JoinSet::new();
         for (stream, output) in self.outputs {
             let (frames, has_exited) = (frames.clone(), has_exited.clone());
-            outputs.spawn(forward_output(output, stream, frames, has_exited));
+            outputs.spawn_boxed(forward_output(output, stream, frames, has_exited));
         }
-        let sending = tokio::spawn(send_frames(writer, queued_frames));
+        let sending = spawn_boxed(send_frames(writer, queued_frames));
         let (input, queued_input) = mpsc::unbounded_channel();
         let has_terminal = self.terminal.is_some();
         let writing_input = write_input(self.input, queued_input, frames.clone(), has_terminal);
-        let writing_input = tokio::spawn(writing_input);
-        let mut receiving = tokio::spawn(receive_input(reader, input, self.terminal));
+        let writing_input = spawn_boxed(writing_input);
+        let mut receiving = spawn_boxed(receive_input(reader, input, self.terminal));
         let code = tokio::select! {
             code = &mut self.child.exit_code => code.unwrap_or(crate::status::KILLED_EXIT_CODE),
             _ = &mut receiving => {

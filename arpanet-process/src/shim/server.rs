@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::runtime::ContainerState;
+use arpanet_core::task::{JoinSetExt, spawn_boxed};
 use arpanet_core::{ErrorKind, Result};
 use nix::unistd::{chdir, close, dup2_stdout, setsid};
 use tokio::net::UnixListener;
@@ -47,7 +48,7 @@ pub(super) fn run(
         let started = start(state_dir, id, log_limit, shim_args).await;
         let (supervisor, listener, state) = started.inspect_err(report_error)?;
         report_startup(&Ok(()));
-        let accepting = tokio::spawn(accept_connections(listener, state));
+        let accepting = spawn_boxed(accept_connections(listener, state));
         supervisor.run().await;
         // The supervisor's end stops new connections. Existing ones can still receive the last status.
         if let Ok(mut connections) = accepting.await {
@@ -140,7 +141,7 @@ async fn accept_connections(listener: UnixListener, state: ShimState) -> JoinSet
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(connection::handle_connection(stream, state.clone()));
+                    connections.spawn_boxed(connection::handle_connection(stream, state.clone()));
                 }
                 Err(error) => {
                     let _ = writeln!(io::stderr(), "cannot accept an agent: {error}");

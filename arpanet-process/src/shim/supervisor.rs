@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerState, RestartPolicy};
+use arpanet_core::task::spawn_boxed;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -327,7 +328,7 @@ pub(super) fn copy_to_log(
     let log = Arc::new(Mutex::new(log));
     let tasks = outputs.into_iter().map(|(stream, mut output)| {
         let (log, appends) = (Arc::clone(&log), appends.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let mut bytes = vec![0; 64 << 10];
             while let Ok(length @ 1..) = output.read(&mut bytes).await {
                 let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);

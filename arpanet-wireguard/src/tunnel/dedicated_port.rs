@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use nix::cmsg_space;
 use nix::sys::socket::{MsgFlags, recvmsg};
@@ -68,7 +68,7 @@ impl DedicatedUdpPort {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl DatagramTransport for DedicatedUdpPort {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         require_magic(datagram)?;

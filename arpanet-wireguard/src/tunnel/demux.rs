@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use nix::sys::socket::MsgFlags;
 use tokio::sync::{Mutex, mpsc};
@@ -56,7 +56,7 @@ pub(super) fn send_error(to: SocketAddr, error: io::Error) -> Error {
         .with_source(error)
 }
 
-#[async_trait]
+#[async_impl]
 impl DatagramTransport for DemuxChannel {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         require_magic(datagram)?;

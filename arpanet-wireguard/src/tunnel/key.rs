@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use x25519_dalek::StaticSecret;
 use zeroize::Zeroizing;
 
@@ -50,7 +50,7 @@ impl PrivateKey {
     /// [`ErrorKind::Internal`] if no random numbers are available.
     pub fn generate() -> Result<Self> {
         let mut bytes = Zeroizing::new([0; 32]);
-        OsRng.try_fill_bytes(bytes.as_mut()).map_err(|error| {
+        SysRng.try_fill_bytes(bytes.as_mut()).map_err(|error| {
             Error::new(ErrorKind::Internal, "no random numbers are available").with_source(error)
         })?;
         Ok(Self::from_bytes(&bytes))

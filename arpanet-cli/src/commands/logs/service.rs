@@ -7,6 +7,7 @@ use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
 use arpanet_core::cluster::StateChange;
 use arpanet_core::runtime::Container;
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result, ServiceName};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -90,7 +91,7 @@ pub(super) async fn run(
                 tail: query.tail.filter(|_| container.created < started),
                 ..query
             };
-            readers.spawn(LogReader::new(&client, node, &container).follow(query));
+            readers.spawn_boxed(LogReader::new(&client, node, &container).follow(query));
         }
     }
 }

@@ -17,7 +17,7 @@ use ipnet::Ipv4Net;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::test_lab::block_on;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub(super) const HOSTS: [&str; 4] = ["node1", "node2", "node3", "node4"];
 /// The node addresses of the hosts: the boot node, a server, a client, and a server.

@@ -13,6 +13,7 @@ use super::scheduler::ProbeId;
 use crate::cluster::NodeInner;
 use crate::health::ProbeRequest;
 use crate::random::SeededRng;
+use crate::task::{JoinSetExt, spawn_boxed};
 
 /// Probes that run at the same time. Further ones wait until one has finished.
 const MAX_CONCURRENT_PROBES: usize = 64;
@@ -24,7 +25,7 @@ impl NodeInner {
     /// Starts the task that runs the checks. Dropping the handle stops it.
     pub(crate) fn spawn_check_runner(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let task = run_checks(Arc::downgrade(self), Arc::clone(&self.checks_changed));
-        AbortOnDropHandle::new(tokio::spawn(task))
+        AbortOnDropHandle::new(spawn_boxed(task))
     }
 
     /// Waits for the first result of each check, for a limited time.
@@ -56,7 +57,9 @@ struct RunningProbes {
 impl RunningProbes {
     fn start(&mut self, node: &NodeInner, probe_id: ProbeId, request: ProbeRequest) {
         let result = request.run(node.prober.clone(), node.runtime.clone());
-        let task = self.tasks.spawn(async move { (probe_id, result.await) });
+        let task = self
+            .tasks
+            .spawn_boxed(async move { (probe_id, result.await) });
         self.handles.insert(probe_id, task);
     }
 

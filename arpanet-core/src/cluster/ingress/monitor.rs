@@ -10,6 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::records::HostProblem;
 use crate::Result;
 use crate::cluster::{NodeInner, record};
+use crate::task::spawn_boxed;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -17,7 +18,7 @@ impl NodeInner {
     /// Starts a task that asks the overlay for problems while this node accepts ports.
     pub(crate) fn spawn_ingress_monitor(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let (node, mut accepts_ports) = (Arc::downgrade(self), self.accepts_ports.subscribe());
-        AbortOnDropHandle::new(tokio::spawn(async move {
+        AbortOnDropHandle::new(spawn_boxed(async move {
             while accepts_ports.wait_for(|accepts| *accepts).await.is_ok() {
                 sleep(POLL_INTERVAL).await;
                 let Some(node) = node.upgrade() else { return };

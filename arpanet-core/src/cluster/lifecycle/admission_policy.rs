@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 
 use super::membership_writer::MembershipWriter;
 use super::tokens::rejection;
@@ -131,7 +131,7 @@ impl RosterAdmissionPolicy {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl AdmissionPolicy for RosterAdmissionPolicy {
     async fn admit(&self, joining_node: RosterEntry, replace: bool) -> Result<Roster> {
         let Some(roster) = self.check_request(&joining_node, replace).await? else {

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::admission::{ClusterKeys, IpamState, Membership, MembershipStore, SharedRecords};
 use crate::roster::Roster;
+use crate::task::spawn_boxed;
 use crate::{Error, Result};
 
 /// Minimum interval between a failed write and the next one. Calls to [`flush`](MembershipWriter::flush) write immediately.
@@ -205,7 +206,7 @@ impl MembershipWriter {
 
     fn start_write(&self, state: &mut WriterState) {
         if !std::mem::replace(&mut state.is_writing, true) {
-            tokio::spawn(self.clone().write());
+            spawn_boxed(self.clone().write());
         }
     }
 

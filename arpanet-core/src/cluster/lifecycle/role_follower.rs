@@ -9,6 +9,7 @@ use crate::Result;
 use crate::cluster::NodeInner;
 use crate::cluster::record::{self, RoleRecord};
 use crate::roster::{RecoveryConfirmation, Role};
+use crate::task::spawn_boxed;
 
 /// Interval between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ impl NodeInner {
                 }
             }
         };
-        tokio::spawn(task).abort_handle()
+        spawn_boxed(task).abort_handle()
     }
 
     /// Changes the confirmed recovery, and stores it in the background.

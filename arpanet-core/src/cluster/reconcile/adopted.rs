@@ -12,6 +12,7 @@ use super::{AppliedState, desired_state};
 use crate::cluster::{NodeInner, record};
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::AttachAddr;
+use crate::task::JoinSetExt;
 use crate::watch::Change;
 use crate::{ContainerName, InstanceId, NodeAddr, Result};
 
@@ -78,7 +79,7 @@ impl NodeInner {
             // The catalog has not started yet. After its start, it removes old instances within seconds.
             let wake_reconciler = Arc::clone(&self.wake_reconciler);
             applied.catalog_wait = JoinSet::new();
-            applied.catalog_wait.spawn(async move {
+            applied.catalog_wait.spawn_boxed(async move {
                 while !matches!(watch.next().await, None | Some(Change::Fresh)) {}
                 wake_reconciler.notify_one();
             });

@@ -13,6 +13,7 @@ use crate::admission::ClusterKeys;
 use crate::cluster::{ClusterEvent, NodeInner};
 use crate::discovery::{Member, Record, RecordKey};
 use crate::runtime::{Container, Runtime};
+use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result};
 
@@ -197,7 +198,7 @@ impl NodeInner {
             run_reconciler(node, sources, reported, needs_retry).await;
             drop((check_runner, ingress_monitor));
         };
-        Ok(tokio::spawn(task).abort_handle())
+        Ok(spawn_boxed(task).abort_handle())
     }
 
     /// Assigns addresses, reconciles, and emits a warning for each new problem.

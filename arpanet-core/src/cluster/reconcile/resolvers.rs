@@ -15,6 +15,7 @@ use crate::addr::ROUTER_ADDRESS;
 use crate::cluster::NodeInner;
 use crate::overlay::{AttachAddr, NetNamespace};
 use crate::runtime::{ContainerState, ResolverConfig};
+use crate::task::spawn_boxed;
 use crate::{ContainerName, Error, ErrorKind, Result, Runtime};
 
 /// The DNS servers that a container should use.
@@ -207,7 +208,7 @@ impl NodeInner {
             name: name.clone(),
             wake_reconciler: Arc::clone(&self.wake_reconciler),
         };
-        tokio::spawn(updater.run());
+        spawn_boxed(updater.run());
         previous_error.map_or(Ok(()), Err)
     }
 

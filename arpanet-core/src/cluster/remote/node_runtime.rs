@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -179,7 +179,7 @@ impl NodeRuntime {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Runtime for NodeRuntime {
     /// Returns `remote` for an unknown node, and for other backends than those of arpanet2.
     fn name(&self) -> &'static str {

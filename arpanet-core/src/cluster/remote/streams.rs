@@ -12,6 +12,7 @@ use super::call::Call;
 use super::protocol::{Frame, PullMessage, Request};
 use crate::cluster::WeakCluster;
 use crate::runtime::{Container, Exec, ExecInput, ExecOutput, Output, Pull};
+use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{ContainerName, NodeAddr, Result};
 
@@ -30,7 +31,7 @@ pub(super) fn receive_output(call: Call) -> BoxStream<'static, Result<Output>> {
 
 pub(super) fn to_channel(mut chunks: BoxStream<'static, Result<Output>>) -> mpsc::Receiver<Output> {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let forward = async {
             while let Some(Ok(chunk)) = chunks.next().await
                 && sender.send(chunk).await.is_ok()
@@ -59,7 +60,7 @@ pub(super) fn receive_pull((mut reader, writer): Call) -> Pull {
 pub(super) fn relay_exec((mut reader, mut writer): Call) -> Exec {
     let (input, mut inputs) = mpsc::channel(CHANNEL_CAPACITY);
     let (outputs, output) = mpsc::channel(CHANNEL_CAPACITY);
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let send = async {
             while let Some(input) = inputs.recv().await {
                 let frame = match input {

@@ -15,6 +15,7 @@ use crate::cluster::container_status::UPDATE_INTERVAL;
 use crate::cluster::remote::{Request, follow_changes};
 use crate::cluster::{Cluster, ContainerStatus, WeakCluster};
 use crate::discovery::{Instance, Selector};
+use crate::task::spawn_boxed;
 use crate::watch::Change;
 use crate::{ContainerName, NodeAddr};
 
@@ -49,7 +50,7 @@ impl Cluster {
         *feed = Some(EventFeed {
             log: Arc::downgrade(&log),
             subscriptions: 0,
-            _task: AbortOnDropHandle::new(tokio::spawn(run(self.downgrade(), log))),
+            _task: AbortOnDropHandle::new(spawn_boxed(run(self.downgrade(), log))),
         });
         receiver
     }
@@ -182,7 +183,7 @@ async fn follow_view(
             tasks.entry(node).or_insert_with(|| {
                 let (log, first_report) = (Arc::clone(log), first_report.clone());
                 let task = follow_containers(weak.clone(), node, log, first_report);
-                AbortOnDropHandle::new(tokio::spawn(task))
+                AbortOnDropHandle::new(spawn_boxed(task))
             });
         }
         let members = Change::Snapshot(members);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::network::{EngineDifference, Network, SubnetHold};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{AppAddr, AppNet, Cluster, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -148,7 +149,7 @@ impl EngineSync {
     pub async fn start(&self) {
         self.task.lock().await.get_or_insert_with(|| {
             self.shared.is_working.send_replace(Some(true));
-            AbortOnDropHandle::new(tokio::spawn(Follower::new(Arc::clone(&self.shared)).run()))
+            AbortOnDropHandle::new(spawn_boxed(Follower::new(Arc::clone(&self.shared)).run()))
         });
     }
 

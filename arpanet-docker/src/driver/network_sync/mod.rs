@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::discovery::{Record, RecordKey};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_util::input::{self, MAX_STATE_BYTES};
@@ -121,7 +122,7 @@ impl NetworkSync {
             engine_state: Mutex::default(),
             wake: Notify::new(),
         });
-        let _task = AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&context), records)));
+        let _task = AbortOnDropHandle::new(spawn_boxed(run(Arc::clone(&context), records)));
         Ok(Self { context, _task })
     }
 

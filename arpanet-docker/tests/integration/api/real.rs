@@ -7,7 +7,7 @@ use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
 use arpanet_lab::{DockerVariant, Engine, IMAGE, StopMode};
 use arpanet_testkit::prerequisites::current_docker;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use crate::engines::arguments;
 

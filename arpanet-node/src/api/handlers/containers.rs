@@ -8,6 +8,7 @@ use arpanet_core::runtime::{
     Container, ContainerSpec, Exec, ExecInput, ExecOutput, ExecSpec, LogOptions, Output,
     OutputStream,
 };
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, Runtime};
 use axum::Json;
 use axum::body::Body;
@@ -128,7 +129,7 @@ pub(crate) async fn exec(
     ExecRequest(spec, upgrade): ExecRequest,
 ) -> Result<Upgrade, ApiError> {
     let exec = node.exec(&path.name, &spec).await?;
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         match upgrade.await {
             Ok(stream) => {
                 let (reader, writer) = tokio::io::split(TokioIo::new(stream));

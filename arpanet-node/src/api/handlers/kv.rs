@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arpanet_client::kv::{KeyQuery, KvChange, KvEntry, LockEvent, PrefixQuery};
 use arpanet_core::kv::{Key, Revision, SessionId};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::Change;
 use arpanet_core::{Cluster, Error, ErrorKind, KeyValue, Result};
 use axum::Json;
@@ -111,7 +112,7 @@ pub(crate) async fn lock(
     let opened_at = Instant::now();
     let session = store.open_session(SESSION_TTL).await?;
     let (events, mut receiver) = mpsc::channel(1);
-    tokio::spawn(hold_lock(store, key, session, opened_at, events));
+    spawn_boxed(hold_lock(store, key, session, opened_at, events));
     let events = stream::poll_fn(move |context| receiver.poll_recv(context));
     Ok(JsonLines::new(events))
 }

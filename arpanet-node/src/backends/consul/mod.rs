@@ -22,9 +22,10 @@ use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue,
 use arpanet_core::addr::CONSUL_HTTP_PORT;
 use arpanet_core::cluster::{ClusterBuilder, Subsystem, SubsystemContext};
 use arpanet_core::discovery::LayeredDiscovery;
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Discovery, Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, TransportProtocol, process_using_port};
-use async_trait::async_trait;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 
@@ -173,7 +174,7 @@ pub(crate) struct ConsulSubsystem {
     tasks: Mutex<JoinSet<()>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Subsystem for ConsulSubsystem {
     fn name(&self) -> &'static str {
         "consul"
@@ -192,20 +193,20 @@ impl Subsystem for ConsulSubsystem {
             let from = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let to = SocketAddr::from((node.discovery(), port));
             let warn = |error: &Error| context.warn(error.to_string());
-            tasks.spawn(forward_port(from, to, self.users, &warn));
+            tasks.spawn_boxed(forward_port(from, to, self.users, &warn));
         }
         let (agent, discovery) = (Arc::clone(&self.agent), Arc::clone(&context.discovery));
-        tasks.spawn(async move { agent.follow_roster(&*discovery).await });
+        tasks.spawn_boxed(async move { agent.follow_roster(&*discovery).await });
         let members = context.discovery.watch_members().await?;
         let rotated = Arc::new(Notify::new());
         let rejoin = rejoin_servers(Arc::clone(&self.agent), node, members, Arc::clone(&rotated));
-        tasks.spawn(rejoin);
+        tasks.spawn_boxed(rejoin);
         match context.discovery.watch_keys().await {
             Ok(keys) => {
                 let key = context.membership.key.clone();
                 let agent = Arc::clone(&self.agent);
                 let rotation = ConsulKeyRotation::new(agent, key, rotated);
-                tasks.spawn(rotation.follow(keys));
+                tasks.spawn_boxed(rotation.follow(keys));
             }
             // The key never changes.
             Err(error) if error.kind() == ErrorKind::Unsupported => {}

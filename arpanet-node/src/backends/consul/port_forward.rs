@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{TransportProtocol, client_uid, process_using_port};
 use nix::unistd::geteuid;
@@ -99,7 +100,7 @@ async fn forward_connections(listener: TcpListener, to: SocketAddr, users: Allow
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(async move {
+                    connections.spawn_boxed(async move {
                         if users.allow(&stream).await {
                             forward_connection(stream, to).await;
                         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use arpanet_gossip::UdpTransport;
-use async_trait::async_trait;
+use arpanet_macros::async_impl;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -28,7 +28,7 @@ impl GossipSocket {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl DatagramTransport for GossipSocket {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         self.socket()?.send(datagram, to).await

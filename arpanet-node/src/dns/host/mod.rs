@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::blocking::{SerialExecutor, run_blocking};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_dns::DnsServer;
 use arpanet_netlink::Namespace;
@@ -138,7 +139,7 @@ impl HostDns {
                 Error::new(ErrorKind::Unavailable, message).with_source(source)
             })?;
         let serve = self.server.serve_host(udp, tcp)?;
-        state.listener.spawn(async move {
+        state.listener.spawn_boxed(async move {
             let _held = held;
             serve.await;
         });

@@ -12,8 +12,8 @@ use blake2::digest::consts::U16;
 use blake2::digest::{FixedOutput, KeyInit, Mac, Update};
 use blake2::{Blake2s256, Blake2sMac, Digest};
 use chacha20poly1305::{AeadInPlace, XChaCha20Poly1305};
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 use super::super::PublicKey;
 use super::super::clock::BootInstant;
@@ -227,7 +227,7 @@ impl CookieChecker {
             Some((secret, since)) if is_fresh(since) => secret,
             _ => {
                 let mut secret = [0; 32];
-                OsRng.try_fill_bytes(&mut secret).ok()?;
+                SysRng.try_fill_bytes(&mut secret).ok()?;
                 self.secret = Some((secret, now));
                 secret
             }
@@ -246,7 +246,7 @@ impl CookieChecker {
         mut cookie: [u8; MAC_LEN],
     ) -> Option<[u8; COOKIE_REPLY_LEN]> {
         let mut nonce = [0; NONCE_LEN];
-        OsRng.try_fill_bytes(&mut nonce).ok()?;
+        SysRng.try_fill_bytes(&mut nonce).ok()?;
         let auth_tag = XChaCha20Poly1305::new(&self.cookie_key.into())
             .encrypt_in_place_detached(&nonce.into(), mac1, &mut cookie)
             .ok()?;

@@ -1,26 +1,28 @@
-# `just ci` runs the checks of CI.
+# `just ci` runs the lints for Rust and the quick level of the tests.
 
 ci: fmt clippy doc test
 
 fmt:
     cargo fmt --all --check
 
+# Tests always unwind. With another setting for programs, each crate would be checked twice.
 clippy:
-    cargo clippy --workspace --all-targets --all-features --locked -- -D warnings
+    CARGO_PROFILE_DEV_PANIC=unwind cargo clippy --workspace --all-targets --all-features --locked -- -D warnings
 
 doc:
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --all-features --locked
+    CARGO_PROFILE_DEV_PANIC=unwind RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --all-features --locked
 
 # Checks the script of the web page. Needs Node.js.
 page:
     cd arpanet-ui && npm ci --ignore-scripts --no-audit --no-fund && npm run check
 
+# Runs the quick level of the tests.
 test:
     .ci/tests
 
 # Runs all tests. Those that need root fail instead of being skipped. Needs root.
 test-live:
-    ARPANET_LIVE=root .ci/tests
+    ARPANET_LIVE=root .ci/tests --full
 
 # Upgrades clusters of the first release. Needs root, Docker, mmdebstrap and systemd-container.
 test-first-release:

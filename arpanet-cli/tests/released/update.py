@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Adds the commands, settings, labels, routes and fields of a release to the lists in this directory. Removes nothing.
+"""Adds the commands, settings, labels, routes and fields of a release to the lists.
 
-Usage: update COMMIT PROGRAM
+Removes nothing. Usage: update.py COMMIT PROGRAM
 """
+
 import json
 import os
 import re
@@ -21,12 +22,14 @@ def source(path):
 
 
 def describe(command, has_help=True):
-    """Yields a command, its flags with their variables and values, and the same for its subcommands."""
+    """Yields a command and its subcommands, with their flags, variables and values."""
     name = " ".join(["arpanet2", *command])
     yield name
     if not has_help:
         return
-    text = subprocess.check_output([program, *command, "--help"], text=True, env={**os.environ, "COLUMNS": "1000"})
+    text = subprocess.check_output(
+        [program, *command, "--help"], text=True, env={**os.environ, "COLUMNS": "1000"}
+    )
     for title, section in re.findall(r"^(\w[\w ]*):\n((?:(?: .*)?\n)*)", text, re.M):
         if title == "Examples" or title == "Global options" and command:
             continue
@@ -35,7 +38,9 @@ def describe(command, has_help=True):
                 if subcommand != "help":
                     yield from describe([*command, subcommand])
             continue
-        for position, entry in enumerate(re.split(r"^(?= {2,6}[-<\[])", section, flags=re.M)[1:], 1):
+        for position, entry in enumerate(
+            re.split(r"^(?= {2,6}[-<\[])", section, flags=re.M)[1:], 1
+        ):
             short, long = re.match(r" *(?:(-\w), )?(--[\w-]+)?", entry).groups()
             if long in ("--help", "--version") and command:
                 continue
@@ -44,15 +49,21 @@ def describe(command, has_help=True):
             listed = re.findall(r"\[(?:possible values|aliases): (.*?)\]", entry, re.S)
             details = [short] if short else []
             details += ["$" + variable for variable in re.findall(r"\[env:\s+(\w+)=", entry)]
-            details += re.findall(r"[\w-]+", " ".join(listed)) + re.findall(r"^ +- ([\w-]+)(?::|$)", entry, re.M)
+            details += re.findall(r"[\w-]+", " ".join(listed)) + re.findall(
+                r"^ +- ([\w-]+)(?::|$)", entry, re.M
+            )
             yield from (f"{argument} {detail}" for detail in details)
 
 
 def commands():
     yield from describe([])
-    hidden = re.findall(r"#\[command\(hide = true(.*)\)\]\n *(\w+)", source("arpanet-cli/src/args.rs"))
+    hidden = re.findall(
+        r"#\[command\(hide = true(.*)\)\]\n *(\w+)", source("arpanet-cli/src/args.rs")
+    )
     for options, variant in hidden:
-        yield from describe([re.sub(r"\B[A-Z]", r"-\g<0>", variant).lower()], "disable_help_flag" not in options)
+        yield from describe(
+            [re.sub(r"\B[A-Z]", r"-\g<0>", variant).lower()], "disable_help_flag" not in options
+        )
 
 
 def routes():
@@ -64,9 +75,14 @@ def api_fields():
     """Yields the parameters of each route, and the fields and values of each schema."""
     for path, methods in API["paths"].items():
         for method, operation in methods.items():
-            yield from (f"{method.upper()} {path}: {parameter['name']}" for parameter in operation.get("parameters", []))
+            yield from (
+                f"{method.upper()} {path}: {parameter['name']}"
+                for parameter in operation.get("parameters", [])
+            )
     for name, schema in API["components"]["schemas"].items():
-        yield from (f"{name}: {field}" for field in [*schema.get("properties", {}), *schema.get("enum", [])])
+        yield from (
+            f"{name}: {field}" for field in [*schema.get("properties", {}), *schema.get("enum", [])]
+        )
 
 
 def labels():
@@ -85,7 +101,9 @@ for file, lines in {
     "labels.txt": labels(),
     "pages.txt": pages(),
     "routes.txt": routes(),
-    "settings.txt": re.findall(r"^#(\w+ = .*)", source("arpanet-node/src/config/config.toml"), re.M),
+    "settings.txt": re.findall(
+        r"^#(\w+ = .*)", source("arpanet-node/src/config/config.toml"), re.M
+    ),
 }.items():
     lines = list(lines)
     if not lines:

@@ -1,0 +1,96 @@
+#!/usr/bin/env python3
+"""Prints a filter for nextest with the slow tests that the changes since a commit concern.
+
+Usage: select_tests.py [BASE]. Without a known base, it selects all.
+Standard error gets the reasons.
+"""
+
+import re
+import subprocess
+import sys
+import tomllib
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+TABLE = tomllib.loads(Path(__file__).with_name("test-groups.toml").read_text())
+GROUPS: dict[str, str] = TABLE["groups"]
+PATHS: dict[str, list[str]] = TABLE["paths"]
+# A rotation runs one of this many groups.
+ROTATION_PERIOD = 3
+
+
+@dataclass
+class Selection:
+    # The first reason for each group.
+    groups: dict[str, str] = field(default_factory=dict)
+    # Filters for the tests of changed crates and of changed modules of the lab.
+    own_tests: set[str] = field(default_factory=set)
+
+
+def own_tests(path: str) -> str | None:
+    if found := re.match(r"arpanet-cli/tests/lab/(\w+)", path):
+        return f"(package(arpanet-cli) & test(/^{found[1]}::/))"
+    crate = path.split("/")[0]
+    # nextest rejects the name of a crate that the change has removed.
+    if crate != "arpanet-cli" and crate != "fuzz" and Path(crate, "Cargo.toml").exists():
+        return f"package({crate})"
+    return None
+
+
+def select(paths: list[str], commit_number: int) -> Selection:
+    selection = Selection()
+    rotates = False
+    for path in paths:
+        rows = [names for pattern, names in PATHS.items() if fnmatchcase(path, pattern)]
+        names = {name for row in rows for name in row} if rows else {"all"}
+        rotates |= "rotation" in names
+        for group in GROUPS:
+            if group in names or "all" in names:
+                selection.groups.setdefault(group, path)
+        if tests := own_tests(path):
+            selection.own_tests.add(tests)
+    for number, group in enumerate(GROUPS, start=commit_number):
+        if rotates and number % ROTATION_PERIOD == 0:
+            selection.groups.setdefault(group, "rotation")
+    return selection
+
+
+def to_filter(selection: Selection) -> str:
+    """A test belongs to the first group that matches it."""
+    parts = sorted(selection.own_tests)
+    earlier = "none()"
+    for group, tests in GROUPS.items():
+        if group in selection.groups:
+            parts.append(f"(({tests}) - ({earlier}))")
+        earlier += f" | {tests}"
+    return " | ".join(parts) or "none()"
+
+
+def git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], text=True, stderr=subprocess.DEVNULL)
+
+
+def select_since(base: str) -> Selection:
+    try:
+        commit = git("rev-parse", "--verify", "--end-of-options", f"{base}^{{commit}}").strip()
+    except subprocess.CalledProcessError:
+        return Selection(dict.fromkeys(GROUPS, "the base is unknown"))
+    paths = git("diff", "--name-only", "--no-renames", "-z", commit)
+    paths += git("ls-files", "--others", "--exclude-standard", "-z")
+    return select(paths.split("\0")[:-1], int(git("rev-list", "--count", "HEAD")))
+
+
+def main() -> None:
+    selection = select_since(sys.argv[1] if len(sys.argv) > 1 else "")
+    for group in GROUPS:
+        reason = selection.groups.get(group)
+        print(f"{group:<14}" + (f"runs: {reason}" if reason else "left out"), file=sys.stderr)
+    if len(selection.groups) < len(GROUPS):
+        for tests in sorted(selection.own_tests):
+            print(f"{'also':<14}runs: {tests}", file=sys.stderr)
+    print(to_filter(selection))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,6 +1,7 @@
 //! Deletes entries of connection tracking. Attribute numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
+use std::io::ErrorKind::{NotFound, ResourceBusy};
 use std::net::SocketAddrV4;
 
 use arpanet_core::Result;
@@ -10,11 +11,13 @@ use crate::error::IoContext;
 use crate::netfilter::{self, attributes, find};
 use crate::{Namespace, TransportProtocol};
 
+const IPCTNL_MSG_CT_NEW: i32 = libc::NFNL_SUBSYS_CTNETLINK << 8;
 const IPCTNL_MSG_CT_GET: i32 = libc::NFNL_SUBSYS_CTNETLINK << 8 | 1;
 const IPCTNL_MSG_CT_DELETE: i32 = libc::NFNL_SUBSYS_CTNETLINK << 8 | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_MARK: u16 = 8;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 
 /// A tracked IPv4 connection or UDP flow.
@@ -54,6 +57,9 @@ impl TrackedConnection {
 impl Namespace {
     /// Deletes the selected connections, so that their next packet passes the NAT rules again. Blocks while it reads all connections.
     ///
+    /// A connection stays if it gets its first reply meanwhile, and would not be selected with it. Otherwise, its client could wait for ever.
+    /// The mark of such a connection is cleared before its deletion, so that rules that depend on the mark pass no reply in between.
+    ///
     /// # Errors
     /// Those of the kernel, for example if it lacks the module `nf_conntrack_netlink`.
     pub fn delete_connections(
@@ -65,17 +71,28 @@ impl Namespace {
             let list = netfilter::message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &attributes());
             netfilter::query(&list, |entry| {
                 // The tuple has the zone of its direction. Without a tuple, the kernel would delete all connections.
-                if TrackedConnection::parse(entry).is_some_and(|it| is_selected(&it))
+                if let Some(connection) = TrackedConnection::parse(entry).filter(&is_selected)
                     && let Some(tuple) = find(entry, &[CTA_TUPLE_ORIG])
+                    && let Some(status) = find(entry, &[CTA_STATUS])
                 {
-                    let body = attributes().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, tuple);
-                    requests.push(netfilter::message(IPCTNL_MSG_CT_DELETE, 0, &body));
+                    let body = || attributes().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, tuple);
+                    let answered = TrackedConnection {
+                        has_reply: true,
+                        ..connection
+                    };
+                    // A deletion has no conditions, but the kernel refuses an update that would take back a reply.
+                    let claim = (!is_selected(&answered)).then(|| {
+                        let update = body().bytes(CTA_STATUS, status).bytes(CTA_MARK, &[0; 4]);
+                        netfilter::message(IPCTNL_MSG_CT_NEW, 0, &update)
+                    });
+                    requests.push((claim, netfilter::message(IPCTNL_MSG_CT_DELETE, 0, &body())));
                 }
             })?;
             let socket = netfilter::open()?;
-            for request in requests {
-                match netfilter::send_change(&socket, &request) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            for (claim, deletion) in requests {
+                let mut steps = claim.iter().chain([&deletion]);
+                match steps.try_for_each(|request| netfilter::send_change(&socket, request)) {
+                    Err(error) if matches!(error.kind(), NotFound | ResourceBusy) => {}
                     result => result?,
                 }
             }

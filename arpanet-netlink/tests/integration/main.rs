@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
+mod conntrack;
 mod kernel;
 mod undo_log;
 mod wireguard;

@@ -24,13 +24,14 @@ fn containers_survive_a_stricter_sandbox_and_a_failing_agent() {
     second.wait_until(FETCH);
 
     // Docker starts while the agent fails, and knows nothing about the end of its containers.
-    first.run("cd /var/lib/arpanet2; mv identity.json /root; mkdir identity.json");
+    first.run("cd /var/lib/arpanet2; mv identity.json /root; ln -s . identity.json");
     first.cut_power();
     first.power_on();
     first.wait_until("test $(systemctl show --value -p NRestarts arpanet2) -gt 6");
     first.run("journalctl -u arpanet2 | grep 'identity.json: Is a directory'");
     first.wait_until("docker ps -af name=web | grep Exited");
-    first.run("cd /var/lib/arpanet2; mv /root/identity.json saved; rmdir identity.json; mv saved identity.json");
+    // An agent that found no file in between would create another identity.
+    first.run("cd /var/lib/arpanet2; mv /root/identity.json saved; mv -T saved identity.json");
     second.wait_until(FETCH);
 }
 

@@ -1,7 +1,9 @@
-"""Tests of select_tests.py and its table. Run them in the root of the repository."""
+"""Tests of select_tests.py and the lists of tests. Run them in the root of the repository."""
 
+import re
 import unittest
 from fnmatch import filter as matching
+from pathlib import Path
 
 from select_tests import GROUPS, PATHS, ROTATION_PERIOD, git, select, select_since, to_filter
 
@@ -12,6 +14,14 @@ class SelectTests(unittest.TestCase):
         for pattern, names in PATHS.items():
             self.assertTrue(matching(files, pattern), pattern)
             self.assertLessEqual(set(names), {*GROUPS, "all", "rotation"}, pattern)
+
+    def test_the_quick_tests_exist(self):
+        for line in Path(".ci/quick-tests.txt").read_text().splitlines():
+            if line and not line.startswith("#"):
+                module = Path("arpanet-cli/tests/lab", line.split("::")[0])
+                files = [*module.parent.glob(f"{module.name}.rs"), *module.rglob("*.rs")]
+                name = re.sub(r"::with_\w+$", "", line).split("::")[-1]
+                self.assertTrue(any(f"fn {name}(" in it.read_text() for it in files), line)
 
     def test_a_text_selects_nothing(self):
         self.assertEqual(to_filter(select(["docs/concepts.md", "CHANGELOG.md"], 0)), "none()")

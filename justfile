@@ -43,7 +43,7 @@ deny:
 
 # Packages all crates, and builds each package on its own, as publishing does.
 package:
-    cargo package --workspace --locked
+    cargo package --workspace --exclude arpanet-bench --locked
 
 demo:
     cargo run -p arpanet-cli -- demo

@@ -71,6 +71,8 @@ pub const INGRESS_PREFER: &str = "arpanet.ingress.prefer";
 pub const NODE: &str = "arpanet.node";
 /// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, or that of its `engine`.
 pub const SOCKET: &str = "arpanet.socket";
+/// Whether the container's anonymous volumes can be lost, as for a cache: `true` or `false`.
+pub const DISPOSABLE: &str = "arpanet.disposable";
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
 /// Environment variable with Weave's network settings.
@@ -106,10 +108,10 @@ pub fn is_parsed(name: &str) -> bool {
     parsed_labels().any(|label| label == name)
 }
 
-/// Whether a label belongs to the cluster endpoint. It has no meaning for a container that exists.
+/// Whether a label belongs to the cluster endpoint. It has no meaning for a runtime.
 #[must_use]
 pub fn is_for_endpoint(name: &str) -> bool {
-    [NODE, SOCKET].contains(&name) || name.starts_with(PLACEMENT)
+    [NODE, SOCKET, DISPOSABLE].contains(&name) || name.starts_with(PLACEMENT)
 }
 
 /// The network configuration of a container.

@@ -3,6 +3,7 @@
 
 pub mod addr;
 pub mod admission;
+pub mod application;
 pub mod blocking;
 pub mod claim;
 pub mod cluster;

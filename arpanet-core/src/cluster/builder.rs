@@ -14,6 +14,7 @@ use crate::admission::{Admission, DiscardingStore, MembershipStore};
 use crate::network::SubnetPool;
 use crate::{
     Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result, Runtime,
+    SystemSubnet,
 };
 
 /// Builds a [`Cluster`] from an address and the layers below it.
@@ -55,6 +56,8 @@ pub struct ClusterBuilder {
     store: Option<Arc<dyn MembershipStore>>,
     /// The addresses from which networks without a subnet get theirs. Default: [`SubnetPool::default`].
     subnet_pool: Option<SubnetPool>,
+    /// The system subnets in which the node's address is [disabled](Overlay::disable_address) from the start. Default: none.
+    disabled_addresses: Option<Vec<SystemSubnet>>,
     #[setters(skip)]
     subsystems: Vec<Arc<dyn Subsystem>>,
 }
@@ -141,6 +144,8 @@ impl ClusterBuilder {
                 events: broadcast::Sender::new(256),
                 network_changes: broadcast::Sender::new(256),
                 subnet_pool: self.subnet_pool.unwrap_or_default(),
+                disabled_addresses: self.disabled_addresses.unwrap_or_default(),
+                applications: watch::Sender::default(),
             }),
         })
     }

@@ -40,6 +40,7 @@
 //! Lookups, status queries and health checks need none of the first three locks.
 
 mod app_records;
+mod applications;
 mod attachments;
 mod builder;
 mod container_status;
@@ -96,10 +97,11 @@ use self::reconcile::{AppliedState, ContainerResolvers};
 use self::remote::UnconfirmedRuns;
 use self::state_events::EventFeed;
 use crate::admission::{Admission, MembershipStore};
+use crate::application::Applications;
 use crate::network::SubnetPool;
 use crate::{
     AppNet, Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result,
-    Runtime,
+    Runtime, SystemSubnet,
 };
 
 #[doc(hidden)]
@@ -186,6 +188,9 @@ struct NodeInner {
     /// The names of networks that have changed.
     network_changes: broadcast::Sender<String>,
     subnet_pool: SubnetPool,
+    /// The system subnets in which this node starts without its address.
+    disabled_addresses: Vec<SystemSubnet>,
+    applications: watch::Sender<Arc<Applications>>,
 }
 
 impl NodeInner {

@@ -50,6 +50,8 @@ pub(super) struct NodeView {
     pub(super) failed_containers: BTreeSet<ContainerName>,
     /// The ids of drained containers, by name.
     pub(super) drained_containers: BTreeMap<ContainerName, String>,
+    /// See [`Cluster::set_hidden_containers`](super::Cluster::set_hidden_containers).
+    pub(super) hidden_containers: BTreeSet<(NodeAddr, ContainerName)>,
     /// Manually registered instances.
     pub(super) registrations: BTreeMap<InstanceId, Instance>,
     /// Registrations that have not been applied yet.

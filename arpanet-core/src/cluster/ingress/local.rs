@@ -25,7 +25,7 @@ pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> S
 }
 
 impl NodeView {
-    /// Iterates over the containers of other nodes, followed by the given ones of this node.
+    /// Iterates over the containers of other nodes, followed by the given ones of this node. Skips hidden containers.
     pub(super) fn ingress_requests<'a>(
         &'a self,
         node: NodeAddr,
@@ -34,7 +34,8 @@ impl NodeView {
         let published = self.records.ingress.containers.iter();
         let others = published.filter(move |((owner, _), _)| *owner != node);
         let others = others.map(|((owner, name), record)| (*owner, name, record));
-        others.chain(local.iter().map(move |(name, record)| (node, name, record)))
+        let all = others.chain(local.iter().map(move |(name, record)| (node, name, record)));
+        all.filter(|(owner, name, _)| !self.is_hidden(*owner, name))
     }
 
     /// Returns the records of the running containers that have public ports and an attached address.
@@ -46,6 +47,7 @@ impl NodeView {
         let containers = self.containers.values();
         let mut containers: Vec<&Container> = containers
             .filter(|it| !it.spec.ingress.is_empty() && it.state == ContainerState::Running)
+            .filter(|it| !self.is_hidden(node, &it.name))
             .collect();
         // A container without a stored time comes after those that have one.
         containers.sort_by_key(|it| (!self.ingress.stored.contains_key(&it.name), it.created));

@@ -33,6 +33,8 @@ pub(super) struct IngressState {
     /// The labels of this node. Its record with them arrives after the first reconciliation.
     pub(super) labels: NodeLabels,
     table: PortTable,
+    /// Problems of the host are not reported before this time.
+    quiet_until: Option<tokio::time::Instant>,
 }
 
 impl IngressState {

@@ -108,6 +108,7 @@ impl NodeInner {
         self.resolvers.clear();
         self.event_feed.lock().take();
         *self.view() = NodeView::default();
+        self.applications.send_replace(Default::default());
         self.connected_peers.send_replace(Default::default());
         self.foreign_subnets.send_replace(Default::default());
         self.containers_synced.send_replace(false);

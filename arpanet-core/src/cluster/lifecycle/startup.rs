@@ -288,10 +288,11 @@ async fn run_startup_steps<'a>(
         .await
         .step_context("launch the overlay")?;
     for subnet in [SystemSubnet::Docker, SystemSubnet::Discovery] {
-        node.overlay
-            .enable_address(subnet)
-            .await
-            .step_context("configure the node's addresses")?;
+        let configured = match node.disabled_addresses.contains(&subnet) {
+            true => node.overlay.disable_address(subnet).await,
+            false => node.overlay.enable_address(subnet).await,
+        };
+        configured.step_context("configure the node's addresses")?;
     }
 
     rollback.push(if is_resuming {

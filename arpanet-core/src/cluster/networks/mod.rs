@@ -24,7 +24,7 @@ use crate::cluster::ipam::is_reservation;
 use crate::cluster::node_view::NodeView;
 use crate::network::{Network, NetworkId, NetworkSettings};
 use crate::runtime::NetRequest;
-use crate::{AppAddr, AppNet, Error, ErrorKind, Result, ServiceName};
+use crate::{AppAddr, AppNet, Claim, Error, ErrorKind, Result, ServiceName};
 
 /// The limit for the name and the settings of a network, as JSON.
 const MAX_NETWORK_BYTES: usize = 12 * 1024;
@@ -124,12 +124,16 @@ impl NodeView {
         }
     }
 
+    fn claims_of<'a>(&'a self, entry: &'a NetworkEntry) -> impl Iterator<Item = &'a Claim> {
+        let (name, net) = (&entry.name, entry.net);
+        self.records.claims_in(net.cidr()).filter(move |claim| {
+            claim.net() == Some(net) && claim.network.as_ref().is_none_or(|other| other == name)
+        })
+    }
+
     /// Fails if a container uses the network. The error names the container.
     fn check_unused(&self, entry: &NetworkEntry) -> Result<()> {
-        let (name, net) = (&entry.name, entry.net);
-        let claims = self.records.claims_in(net.cidr()).filter(|claim| {
-            claim.net() == Some(net) && claim.network.as_ref().is_none_or(|other| other == name)
-        });
+        let (name, claims) = (&entry.name, self.claims_of(entry));
         // Docker's containers also have a reservation, which lacks their name.
         let Some(claim) = claims.min_by_key(|claim| is_reservation(claim.node, claim)) else {
             return Ok(());
@@ -175,6 +179,14 @@ impl Cluster {
             .networks
             .get(id)
             .is_some_and(NetworkEntry::is_live)
+    }
+
+    /// Whether a container of another node has an address in the network with this name.
+    #[must_use]
+    pub fn is_network_used_elsewhere(&self, name: &str) -> bool {
+        let view = self.node.view();
+        let entry = view.records.networks.for_engines(name);
+        entry.is_some_and(|entry| view.claims_of(entry).any(|it| it.node != self.node.addr))
     }
 
     /// Returns the id of the latest network with this name and subnet, also if it was removed.

@@ -169,6 +169,9 @@ pub(crate) fn desired_containers(
             if let Some(block) = container.spec.plugin {
                 desired.add_instances(local_node, container, AttachAddr::Plugin(block), health);
             }
+            if view.is_hidden(local_node, &container.name) {
+                desired.instances.clear();
+            }
             Some(desired)
         })
         .collect()

@@ -103,6 +103,7 @@ async fn run(cluster: WeakCluster, log: SharedLog) {
     };
     tokio::select! {
         biased;
+        _ = follow_applications(&cluster, &log) => {}
         _ = follow_services(&cluster, &log, Some(first_report.clone())) => {}
         _ = follow_view(&cluster, &log, Some(first_report)) => {}
         _ = linger => {}
@@ -144,6 +145,20 @@ fn apply<K: ToString, V>(
         Change::Removed(key) => log.set(topic, key.to_string(), None),
         Change::Stale | Change::Fresh => false,
     });
+}
+
+async fn follow_applications(cluster: &WeakCluster, log: &SharedLog) -> Option<()> {
+    let mut applications = cluster.upgrade()?.node.applications.subscribe();
+    loop {
+        let current = Arc::clone(&applications.borrow_and_update());
+        let items = current.services.iter().map(|service| {
+            let (key, service, removed) = (service.name.clone(), service.clone(), false);
+            (key, StateChange::Application { service, removed })
+        });
+        log.send_if_modified(|log| log.replace(Topic::Applications, items.collect()));
+        sleep(UPDATE_INTERVAL).await;
+        applications.changed().await.ok()?;
+    }
 }
 
 async fn follow_services(

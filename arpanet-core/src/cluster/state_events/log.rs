@@ -21,6 +21,7 @@ pub(super) enum Topic {
     Containers(NodeAddr),
     Health(NodeAddr),
     Services,
+    Applications,
 }
 
 #[derive(Debug)]

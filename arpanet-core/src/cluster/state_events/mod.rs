@@ -18,6 +18,7 @@ pub(super) use self::feed::EventFeed;
 use self::log::LogReader;
 use super::{Cluster, NodeLabels};
 use crate::addr::serde_through_string;
+use crate::application::ApplicationService;
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
 use crate::roster::Role;
@@ -143,6 +144,14 @@ pub enum StateChange {
         /// Whether the item is gone.
         removed: bool,
     },
+    /// A service of an application, with its containers. The HTTP API sends it only on request.
+    #[non_exhaustive]
+    Application {
+        /// The service.
+        service: ApplicationService,
+        /// Whether the item is gone.
+        removed: bool,
+    },
 }
 
 impl StateChange {
@@ -158,6 +167,7 @@ impl StateChange {
             Self::Health { .. } => "health",
             Self::Network { .. } => "network",
             Self::Record { .. } => "record",
+            Self::Application { .. } => "application",
         }
     }
 
@@ -170,6 +180,7 @@ impl StateChange {
             | Self::Container { removed, .. }
             | Self::Health { removed, .. }
             | Self::Network { removed, .. }
+            | Self::Application { removed, .. }
             | Self::Record { removed, .. } => *removed = true,
         }
         change

@@ -1,0 +1,163 @@
+//! The applications of a cluster: their services with the state of each container, and their data.
+//!
+//! The cluster endpoint collects them from all Docker engines; see [`Cluster::applications`](crate::Cluster::applications).
+
+use std::collections::BTreeMap;
+
+use derive_more::{Constructor, Display};
+use serde::{Deserialize, Serialize};
+
+use crate::NodeAddr;
+
+/// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Applications {
+    /// The services, sorted by name.
+    pub services: Vec<ApplicationService>,
+    /// The containers and volumes that exist on several nodes.
+    pub duplicates: Vec<Duplicate>,
+    /// The data that only one node has, such as "the volume db".
+    pub data: BTreeMap<NodeAddr, Vec<String>>,
+}
+
+/// A service of a Compose project, or the other Docker containers with one value of `arpanet.service`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ApplicationService {
+    /// `PROJECT/SERVICE`, or without Compose the value of `arpanet.service`.
+    pub name: String,
+    /// The Compose project.
+    pub project: Option<String>,
+    /// The number of containers that are `running` or `starting`.
+    pub running: usize,
+    /// The number of containers that are neither `stopped` nor `hidden`.
+    pub expected: usize,
+    /// All containers, sorted by node and name.
+    pub containers: Vec<ServiceContainer>,
+}
+
+impl ApplicationService {
+    /// Creates a service, and counts its containers.
+    #[must_use]
+    pub fn new(
+        name: String,
+        project: Option<String>,
+        mut containers: Vec<ServiceContainer>,
+    ) -> Self {
+        containers.sort_by(|a, b| (a.node, &a.name).cmp(&(b.node, &b.name)));
+        let states = containers.iter().map(|container| container.state);
+        Self {
+            running: states.clone().filter(|state| state.is_running()).count(),
+            expected: states.filter(|state| state.is_expected()).count(),
+            name,
+            project,
+            containers,
+        }
+    }
+
+    /// Returns the name without the project.
+    #[must_use]
+    pub fn short_name(&self) -> &str {
+        let project = self.project.as_deref();
+        let rest = project.and_then(|project| self.name.strip_prefix(project)?.strip_prefix('/'));
+        rest.unwrap_or(&self.name)
+    }
+}
+
+/// A container of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ServiceContainer {
+    /// Its node.
+    pub node: NodeAddr,
+    /// Its name.
+    pub name: String,
+    /// Whether it serves.
+    pub state: ServingState,
+    /// The cause of a failure, as the end of a sentence about the container: "has exited with code 1".
+    pub reason: Option<String>,
+}
+
+/// Whether a container of a service serves, or else why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ServingState {
+    /// It runs, and passes its health checks if it has any.
+    Running,
+    /// It runs, and has not passed its health check yet.
+    Starting,
+    /// It was created less than a minute ago, and has not started yet.
+    Created,
+    /// It fails its health check, or is paused.
+    Failing,
+    /// It has exited, and its restart policy starts it again.
+    Restarting,
+    /// It has exited with an error without a command, or has not started.
+    Crashed,
+    /// Its node is down, or its engine does not respond.
+    Lost,
+    /// A command has stopped it, or it has exited with 0.
+    Stopped,
+    /// It gets no traffic, because it is a duplicate of an established container.
+    Hidden,
+    /// A state of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ServingState {
+    /// Whether the container counts as running.
+    #[must_use]
+    pub const fn is_running(self) -> bool {
+        matches!(self, Self::Running | Self::Starting)
+    }
+
+    /// Whether the container should run.
+    #[must_use]
+    pub const fn is_expected(self) -> bool {
+        !matches!(self, Self::Stopped | Self::Hidden | Self::Unknown)
+    }
+
+    /// Whether the container degrades the cluster.
+    #[must_use]
+    pub const fn is_failure(self) -> bool {
+        matches!(
+            self,
+            Self::Failing | Self::Restarting | Self::Crashed | Self::Lost
+        )
+    }
+}
+
+/// A name that exists on several nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Duplicate {
+    /// The kind of the copies.
+    pub kind: DuplicateKind,
+    /// The node and the name of each copy.
+    pub copies: Vec<(NodeAddr, String)>,
+}
+
+/// The kind of the copies of a [`Duplicate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DuplicateKind {
+    /// Containers with data in one network. The first one is established, and only that one gets traffic.
+    Data,
+    /// Volumes.
+    Volume,
+    /// Other containers, of which the cluster endpoint has created at least one.
+    #[serde(other)]
+    Name,
+}

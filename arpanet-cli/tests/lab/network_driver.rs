@@ -127,7 +127,7 @@ fn engines_retain_a_removed_network_for_their_containers() {
     lab.docker("node3", "run --rm --network shop arpanet2-lab ping -c1 db");
 
     lab.docker("node2", "stop -t 0 db");
-    lab.docker("node1", "network prune -f");
+    lab.docker("node1", "network rm shop");
     wait_for_networks(["", "shop", ""]);
     lab.restart_agent("node2");
     wait_for_text("shop", || lab.arpanet2("node2", "networks"));

@@ -55,12 +55,12 @@ fn docker_and_arpanet2_manage_the_same_networks() {
 
 #[arpanet_live::needs(docker)]
 #[test]
-fn a_pruned_network_gets_its_subnet_again() {
+fn a_removed_network_gets_its_subnet_again() {
     let lab = TestLab::start_with_docker(2);
     lab.create_cluster();
     lab.create_docker_network("node1", "shop", "10.1.0.0/24");
     lab.docker_run_idle("node1", "db", "--network shop");
-    lab.docker("node2", "network prune -f");
+    lab.docker("node2", "network rm shop");
     wait_for_text("(removed;", || listing(&lab, "node2"));
     assert_eq!(lab.arpanet2("node2", "networks create shop"), "10.1.0.0/24");
     lab.docker_run_idle("node2", "web", "--network shop");

@@ -308,7 +308,9 @@ impl EngineSync {
         let is_own = shared.memory.lock().removing.as_deref() == Some(id);
         let wanted = shared.cluster.engine_network(&copy.name);
         let is_permanent = wanted.is_some_and(|network| network.settings.permanent);
-        let is_kept = is_own || (is_permanent && shared.engine.is_pruning().await);
+        // A prune removes only unused networks, and the engine does not know the containers of other hosts.
+        let is_needed = is_permanent || shared.cluster.is_network_used_elsewhere(&copy.name);
+        let is_kept = is_own || (is_needed && shared.engine.is_pruning().await);
         let removed = shared.stored.change(|state| {
             if let Some(copy) = state.copies.remove(id)
                 && let Link::CopyOf(network) | Link::LostTo(network) = copy.link

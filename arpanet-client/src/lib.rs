@@ -4,6 +4,7 @@
 mod client;
 mod error_report;
 pub mod kv;
+pub mod problems;
 pub mod stdio_frames;
 mod streams;
 mod types;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::admission::{CreatedToken, TokenRequest, TokenStatus};
+use arpanet_core::application::Applications;
 use arpanet_core::cluster::{
     EventId, LabelChanges, MembershipProblem, NamedNetwork, NodeLabels, RemovalReport, RoleChange,
 };
@@ -18,6 +19,7 @@ use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::problems::Problem;
 use crate::{
     Diagnosis, ErrorReport, HideableSubnet, KeyRotation, ListedIngress, ListedNetwork, ListedNode,
     ListedService, NetworkDetails, NetworkRequest, NewPassword, NodeDetails, NodeLinks,
@@ -119,7 +121,22 @@ impl NodeClient {
 
     /// Returns the changes of the whole cluster after an event. Without one, they start now, or `with_state` after the current state.
     pub async fn events(&self, with_state: bool, after: Option<&EventId>) -> Result<ServerEvents> {
-        let mut request = self.request(Method::GET, &format!("/v1/events?state={with_state}"));
+        self.open_events(&format!("state={with_state}"), after)
+            .await
+    }
+
+    /// Same as [`events`](Self::events), and includes the changes of applications.
+    pub async fn events_with_applications(
+        &self,
+        with_state: bool,
+        after: Option<&EventId>,
+    ) -> Result<ServerEvents> {
+        self.open_events(&format!("state={with_state}&applications=true"), after)
+            .await
+    }
+
+    async fn open_events(&self, query: &str, after: Option<&EventId>) -> Result<ServerEvents> {
+        let mut request = self.request(Method::GET, &format!("/v1/events?{query}"));
         if let Some(id) = after {
             request = request.header("last-event-id", id.to_string());
         }
@@ -179,6 +196,21 @@ impl NodeClient {
     pub async fn confirm_recovery(&self, node: NodeAddr, ignore_down: bool) -> Result<RoleChange> {
         let path = format!("/v1/nodes/{node}/recover?ignore_down={ignore_down}");
         self.post(&path, &()).await
+    }
+
+    /// Lists what is wrong with the cluster, the most severe first. `all` adds the problems of single containers, and of recent links.
+    pub async fn problems(&self, all: bool) -> Result<Vec<Problem>> {
+        self.get(&format!("/v1/problems?all={all}")).await
+    }
+
+    /// Returns the services and the data of all Docker engines; see [`Cluster::applications`](arpanet_core::Cluster::applications).
+    pub async fn applications(&self) -> Result<Applications> {
+        self.get("/v1/applications").await
+    }
+
+    /// Lists the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.
+    pub async fn missing_data(&self) -> Result<Vec<String>> {
+        self.get("/v1/missing-data").await
     }
 
     /// Lists the problems of this node's membership, the most severe first.

@@ -1,0 +1,135 @@
+//! The problems of single containers, networks and ports. They do not degrade a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::health::ContainerHealth;
+use arpanet_core::runtime::{ContainerState, EngineHealth};
+
+use super::ProblemLevel::Warning;
+use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate};
+use crate::DRAINED_REASON;
+
+/// The exit codes after success, SIGKILL and SIGTERM. `docker stop` causes one of them.
+const ORDINARY_EXIT_CODES: [i32; 3] = [0, 137, 143];
+
+pub(super) fn of_containers(state: &ClusterState) -> Vec<Problem> {
+    let of_services = state
+        .applications
+        .services
+        .iter()
+        .flat_map(|it| &it.containers);
+    let of_services = BTreeSet::from_iter(of_services.map(|it| (it.node, it.name.as_str())));
+    let conflicts = state.ingress.iter().flat_map(|port| &port.problems);
+    let mut problems = Vec::new();
+    for (node, container) in &state.containers {
+        let name = &container.name;
+        let mut add = |event: &str, detail: Option<&String>, hint: &str| {
+            if state.is_current(*node) {
+                let message = format!("container {name} on {} {event}", state.node_name(*node));
+                let problem = Problem::new(ProblemKind::Container, Warning, message, hint);
+                problems.push(
+                    problem
+                        .detail(detail.cloned())
+                        .about([Subject::container(*node, name.as_str())]),
+                );
+            }
+        };
+        let is_running = container.state == ContainerState::Running;
+        // Its ingress ports have their own problems.
+        for detail in container.problems.iter().filter(|_| is_running) {
+            if !conflicts
+                .clone()
+                .any(|conflict| detail.starts_with(&conflict.message))
+            {
+                add(
+                    "has an invalid setting",
+                    Some(detail),
+                    "correct its labels or options, and create it again",
+                );
+            }
+        }
+        // The problem of its service has everything but the result of a check.
+        if !is_running && of_services.contains(&(*node, name.as_str())) {
+            continue;
+        }
+        let failure = container.failure.as_ref();
+        let hint = || {
+            format!(
+                "read its log, and correct the cause; `arpanet2 rm -f --node {node} {name}` removes it"
+            )
+        };
+        match (container.state, state.health.get(&(*node, name.clone()))) {
+            // An invalid check counts as failing, and is reported as a setting.
+            (ContainerState::Running, Some(ContainerHealth::Failing { why }))
+                if why != DRAINED_REASON
+                    && container.health != Some(EngineHealth::Paused)
+                    && !container
+                        .problems
+                        .iter()
+                        .any(|problem| why.contains(problem)) =>
+            {
+                add(
+                    "fails its health check",
+                    Some(why),
+                    "read its log; it gets traffic again when the check passes",
+                );
+            }
+            (ContainerState::Exited { code }, _)
+                if failure.is_some() || !ORDINARY_EXIT_CODES.contains(&code) =>
+            {
+                add(&format!("has exited with code {code}"), failure, &hint());
+            }
+            (ContainerState::Created, _) if failure.is_some() => {
+                add("has not started", failure, &hint())
+            }
+            _ => {}
+        }
+    }
+    problems
+}
+
+pub(super) fn of_conflicts(state: &ClusterState) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for network in &state.networks {
+        for conflict in &network.problems {
+            let message = format!("network {} does not work on all nodes", network.listed.name);
+            let problem = Problem::new(ProblemKind::Conflict, Warning, message, &conflict.hint);
+            problems.push(
+                problem
+                    .detail(conflict.message.clone())
+                    .about([Subject::new("network", &network.listed.name)]),
+            );
+        }
+    }
+    // A problem of a host can affect hundreds of ports.
+    let mut conflicts = BTreeMap::new();
+    for port in &state.ingress {
+        for conflict in &port.problems {
+            let entry = conflicts.entry((conflict.node, &conflict.hint));
+            entry
+                .or_insert((&conflict.message, Vec::new()))
+                .1
+                .push(port);
+        }
+    }
+    for ((node, hint), (detail, mut ports)) in conflicts {
+        ports.dedup_by_key(|port| port.port);
+        let names = abbreviate(ports.iter().map(|port| port.port.to_string()), ", ");
+        let message = format!(
+            "ingress for {names} has a conflict on {}",
+            state.node_name(node)
+        );
+        let instances = ports.iter().flat_map(|port| &port.instances);
+        let containers = BTreeSet::from_iter(
+            instances.map(|it| Subject::container(it.node, it.container.as_str())),
+        );
+        let problem =
+            Problem::new(ProblemKind::Conflict, Warning, message, hint).detail(detail.clone());
+        problems.push(
+            problem
+                .about(ports.iter().map(|it| Subject::new("port", it.port)))
+                .about(containers),
+        );
+    }
+    problems
+}

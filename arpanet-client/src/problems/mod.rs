@@ -1,0 +1,265 @@
+//! What is wrong with a cluster. The agent applies these rules for `status`, `doctor`, the metrics and the web page.
+
+mod containers;
+mod nodes;
+mod services;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arpanet_core::application::Applications;
+use arpanet_core::cluster::{MembershipProblem, MembershipProblemKind};
+use arpanet_core::health::ContainerHealth;
+use arpanet_core::ingress::IngressStatus;
+use arpanet_core::runtime::Container;
+use arpanet_core::{ContainerName, NodeAddr};
+use serde::{Deserialize, Serialize};
+
+use crate::{ErrorReport, ListedNode, NetworkDetails, NodeDetails, NodeLinks, StatusDetails};
+
+/// A message lists at most this number of items.
+const MAX_NAMES: usize = 5;
+
+/// Something that is wrong with the cluster, or a note about it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Problem {
+    /// The rule that has found it.
+    pub kind: ProblemKind,
+    /// Its severity.
+    pub level: ProblemLevel,
+    /// Whether it makes `arpanet2 status --check` fail.
+    pub degrades: bool,
+    /// One sentence, without a capital letter and a period.
+    pub message: String,
+    /// Its cause or its effect.
+    pub detail: Option<String>,
+    /// The next step. Backticks enclose commands.
+    pub hint: String,
+    /// The affected items.
+    pub subjects: Vec<Subject>,
+}
+
+/// The rule that has found a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// This node was removed from its cluster.
+    Removed,
+    /// A node does not respond.
+    NodesDown,
+    /// A node has left by `arpanet2 stop`.
+    NodesStopped,
+    /// Two nodes are alive, but do not reach each other over the overlay.
+    NodesDisconnected,
+    /// The service catalog is unreachable.
+    CatalogStale,
+    /// No instance or container of a service serves.
+    ServicesUnavailable,
+    /// Some instances or containers of a service fail their checks.
+    ChecksFailing,
+    /// Some containers of a service have crashed, restart or are lost.
+    ContainersDown,
+    /// An ingress port has no instance that accepts connections.
+    IngressUnavailable,
+    /// A container's name or a volume exists on several nodes.
+    Duplicate,
+    /// A problem of this node's membership or host, or a recommendation.
+    Advice,
+    /// A node is drained, is nearly full, or does not report its state.
+    Node,
+    /// A single container has failed, or has an invalid setting.
+    Container,
+    /// A network or an ingress port has a conflict.
+    Conflict,
+    /// A kind of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ProblemKind {
+    /// The kinds that degrade a cluster.
+    pub const DEGRADING: &[Self] = &[
+        Self::Removed,
+        Self::NodesDown,
+        Self::NodesStopped,
+        Self::NodesDisconnected,
+        Self::CatalogStale,
+        Self::ServicesUnavailable,
+        Self::ChecksFailing,
+        Self::ContainersDown,
+        Self::IngressUnavailable,
+        Self::Duplicate,
+    ];
+}
+
+/// The severity of a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ProblemLevel {
+    /// Something does not work.
+    Failure,
+    /// Something works only in part, or is about to fail.
+    Warning,
+    /// Nothing is wrong.
+    #[serde(other)]
+    Note,
+}
+
+/// An item that a problem affects.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Subject {
+    /// `node`, `container`, `service`, `network` or `port`.
+    pub kind: String,
+    /// The address of a node, `NODE/NAME` for a container, or else the name.
+    pub id: String,
+}
+
+impl Subject {
+    fn new(kind: &str, id: impl ToString) -> Self {
+        let (kind, id) = (kind.to_owned(), id.to_string());
+        Self { kind, id }
+    }
+
+    fn container(node: NodeAddr, name: &str) -> Self {
+        Self::new("container", format!("{node}/{name}"))
+    }
+}
+
+impl Problem {
+    fn new(
+        kind: ProblemKind,
+        level: ProblemLevel,
+        message: String,
+        hint: impl Into<String>,
+    ) -> Self {
+        Self {
+            kind,
+            level,
+            degrades: ProblemKind::DEGRADING.contains(&kind),
+            message,
+            detail: None,
+            hint: hint.into(),
+            subjects: Vec::new(),
+        }
+    }
+
+    fn detail(mut self, detail: impl Into<Option<String>>) -> Self {
+        self.detail = detail.into();
+        self
+    }
+
+    fn about(mut self, subjects: impl IntoIterator<Item = Subject>) -> Self {
+        self.subjects.extend(subjects);
+        self
+    }
+}
+
+/// The state of a cluster, as one node knows it. The rules skip the parts that are empty.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ClusterState {
+    /// The nodes, and the services of discovery.
+    pub details: StatusDetails,
+    /// The problems of this node's membership.
+    pub membership: Vec<MembershipProblem>,
+    /// The problems of this node's host.
+    pub host: Vec<ErrorReport>,
+    /// The resources of the nodes.
+    pub nodes: Vec<NodeDetails>,
+    /// The links of other nodes.
+    pub links: Vec<NodeLinks>,
+    /// The networks.
+    pub networks: Vec<NetworkDetails>,
+    /// The public ports.
+    pub ingress: Vec<IngressStatus>,
+    /// The services of all Docker engines.
+    pub applications: Arc<Applications>,
+    /// The containers of all nodes.
+    pub containers: Vec<(NodeAddr, Container)>,
+    /// The results of their checks.
+    pub health: BTreeMap<(NodeAddr, ContainerName), ContainerHealth>,
+}
+
+impl From<StatusDetails> for ClusterState {
+    fn from(details: StatusDetails) -> Self {
+        Self {
+            details,
+            membership: Vec::new(),
+            host: Vec::new(),
+            nodes: Vec::new(),
+            links: Vec::new(),
+            networks: Vec::new(),
+            ingress: Vec::new(),
+            applications: Arc::default(),
+            containers: Vec::new(),
+            health: BTreeMap::new(),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Returns failures, then warnings, then notes. Causes come before their effects.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = nodes::of_local_node(self);
+        // A removed node cannot see the cluster.
+        if self
+            .membership
+            .iter()
+            .all(|it| it.kind != MembershipProblemKind::Removed)
+        {
+            problems.extend(nodes::of_members(self));
+            problems.extend(nodes::of_links(self));
+            problems.extend(services::of_duplicates(self));
+            problems.extend(services::of_services(self));
+            problems.extend(services::of_ingress(self));
+            problems.extend(containers::of_containers(self));
+            problems.extend(containers::of_conflicts(self));
+            problems.extend(nodes::of_resources(self));
+        }
+        problems.sort_by_key(|problem| (problem.level, !problem.degrades));
+        problems
+    }
+
+    fn node(&self, address: NodeAddr) -> Option<&ListedNode> {
+        let mut all = self
+            .details
+            .status
+            .nodes
+            .iter()
+            .chain(&self.details.stopped_nodes);
+        all.find(|node| node.address == address)
+    }
+
+    fn node_name(&self, address: NodeAddr) -> String {
+        self.node(address)
+            .map_or_else(|| address.to_string(), |node| node.name.to_string())
+    }
+
+    fn describe(&self, address: NodeAddr) -> String {
+        format!("{} ({address})", self.node_name(address))
+    }
+
+    /// Whether the state of a node's containers and its load are known.
+    fn is_current(&self, address: NodeAddr) -> bool {
+        self.node(address).is_some_and(nodes::is_up)
+            && !self.details.disconnected_nodes.contains(&address)
+    }
+}
+
+fn abbreviate(names: impl IntoIterator<Item = String>, separator: &str) -> String {
+    let names = Vec::from_iter(names);
+    let listed = names[..names.len().min(MAX_NAMES)].join(separator);
+    match names.len().saturating_sub(MAX_NAMES) {
+        0 => listed,
+        further => format!("{listed} and {further} more"),
+    }
+}

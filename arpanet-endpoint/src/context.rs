@@ -9,9 +9,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::containers::Creations;
+use crate::containers::{Creations, StoppedContainers};
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::host::EngineHost;
 use crate::images::ImageState;
 use crate::inventory::InventoryState;
 use crate::locks::LockTable;
@@ -45,11 +46,23 @@ impl EndpointConfig {
     }
 }
 
+/// Further settings of an [`Endpoint`](crate::Endpoint).
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct EndpointOptions {
+    /// Replaces this host and [its engine](EndpointConfig::engine_socket), for a simulation.
+    pub host: Option<Arc<dyn EngineHost>>,
+    /// Whether the caller rejects the connections of other nodes. The endpoint then does not apply their removals either.
+    pub is_hidden: Option<watch::Receiver<bool>>,
+}
+
 /// One node's endpoint.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: EndpointConfig,
     pub(crate) cluster: Cluster,
+    pub(crate) host: Arc<dyn EngineHost>,
+    pub(crate) is_hidden: watch::Receiver<bool>,
     /// The entry node of all clients of this endpoint.
     pub(crate) local: Engine,
     pub(crate) nodes: watch::Sender<Arc<Nodes>>,
@@ -57,6 +70,7 @@ pub(crate) struct Context {
     pub(crate) images: ImageState,
     pub(crate) locks: LockTable,
     pub(crate) creations: Creations,
+    pub(crate) stopped_containers: StoppedContainers,
     pub(crate) stopped: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
@@ -64,6 +78,10 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn nodes(&self) -> Arc<Nodes> {
         Arc::clone(&self.nodes.borrow())
+    }
+
+    pub(crate) fn is_hidden(&self) -> bool {
+        *self.is_hidden.borrow()
     }
 
     /// Runs a task until it ends, or the endpoint stops.

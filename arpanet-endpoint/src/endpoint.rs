@@ -9,17 +9,19 @@ use arpanet_core::{Cluster, NodeAddr, Result};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::context::{Context, EndpointConfig};
+use crate::context::{Context, EndpointConfig, EndpointOptions};
 use crate::engine::Engine;
+use crate::host::LocalHost;
 use crate::images::ImageState;
 use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
 use crate::request::ApiRequest;
-use crate::{containers, router};
+use crate::{applications, containers, removals, router};
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
 ///
@@ -43,22 +45,43 @@ impl Endpoint {
         peers: Arc<dyn CallTransport>,
         config: EndpointConfig,
     ) -> Result<Self> {
+        Self::start_with(cluster, peers, config, EndpointOptions::default()).await
+    }
+
+    /// Same as [`start`](Self::start), with further settings.
+    ///
+    /// # Errors
+    /// Same as [`start`](Self::start).
+    pub async fn start_with(
+        cluster: Cluster,
+        peers: Arc<dyn CallTransport>,
+        config: EndpointConfig,
+        options: EndpointOptions,
+    ) -> Result<Self> {
+        let host = options
+            .host
+            .unwrap_or_else(|| Arc::new(LocalHost(config.engine_socket.clone())));
         let (stopped, (loopback, mut connections)) =
             (CancellationToken::new(), mpsc::unbounded_channel());
         let routes = [
-            Route::LocalEngine(config.engine_socket.clone()),
+            Route::LocalEngine(Arc::clone(&host)),
             Route::LocalEndpoint(loopback),
         ];
         let (address, members) = (cluster.local_node(), cluster.discovery().members().await?);
         let member = members.iter().find(|member| member.node == address);
         let name = member.map_or_else(|| address.to_string(), |member| member.name.to_string());
+        let roster = cluster.discovery().roster().await.unwrap_or_default();
+        let key = roster.holder(address).map(|holder| holder.public_key);
         let context = Arc::new(Context {
             local: Engine::new(address, &name, routes, stopped.child_token()),
-            inventory: InventoryState::open(&config.state_dir, address).await?,
+            inventory: InventoryState::open(&config.state_dir, address, key).await?,
             images: ImageState::open(&config.state_dir).await?,
             nodes: watch::Sender::default(),
             locks: Default::default(),
             creations: Default::default(),
+            stopped_containers: Default::default(),
+            is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
+            host,
             tasks: TaskTracker::new(),
             stopped: stopped.clone(),
             cluster,
@@ -71,8 +94,8 @@ impl Endpoint {
             _stop_on_drop: stopped.drop_guard(),
         };
         inventory::start(&context, peers).await?;
-        context.spawn(containers::apply_removals(Arc::clone(&context)));
-        context.spawn(containers::report_removed(Arc::clone(&context), report));
+        context.spawn(removals::apply_removals(Arc::clone(&context)));
+        context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {
             while let Some(stream) = connections.recv().await {
                 serve(&context, stream);
@@ -86,9 +109,34 @@ impl Endpoint {
         serve(&self.context, stream);
     }
 
-    /// Watches the nodes and names of containers that clients have removed while they were unreachable.
+    /// Creates a container on a suitable node, as `POST /containers/create` does. `name` can be empty.
     ///
-    /// They can run for a moment when their node returns, so DNS must not return them. The channel closes when the endpoint stops.
+    /// `body` and the result are the JSON of Docker's API. The creation continues if the call is cancelled.
+    ///
+    /// # Errors
+    /// - [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an invalid body, and [`NotFound`](arpanet_core::ErrorKind::NotFound) for a missing image
+    /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if the name is in use, as after an earlier call, or no node fits
+    /// - [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the container's data is on an unreachable node
+    pub async fn create_container(&self, name: &str, body: Value) -> Result<Value> {
+        let head = ApiRequest::post("/containers/create").param("name", name);
+        let creation = containers::create(Arc::clone(&self.context), head, body);
+        Ok(self.context.complete(creation).await?)
+    }
+
+    /// Returns the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.
+    ///
+    /// Waits up to 5 s for the inventories of a node that has just started. Skips unreachable nodes.
+    ///
+    /// # Errors
+    /// If another node responds with an error.
+    pub async fn missing_data(&self) -> Result<Vec<String>> {
+        Ok(applications::missing_data(&self.context).await?)
+    }
+
+    /// Watches the nodes and names of containers that DNS must not return. The channel closes when the endpoint stops.
+    ///
+    /// These are the duplicates of established containers with data, and the containers that clients have removed while they were
+    /// unreachable. The latter can run for a moment when their node returns.
     #[must_use]
     pub fn removed_containers(&self) -> watch::Receiver<BTreeSet<(NodeAddr, String)>> {
         self.removed.clone()

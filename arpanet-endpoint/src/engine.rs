@@ -77,6 +77,11 @@ impl Engine {
         })
     }
 
+    /// Makes the next request to the engine use a new connection.
+    pub(crate) fn close_idle(&self) {
+        self.engine.close_idle();
+    }
+
     /// Makes requests fail at once until the engine responds again. Otherwise, one frozen or hidden engine would delay every command.
     pub(crate) fn mark_stalled(&self) {
         if self.is_stalled.swap(true, Ordering::Relaxed) {

@@ -72,3 +72,19 @@ impl From<arpanet_core::Error> for ApiError {
         }
     }
 }
+
+impl From<ApiError> for arpanet_core::Error {
+    fn from(source: ApiError) -> Self {
+        let kind = match source.status {
+            StatusCode::BAD_REQUEST => ErrorKind::InvalidInput,
+            StatusCode::NOT_FOUND => ErrorKind::NotFound,
+            StatusCode::CONFLICT => ErrorKind::Conflict,
+            StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Unavailable,
+            _ => ErrorKind::Internal,
+        };
+        match source.message.split_once("; hint: ") {
+            Some((message, hint)) => Self::new(kind, message.to_owned()).with_hint(hint.to_owned()),
+            None => Self::new(kind, source.message),
+        }
+    }
+}

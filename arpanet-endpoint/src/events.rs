@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
+use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, BodySender, JsonLines, Response, json_line};
 use crate::{containers, labels, networks, volumes};
@@ -124,9 +125,9 @@ impl Subscription {
         let Some(node) = nodes.0.get(&address) else {
             return;
         };
-        for summary in containers::lost_on(&self.context, node) {
-            if summary.is_running {
-                let container = containers::listed_as_lost(&summary, node);
+        for lost in containers::lost_on(&self.context, node) {
+            if lost.summary.is_running {
+                let container = lost.listed();
                 self.synthesize("die", address, &node.name, &container)
                     .await;
             }
@@ -142,9 +143,9 @@ impl Subscription {
             }
         };
         let running = engine.json(ApiRequest::get("/containers/json")).await;
-        let removed = containers::removed_placements(&self.context);
+        let removed = Removals::of(&self.context);
         for container in running.unwrap_or_default().items() {
-            if !removed.contains(container["Labels"][labels::ID].text()) {
+            if !removed.covers_live(container) {
                 self.synthesize("start", node, &engine.name, container)
                     .await;
             }

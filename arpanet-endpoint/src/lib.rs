@@ -1,12 +1,16 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod applications;
 mod containers;
 mod context;
+mod data;
+mod duplicates;
 mod endpoint;
 mod engine;
 mod error;
 mod events;
+mod host;
 mod images;
 mod inventory;
 mod json;
@@ -15,10 +19,12 @@ mod locks;
 mod mounts;
 mod networks;
 mod nodes;
+mod paths;
 pub mod placement;
 mod pool;
 mod proxy;
 mod query;
+mod removals;
 mod request;
 mod response;
 mod router;
@@ -28,7 +34,9 @@ mod system;
 mod version;
 mod volumes;
 
-pub use self::context::EndpointConfig;
+pub use self::applications::observe_applications;
+pub use self::context::{EndpointConfig, EndpointOptions};
 pub use self::endpoint::Endpoint;
+pub use self::host::EngineHost;
 #[cfg(any(test, fuzzing))]
 pub use self::images::fuzzing;

@@ -5,6 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::json::Json;
+use crate::labels;
 
 /// Paths that have the same purpose on every host, with everything below them.
 const ON_EVERY_HOST: [&str; 9] = [
@@ -32,18 +33,115 @@ pub(crate) fn is_on_every_host(path: &str) -> bool {
 
 /// Whether an engine has generated the name of a volume.
 pub(crate) fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    labels::is_container_id(name)
 }
 
-/// Returns the paths and volume names that a `HostConfig` mounts. Paths start with a slash.
-pub(crate) fn sources(host_config: &Value) -> impl Iterator<Item = &str> {
-    let binds = host_config.field("Binds").items().iter();
-    let binds = binds.filter_map(|bind| Some(bind.text().split_once(':')?.0));
-    let mounts = host_config.field("Mounts").items().iter();
-    let mounts = mounts.filter(|mount| ["bind", "volume"].contains(&mount.field("Type").text()));
-    binds
-        .chain(mounts.map(|mount| mount.field("Source").text()))
-        .filter(|source| !source.is_empty())
+/// A volume or bind mount.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mount {
+    /// A clean path, which starts with a slash, or the name of a volume. Empty for a new anonymous volume.
+    pub(crate) source: String,
+    pub(crate) target: String,
+    pub(crate) is_writable: bool,
+}
+
+impl Mount {
+    fn new(source: &str, target: &str, is_writable: bool) -> Self {
+        Self {
+            source: clean(source),
+            target: clean(target),
+            is_writable,
+        }
+    }
+
+    pub(crate) fn is_bind(&self) -> bool {
+        self.source.starts_with('/')
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.source.is_empty() || is_anonymous(&self.source)
+    }
+}
+
+/// Resolves dots and repeated slashes in an absolute path, as engines do.
+fn clean(path: &str) -> String {
+    if !path.starts_with('/') {
+        return path.to_owned();
+    }
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            _ => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+/// Returns the mounts of a request that creates a container, without those of its image.
+pub(crate) fn requested(body: &Value) -> Vec<Mount> {
+    let (host, mut mounts) = (body.field("HostConfig"), Vec::new());
+    for bind in host.field("Binds").items() {
+        mounts.push(match Vec::from_iter(bind.text().splitn(3, ':'))[..] {
+            [source, target, options] => {
+                Mount::new(source, target, !options.split(',').any(|it| it == "ro"))
+            }
+            [source, target] => Mount::new(source, target, true),
+            _ => Mount::new("", bind.text(), true),
+        });
+    }
+    for mount in host.field("Mounts").items() {
+        if ["bind", "volume"].contains(&mount.field("Type").text()) {
+            let [source, target] = ["Source", "Target"].map(|it| mount.field(it).text());
+            mounts.push(Mount::new(source, target, mount.field("ReadOnly") != true));
+        }
+    }
+    add_anonymous(&mut mounts, body.field("Volumes"));
+    mounts
+}
+
+/// Adds the `Volumes` of a container or an image, unless another mount has their target.
+pub(crate) fn add_anonymous(mounts: &mut Vec<Mount>, volumes: &Value) {
+    for (target, _) in volumes.entries() {
+        let mount = Mount::new("", target, true);
+        if mounts.iter().all(|other| other.target != mount.target) {
+            mounts.push(mount);
+        }
+    }
+}
+
+/// Returns the mounts of a listed or inspected container.
+pub(crate) fn listed(container: &Value) -> Vec<Mount> {
+    let mounts = container["Mounts"].items().iter().filter_map(|mount| {
+        let source = match mount["Type"].text() {
+            "volume" => &mount["Name"],
+            "bind" => &mount["Source"],
+            _ => return None,
+        };
+        Some(Mount::new(
+            source.text(),
+            mount["Destination"].text(),
+            mount["RW"] == true,
+        ))
+    });
+    mounts.collect()
+}
+
+/// Replaces a volume by a new anonymous one.
+pub(crate) fn renew_volume(host_config: &mut Value, volume: &str) {
+    for (name, list) in host_config.object_mut() {
+        for item in list.as_array_mut().into_iter().flatten() {
+            if name.eq_ignore_ascii_case("Binds")
+                && let [source, target, ..] = Vec::from_iter(item.text().split(':'))[..]
+                && source == volume
+            {
+                *item = target.into();
+            } else if name.eq_ignore_ascii_case("Mounts") && item.field("Source") == volume {
+                *item.field_mut("Source") = "".into();
+            }
+        }
+    }
 }
 
 /// Replaces the source of all mounts of the `old` paths.
@@ -83,8 +181,17 @@ mod tests {
             &[Path::new("/run/docker.sock")],
             Path::new("/new"),
         );
-        assert_eq!(Vec::from_iter(sources(&config)), ["data", "/new", "/new"]);
         assert_eq!(config["Binds"][2], "/new:/var/run/docker.sock:ro");
+        let sources = |config: &Value| {
+            Vec::from_iter(
+                requested(&json!({"HostConfig": config}))
+                    .into_iter()
+                    .map(|it| it.source),
+            )
+        };
+        assert_eq!(sources(&config), ["", "data", "/new", "", "/new"]);
+        renew_volume(&mut config, "data");
+        assert_eq!(config["Binds"][1], "/data");
     }
 
     #[test]

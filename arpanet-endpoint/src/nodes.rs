@@ -95,6 +95,13 @@ impl Nodes {
         self.0.values()
     }
 
+    /// Returns the name of a node, or the address of an unknown one.
+    pub(crate) fn name(&self, node: NodeAddr) -> String {
+        self.0
+            .get(&node)
+            .map_or_else(|| node.to_string(), |node| node.name.clone())
+    }
+
     pub(crate) fn engines(&self) -> impl Iterator<Item = &Engine> {
         self.iter().filter_map(|node| node.engine.as_ref())
     }

@@ -1,7 +1,6 @@
 //! HTTP connections to one server, which are used for further requests.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,25 +14,23 @@ use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::host::EngineHost;
 use crate::response::{Body, Response, check_status, full_body, incoming_body};
 
 /// The route by which an endpoint connects another one to its engine.
 pub(crate) const TUNNEL_PATH: &str = "/arpanet2/engine";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause while the engine's queue of new connections is full.
-const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_IDLE_CONNECTIONS: usize = 8;
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The way to a server.
 #[derive(Debug, Clone)]
 pub(crate) enum Route {
-    LocalEngine(PathBuf),
+    LocalEngine(Arc<dyn EngineHost>),
     LocalEndpoint(mpsc::UnboundedSender<DuplexStream>),
     RemoteEngine(Arc<dyn CallTransport>, NodeAddr),
     RemoteEndpoint(Arc<dyn CallTransport>, NodeAddr),
@@ -47,14 +44,7 @@ impl Route {
     async fn connect_without_limit(&self) -> io::Result<Box<dyn CallStream>> {
         let failed = |error: arpanet_core::Error| io::Error::other(error.message_with_causes());
         match self {
-            Self::LocalEngine(socket) => loop {
-                match UnixStream::connect(socket).await {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        sleep(CONNECT_RETRY_INTERVAL).await;
-                    }
-                    result => return Ok(Box::new(result?)),
-                }
-            },
+            Self::LocalEngine(host) => host.connect().await,
             Self::LocalEndpoint(server) => {
                 let (near, far) = tokio::io::duplex(PIPE_BYTES);
                 server.send(far).map_err(io::Error::other)?;

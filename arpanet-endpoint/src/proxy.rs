@@ -45,7 +45,7 @@ pub(crate) async fn forward(
 /// Connects another endpoint to the engine of this node.
 pub(crate) async fn tunnel(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let client = (request.upgrade).ok_or_else(|| ApiError::invalid("a tunnel needs an upgrade"))?;
-    let route = Route::LocalEngine(context.config.engine_socket.clone());
+    let route = Route::LocalEngine(context.host.clone());
     let engine = route.connect().await;
     let engine = engine.map_err(|error| ApiError::unavailable(error.to_string()))?;
     context.spawn(async move {

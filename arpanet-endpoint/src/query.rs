@@ -46,6 +46,14 @@ impl Query {
         self.0.push((name.to_owned(), value.to_string()));
     }
 
+    /// Whether the filters are missing, or a JSON object of lists or sets.
+    pub(crate) fn has_valid_filters(&self) -> bool {
+        let text = self.get("filters");
+        let filters = serde_json::from_str::<Option<BTreeMap<String, Value>>>(text);
+        let is_list = |values: &Value| values.is_array() || values.is_object() || values.is_null();
+        text.is_empty() || filters.is_ok_and(|it| it.iter().flatten().all(|it| is_list(it.1)))
+    }
+
     /// Returns the filters. Invalid ones count as none, and are left to the engines to reject.
     pub(crate) fn filters(&self) -> Filters {
         let filters: Value = serde_json::from_str(self.get("filters")).unwrap_or_default();

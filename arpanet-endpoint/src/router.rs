@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
+use crate::applications::{self, DATA_PATH};
 use crate::context::Context;
 use crate::error::ApiResult;
 use crate::inventory::{self, REFRESH_PATH};
 use crate::locks::{self, LOCK_PATH};
+use crate::paths::{self, PATH_ROUTE};
 use crate::pool::TUNNEL_PATH;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{containers, events, images, networks, proxy, system, volumes};
 
-pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiResult<Response> {
+pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
     let (method, path) = (request.method.clone(), request.path.clone());
     let relative = path.trim_start_matches('/');
     let (kind, rest) = relative.split_once('/').unwrap_or((relative, ""));
@@ -21,6 +23,11 @@ pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiRes
         ("GET", "/info", _) => system::info(context, request).await,
         ("GET", "/events", _) => events::stream(context, request).await,
         ("GET", "/system/df", _) | ("POST", "/containers/prune" | "/build/prune", _) => {
+            // Versions before 1.48 would ignore this limit, and delete the whole build cache.
+            let bytes = request.query.get("reserved-space").to_owned();
+            if !bytes.is_empty() {
+                request.query.set("keep-storage", bytes);
+            }
             let answers = context.nodes().ask_all(&request).await?;
             Ok(response::ok(&answers.total()))
         }
@@ -32,7 +39,9 @@ pub(crate) async fn route(context: &Arc<Context>, request: ApiRequest) -> ApiRes
         (_, _, "images") => images::route(context, rest, request).await,
         ("POST", TUNNEL_PATH, _) => proxy::tunnel(context, request).await,
         ("POST", LOCK_PATH, _) => locks::grant(context, request).await,
-        ("POST", REFRESH_PATH, _) => inventory::refresh_volumes(context).await,
+        ("POST", REFRESH_PATH, _) => inventory::refresh_now(context, &request).await,
+        ("GET", PATH_ROUTE, _) => paths::respond(context, &request).await,
+        ("GET", DATA_PATH, _) => applications::respond_with_data(context, &request),
         (_, _, "arpanet2") => images::route_peer(context, request).await,
         ("POST", "/build" | "/grpc", _) => images::build(context, request).await,
         _ => proxy::forward(context, &context.local, request).await,

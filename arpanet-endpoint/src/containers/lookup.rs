@@ -2,42 +2,41 @@
 
 use serde_json::Value;
 
-use super::lost::{lost_on, removed_placements, unreachable};
+use super::lost::{LostContainer, lost_on};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
-use crate::inventory::ContainerSummary;
 use crate::json::Json;
-use crate::labels;
 use crate::nodes::Node;
+use crate::removals::Removals;
 use crate::request::ApiRequest;
 
 #[derive(Debug)]
 pub(super) enum Found {
     /// The engine's inspection.
     Live(Engine, Value),
-    Lost(Node, ContainerSummary),
+    Lost(Box<LostContainer>),
 }
 
 impl Found {
     pub(super) fn id_and_name(&self) -> (&str, &str) {
         match self {
             Self::Live(_, it) => (it["Id"].text(), it["Name"].text().trim_start_matches('/')),
-            Self::Lost(_, it) => (&it.id, &it.name),
+            Self::Lost(it) => (&it.summary.id, &it.summary.name),
         }
     }
 
     pub(super) fn labels(&self) -> &Value {
         match self {
             Self::Live(_, it) => &it["Config"]["Labels"],
-            Self::Lost(_, it) => &it.labels,
+            Self::Lost(it) => &it.summary.labels,
         }
     }
 
     fn node_name(&self) -> &str {
         match self {
             Self::Live(engine, _) => &engine.name,
-            Self::Lost(node, _) => &node.name,
+            Self::Lost(it) => &it.node.name,
         }
     }
 
@@ -46,7 +45,7 @@ impl Found {
     pub(super) fn into_engine(self) -> ApiResult<Engine> {
         match self {
             Self::Live(engine, _) => Ok(engine),
-            Self::Lost(node, it) => Err(unreachable(&node, &it)),
+            Self::Lost(it) => Err(it.unreachable()),
         }
     }
 }
@@ -69,17 +68,18 @@ async fn find_all(
         nodes.0.retain(|address, _| *address == owner);
     }
     request.path = format!("/containers/{reference}/json");
-    let (answers, removed) = (nodes.ask_all(&request).await?, removed_placements(context));
+    let (answers, removed) = (nodes.ask_all(&request).await?, Removals::of(context));
     let mut found = Vec::new();
     for (engine, inspected) in answers.found {
-        if !removed.contains(inspected["Config"]["Labels"][labels::ID].text()) {
+        if !removed.covers_live(&inspected) {
+            context.stopped_containers.remove(inspected["Id"].text());
             found.push(Found::Live(engine, inspected));
         }
     }
     for node in answers.unreachable {
         let mut lost = lost_on(context, &node);
-        lost.retain(|it| it.name == reference || it.id.starts_with(reference));
-        found.extend(lost.into_iter().map(|it| Found::Lost(node.clone(), it)));
+        lost.retain(|it| it.summary.name == reference || it.summary.id.starts_with(reference));
+        found.extend(lost.into_iter().map(|it| Found::Lost(it.into())));
     }
     Ok(found)
 }

@@ -1,145 +1,232 @@
-//! The containers of unreachable nodes: their description, and their removal when the node returns.
+//! The containers of unreachable nodes. Such a container can still run, because its host can be only cut off.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use arpanet_core::NodeAddr;
-use futures_util::future::join_all;
 use hyper::StatusCode;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use crate::context::Context;
-use crate::engine::Engine;
+use crate::data::DISPOSABLE_HINT;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{ContainerSummary, Removal, change_removals};
-use crate::json::Json;
 use crate::labels;
 use crate::nodes::Node;
 use crate::query::Filters;
+use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, Response, full_body};
 
 /// The exit code that an engine reports for a container that ended with its host.
 pub(crate) const LOST_EXIT_CODE: u8 = 255;
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the removals of all nodes that have not been applied yet.
-fn removals(context: &Context) -> BTreeSet<Removal> {
-    let nodes = context.nodes();
-    let others = nodes
-        .iter()
-        .filter(|node| node.address != context.local.node);
-    let others = others.flat_map(|node| &node.inventory);
-    let mut removals = context.inventory.removals();
-    removals.extend(others.flat_map(|it| it.removals.iter().cloned()));
-    removals
+/// How long a stop permits a removal. The node can have returned meanwhile.
+const STOP_LIFETIME: Duration = Duration::from_secs(300);
+
+/// The lost containers that clients of this endpoint have stopped. This only permits their removal, which Compose requests next.
+#[derive(Debug, Default)]
+pub(crate) struct StoppedContainers(Mutex<BTreeMap<String, Instant>>);
+
+impl StoppedContainers {
+    pub(super) fn insert(&self, id: &str) {
+        let mut stopped = self.0.lock();
+        stopped.retain(|_, time| time.elapsed() < STOP_LIFETIME);
+        stopped.insert(id.to_owned(), Instant::now());
+    }
+
+    pub(super) fn remove(&self, id: &str) {
+        self.0.lock().remove(id);
+    }
+
+    fn contains(&self, id: &str) -> bool {
+        (self.0.lock().get(id)).is_some_and(|time| time.elapsed() < STOP_LIFETIME)
+    }
 }
 
-/// Returns the values of [`labels::ID`] whose containers count as removed.
-pub(crate) fn removed_placements(context: &Context) -> BTreeSet<String> {
-    removals(context)
-        .into_iter()
-        .map(|it| it.placement)
-        .collect()
+/// The last known state of a container whose engine is unreachable.
+#[derive(Debug, Clone)]
+pub(crate) struct LostContainer {
+    pub(crate) node: Node,
+    pub(crate) summary: ContainerSummary,
+    /// See [`StoppedContainers`].
+    is_stopped: bool,
 }
 
 /// Returns the last known containers of a node, except those that were removed since.
-pub(crate) fn lost_on(context: &Context, node: &Node) -> Vec<ContainerSummary> {
-    let removed = removed_placements(context);
+pub(crate) fn lost_on(context: &Context, node: &Node) -> Vec<LostContainer> {
+    let (removals, stopped) = (Removals::of(context), &context.stopped_containers);
     let containers = node.inventory.iter().flat_map(|it| it.containers.values());
-    let remaining = containers.filter(|it| !removed.contains(it.labels[labels::ID].text()));
-    remaining.cloned().collect()
+    let remaining = containers.filter(|it| !removals.covers(it.key(), it.is_running));
+    let lost = remaining.map(|summary| LostContainer {
+        node: node.clone(),
+        summary: summary.clone(),
+        is_stopped: stopped.contains(&summary.id),
+    });
+    lost.collect()
 }
 
-/// Whether a list with these filters has a lost container. Other filters need its engine.
-pub(super) fn is_listed(container: &ContainerSummary, filters: &Filters) -> bool {
-    filters.has_only(&["id", "label", "name", "status"])
-        && filters.allows("id", |id| container.id.starts_with(id))
-        && filters.allows("status", |status| status == "exited")
-        && filters.allows_labels(&container.labels)
-        && filters.allows_name(&container.name)
+/// The effect of a request for a lost container.
+#[derive(Debug, PartialEq, Eq)]
+enum Effect {
+    Inspect,
+    ReportExit,
+    ReportLoss,
+    MarkStopped,
+    Remove(Removal),
 }
 
-/// A stateless container gets another configuration hash, so that `compose up` replaces it.
-fn shown_labels(container: &ContainerSummary) -> Value {
-    let mut shown = container.labels.clone();
-    if container.data.is_none()
-        && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
-    {
-        *hash = "lost".into();
+impl LostContainer {
+    const fn can_run(&self) -> bool {
+        self.summary.is_running && !self.is_stopped
     }
-    shown
-}
 
-pub(crate) fn listed_as_lost(container: &ContainerSummary, node: &Node) -> Value {
-    json!({
-        "Id": container.id, "Names": [format!("/{}", container.name)],
-        "Image": container.image, "ImageID": "", "Command": "", "Created": container.created,
-        "State": "exited", "Status": format!("Lost on {}", node.name),
-        "Labels": shown_labels(container), "Ports": [], "Mounts": [],
-        "HostConfig": {"NetworkMode": ""}, "NetworkSettings": {"Networks": {}},
-    })
-}
-
-fn inspected_as_lost(container: &ContainerSummary, node: &Node) -> Value {
-    // Valid until the year 9999.
-    let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
-    let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    let created = humantime::format_rfc3339(created).to_string();
-    json!({
-        "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
-        "State": {
-            "Status": "exited", "Running": false, "ExitCode": LOST_EXIT_CODE,
-            "Error": format!("{} is unreachable", node.name),
-            "StartedAt": created, "FinishedAt": created,
-        },
-        "Config": {"Image": container.image, "Labels": shown_labels(container)},
-        "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
-        "Node": {"ID": node.address, "Name": node.name},
-    })
-}
-
-/// Handles a request for a lost container. Only its removal has an effect.
-pub(super) async fn respond(
-    context: &Context,
-    node: &Node,
-    container: &ContainerSummary,
-    action: &str,
-    request: &ApiRequest,
-) -> ApiResult<Response> {
-    match action {
-        "json" => Ok(response::ok(&inspected_as_lost(container, node))),
-        "wait" => Ok(response::ok(&json!({"StatusCode": LOST_EXIT_CODE}))),
-        // Compose stops a container before it replaces it. With data, that could let a client believe that nothing writes any more.
-        "stop" if container.data.is_none() => Ok(response::empty(StatusCode::NO_CONTENT)),
-        "" => {
-            let removal = Removal {
-                node: node.address,
-                placement: container.labels[labels::ID].text().to_owned(),
-                with_volumes: request.query.is_true("v"),
-            };
-            change_removals(context, |removals| removals.extend([removal])).await?;
-            Ok(response::empty(StatusCode::NO_CONTENT))
+    /// With `restarting`, clients neither clean the container up as exited, nor count it as serving.
+    const fn state(&self) -> &'static str {
+        if self.can_run() {
+            "restarting"
+        } else {
+            "exited"
         }
-        // An error would end `compose logs` for all containers.
-        "logs" => Ok(log_line(&unreachable(node, container).message)),
-        _ => Err(unreachable(node, container)),
     }
-}
 
-pub(super) fn unreachable(node: &Node, container: &ContainerSummary) -> ApiError {
-    let (name, place) = (&container.name, &node.name);
-    match &container.data {
-        Some(data) => node.unreachable(&format!("the container {name} and {data} are")),
-        None => ApiError::unavailable(format!(
-            "the container {name} is on {place}, which is unreachable"
-        ))
-        .with_hint(format!(
-            "start {place}, or replace the container: docker compose up, or docker rm {name}"
-        )),
+    /// Whether a list with these filters has the container. Other filters need its engine.
+    pub(super) fn is_listed(&self, filters: &Filters) -> bool {
+        filters.has_only(&["id", "label", "name", "status"])
+            && filters.allows("id", |id| self.summary.id.starts_with(id))
+            && filters.allows("status", |status| status == self.state())
+            && filters.allows_labels(&self.summary.labels)
+            && filters.allows_name(&self.summary.name)
+    }
+
+    /// A stateless container gets another configuration hash, so that `compose up` replaces it.
+    fn shown_labels(&self) -> Value {
+        let mut shown = self.summary.labels.clone();
+        if self.summary.data.is_none()
+            && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
+        {
+            *hash = "lost".into();
+        }
+        shown
+    }
+
+    pub(crate) fn listed(&self) -> Value {
+        let container = &self.summary;
+        json!({
+            "Id": container.id, "Names": [format!("/{}", container.name)],
+            "Image": container.image, "ImageID": "", "Command": "", "Created": container.created,
+            "State": self.state(), "Status": format!("Lost on {}", self.node.name),
+            "Labels": self.shown_labels(), "Ports": [], "Mounts": [],
+            "HostConfig": {"NetworkMode": ""}, "NetworkSettings": {"Networks": {}},
+        })
+    }
+
+    fn inspected(&self) -> Value {
+        let (container, node) = (&self.summary, &self.node);
+        // Valid until the year 9999.
+        let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
+        let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let created = humantime::format_rfc3339(created).to_string();
+        json!({
+            "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
+            "State": {
+                "Status": self.state(), "Running": self.can_run(), "Restarting": self.can_run(), "ExitCode": LOST_EXIT_CODE,
+                "Error": format!("{} is unreachable", node.name),
+                "StartedAt": created, "FinishedAt": created,
+            },
+            "Config": {"Image": container.image, "Labels": self.shown_labels()},
+            "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
+            "Node": {"ID": node.address, "Name": node.name},
+        })
+    }
+
+    /// An empty action is the removal.
+    fn decide(&self, action: &str, is_forced: bool, with_volumes: bool) -> ApiResult<Effect> {
+        let (container, node) = (&self.summary, &self.node.name);
+        // With data, a client must not believe that nothing writes any more.
+        let is_stateless = container.data.is_none() || self.is_stopped;
+        match action {
+            "json" => Ok(Effect::Inspect),
+            // An error would end `compose logs` for all containers.
+            "logs" => Ok(Effect::ReportLoss),
+            _ if self.is_on_hidden_node() => Err(self.unreachable()),
+            "wait" if is_stateless || !container.is_running => Ok(Effect::ReportExit),
+            // Compose stops a container before it replaces it.
+            "stop" if is_stateless => Ok(Effect::MarkStopped),
+            "" if self.can_run() && !is_forced => {
+                let name = &container.name;
+                let data = container.data.as_ref().map(|data| format!(" with {data}"));
+                let message = format!(
+                    "cannot remove container {name:?}: it can still be running{} on {node}, which is unreachable",
+                    data.unwrap_or_default()
+                );
+                Err(ApiError::conflict(message).with_hint(format!(
+                    "start {node}, or have it killed and removed when {node} returns: docker rm -f {name}"
+                )))
+            }
+            "" => Ok(Effect::Remove(Removal {
+                node: self.node.address,
+                placement: container.key().to_owned(),
+                with_volumes,
+                // `compose rm -f` forces the removal of the containers that it takes for stopped.
+                only_if_stopped: !(container.is_running
+                    || self.is_stopped
+                    || (is_forced && is_stateless)),
+            })),
+            _ => Err(self.unreachable()),
+        }
+    }
+
+    pub(super) fn is_on_hidden_node(&self) -> bool {
+        self.node.info().is_some_and(|info| info.is_hidden)
+    }
+
+    pub(super) async fn respond(
+        &self,
+        context: &Context,
+        action: &str,
+        request: &ApiRequest,
+    ) -> ApiResult<Response> {
+        let query = &request.query;
+        match self.decide(action, query.is_true("force"), query.is_true("v"))? {
+            Effect::Inspect => return Ok(response::ok(&self.inspected())),
+            Effect::ReportExit => return Ok(response::ok(&json!({"StatusCode": LOST_EXIT_CODE}))),
+            Effect::ReportLoss => return Ok(log_line(&self.unreachable().message)),
+            Effect::MarkStopped => context.stopped_containers.insert(&self.summary.id),
+            Effect::Remove(removal) => {
+                change_removals(context, |all| all.extend([removal])).await?
+            }
+        }
+        Ok(response::empty(StatusCode::NO_CONTENT))
+    }
+
+    pub(super) fn unreachable(&self) -> ApiError {
+        let (name, node) = (&self.summary.name, &self.node.name);
+        let (subject, hint) = match &self.summary.data {
+            _ if self.is_on_hidden_node() => (
+                format!("the container {name} is"),
+                format!(
+                    "it has hidden its Docker API: run the command on {node}, or arpanet2 expose docker"
+                ),
+            ),
+            Some(data) => {
+                let error = self
+                    .node
+                    .unreachable(&format!("the container {name} and {data} are"));
+                return match self.summary.has_only_anonymous_volumes() {
+                    true => ApiError::unavailable(format!("{error}; {DISPOSABLE_HINT}")),
+                    false => error,
+                };
+            }
+            None => (
+                format!("the container {name} is"),
+                format!(
+                    "start {node}, or replace the container: docker compose up, or docker rm -f {name}"
+                ),
+            ),
+        };
+        ApiError::unavailable(format!("{subject} on {node}, which is unreachable")).with_hint(hint)
     }
 }
 
@@ -150,82 +237,4 @@ fn log_line(text: &str) -> Response {
     Response::new(full_body(
         [&[2, 0, 0, 0], &length, line.as_bytes()].concat(),
     ))
-}
-
-/// Reports the containers that count as removed, and that their nodes still have.
-pub(crate) async fn report_removed(
-    context: Arc<Context>,
-    report: watch::Sender<BTreeSet<(NodeAddr, String)>>,
-) {
-    let mut changes = context.nodes.subscribe();
-    loop {
-        let (nodes, mut removed) = (context.nodes(), BTreeSet::new());
-        for removal in removals(&context) {
-            let node = nodes.0.get(&removal.node);
-            let container = node.and_then(|node| published(node, &removal));
-            removed.extend(container.map(|it| (removal.node, it.name.clone())));
-        }
-        report.send_if_modified(|earlier| std::mem::replace(earlier, removed) != *earlier);
-        let _ = changes.changed().await;
-    }
-}
-
-/// Applies removals as soon as their engine responds. Both the node that has recorded one and the node that returns do so.
-pub(crate) async fn apply_removals(context: Arc<Context>) {
-    let mut changes = context.nodes.subscribe();
-    loop {
-        let (nodes, own) = (context.nodes(), context.inventory.removals());
-        let mut due = removals(&context);
-        due.retain(|removal| removal.node == context.local.node || own.contains(removal));
-        let attempts = due.iter().map(|it| attempt(nodes.0.get(&it.node), it));
-        let attempts = join_all(Vec::from_iter(attempts)).await;
-        let done = due
-            .iter()
-            .zip(&attempts)
-            .filter(|it| *it.1 == Attempt::Done);
-        let done: BTreeSet<&Removal> = done.map(|it| it.0).filter(|it| own.contains(it)).collect();
-        if !done.is_empty() {
-            let _ = change_removals(&context, |all| all.retain(|it| !done.contains(it))).await;
-        }
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = sleep(RETRY_INTERVAL), if attempts.contains(&Attempt::Failed) => {}
-        }
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Attempt {
-    Done,
-    Waiting,
-    Failed,
-}
-
-async fn attempt(node: Option<&Node>, removal: &Removal) -> Attempt {
-    let Some(node) = node else {
-        return Attempt::Done;
-    };
-    match &node.engine {
-        None => Attempt::Waiting,
-        Some(engine) if apply(engine, removal).await.is_err() => Attempt::Failed,
-        // The node must have published the removal, or another failure would show the container again.
-        Some(_) if published(node, removal).is_some() => Attempt::Waiting,
-        Some(_) => Attempt::Done,
-    }
-}
-
-fn published<'a>(node: &'a Node, removal: &Removal) -> Option<&'a ContainerSummary> {
-    let mut containers = node.inventory.iter().flat_map(|it| it.containers.values());
-    containers.find(|it| it.labels[labels::ID] == removal.placement.as_str())
-}
-
-async fn apply(engine: &Engine, removal: &Removal) -> ApiResult<()> {
-    let label = format!("{}={}", labels::ID, removal.placement);
-    let list = ApiRequest::get("/containers/json").param("all", true);
-    for container in engine.json(list.filter("label", [label])).await?.items() {
-        let remove = ApiRequest::delete(format!("/containers/{}", container["Id"].text()));
-        let remove = remove.param("force", true).param("v", removal.with_volumes);
-        engine.json(remove).await?;
-    }
-    Ok(())
 }

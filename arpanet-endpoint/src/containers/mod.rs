@@ -1,36 +1,39 @@
 //! The routes of containers. Lists are merged, and calls that name a container go to its engine.
 
+mod candidates;
 mod create;
 mod creations;
 mod ingress;
 mod lookup;
 mod lost;
-mod requirements;
+mod plan;
+mod request;
 mod survey;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use hyper::StatusCode;
 use serde_json::{Value, json};
 
+pub(crate) use self::create::create;
 pub(crate) use self::creations::Creations;
 use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
-pub(crate) use self::lost::{
-    LOST_EXIT_CODE, apply_removals, listed_as_lost, lost_on, removed_placements, report_removed,
-};
+pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{labels, locks, networks, proxy};
+use crate::{duplicates, labels, locks, networks, proxy};
 
 /// Handles `/containers/PATH`.
 pub(crate) async fn route(
     context: &Arc<Context>,
     path: &str,
-    request: ApiRequest,
+    mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let method = request.method.clone();
     let named = path.strip_suffix("/attach/ws").map(|it| (it, "attach/ws"));
@@ -38,8 +41,11 @@ pub(crate) async fn route(
     match (method.as_str(), path, named.filter(|it| !it.1.is_empty())) {
         ("GET", "json", _) => list(context, request).await,
         ("POST", "create", _) => {
-            let creation = create::create(Arc::clone(context), request);
-            context.complete(creation).await
+            let body = request.take_json().await?;
+            let created = context
+                .complete(create(Arc::clone(context), request, body))
+                .await?;
+            Ok(response::json(StatusCode::CREATED, &created))
         }
         ("DELETE", ..) if !path.contains("/checkpoints/") => call(context, path, "", request).await,
         (_, _, Some((reference, action))) => call(context, reference, action, request).await,
@@ -60,13 +66,23 @@ async fn call(
     };
     let (engine, mut inspected) = match lookup::find(context, reference, inspection).await? {
         Found::Live(engine, inspected) => (engine, inspected),
-        Found::Lost(node, it) => return lost::respond(context, &node, &it, action, &request).await,
+        Found::Lost(lost) => return lost.respond(context, action, &request).await,
     };
     match action {
         "json" => {
             networks::translate_container(context, &mut inspected);
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
+        }
+        "stop" => {
+            let (applications, name) = (context.cluster.applications(), inspected["Name"].text());
+            duplicates::check_unique(
+                &applications,
+                &context.nodes(),
+                engine.node,
+                name.trim_start_matches('/'),
+            )?;
+            proxy::forward(context, &engine, request).await
         }
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
@@ -83,10 +99,10 @@ async fn call(
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
     let answers = context.nodes().ask_all(&request).await?;
-    let (removed, mut containers) = (removed_placements(context), Vec::new());
+    let (removed, mut containers) = (Removals::of(context), Vec::new());
     for (engine, list) in answers.found {
         for mut container in list.into_items() {
-            if removed.contains(container["Labels"][labels::ID].text()) {
+            if removed.covers_live(&container) {
                 continue;
             }
             networks::translate_container(context, &mut container);
@@ -102,8 +118,8 @@ async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response>
     if request.query.is_true("all") || limit.is_some() || !filters.get("status").is_empty() {
         for node in &answers.unreachable {
             let lost = lost_on(context, node);
-            let listed = lost.iter().filter(|it| lost::is_listed(it, &filters));
-            containers.extend(listed.map(|it| listed_as_lost(it, node)));
+            let listed = lost.iter().filter(|it| it.is_listed(&filters));
+            containers.extend(listed.map(|it| it.listed()));
         }
     }
     containers.sort_by_key(|container| Reverse(container["Created"].as_i64()));

@@ -42,7 +42,7 @@ pub(super) struct Content {
     pub(super) architecture: String,
     /// The digests of the uncompressed layers.
     pub(super) layers: Vec<String>,
-    settings: Value,
+    pub(super) settings: Value,
 }
 
 impl Content {

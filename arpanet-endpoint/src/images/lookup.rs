@@ -32,6 +32,15 @@ impl ClusterImage {
         &self.latest.content.architecture
     }
 
+    /// Returns the paths that get anonymous volumes, as the keys of an object.
+    pub(crate) fn volumes(&self) -> &serde_json::Value {
+        &self.latest.content.settings["Volumes"]
+    }
+
+    pub(crate) fn has_label(&self, name: &str) -> bool {
+        self.latest.content.settings["Labels"][name].is_string()
+    }
+
     /// Whether it can be copied. An id or a digest would be another one on the target.
     pub(crate) const fn is_portable(&self) -> bool {
         self.latest.tagged.is_some()

@@ -3,44 +3,79 @@
 //! [`publisher`] follows the local engine, and [`tracker`] the other nodes. Each node stores all inventories, because a volume must
 //! stay known after a restart of the whole cluster.
 
+mod local;
 mod publisher;
 mod records;
+mod summary;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::roster::NodePublicKey;
-use arpanet_core::{NodeAddr, Result, label};
+use arpanet_core::{NodeAddr, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_volumes};
+use self::local::LocalInventory;
+pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_now};
 use self::records::Records;
-pub(crate) use self::records::stable_hash;
+pub(crate) use self::records::{PREFIX, published_by, stable_hash};
+pub(crate) use self::summary::ContainerSummary;
 use crate::context::Context;
-use crate::json::Json;
+use crate::data::DataKind;
+use crate::paths::UsedPath;
 use crate::state_file;
 use crate::version::ApiVersions;
-
-/// The limits of the labels in a summary, so that it fits into a record.
-const MAX_LABELS: usize = 20;
-const MAX_LABEL_BYTES: usize = 600;
 
 /// The last known state of a node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Inventory {
     /// `None` for a node without the endpoint.
     pub(crate) info: Option<EngineInfo>,
-    /// The containers that an endpoint has created, by their ids.
+    /// By their ids, the containers that an endpoint has created, that belong to a service, or that have data and a cluster network.
     pub(crate) containers: BTreeMap<String, ContainerSummary>,
     /// All named volumes.
     pub(crate) volumes: BTreeMap<String, VolumeSummary>,
     /// Containers of other nodes that clients of this one have removed.
     pub(crate) removals: BTreeSet<Removal>,
+    pub(crate) paths: BTreeMap<String, UsedPath>,
+}
+
+impl Inventory {
+    /// Whether a container mounts this path as writable.
+    pub(crate) fn is_mounted(&self, path: &str) -> bool {
+        (self.containers.values()).any(|it| it.has_data(DataKind::Path, path))
+    }
+
+    /// Describes the data that no other node has.
+    pub(crate) fn local_data(&self) -> Vec<String> {
+        let volumes = self.volumes.values().filter(|volume| !volume.is_shared);
+        let mut data = BTreeSet::from_iter(volumes.map(|it| format!("the volume {}", it.name)));
+        data.extend(self.paths.keys().map(|path| format!("the path {path}")));
+        for container in self.containers.values() {
+            let anonymous = container
+                .all_data()
+                .iter()
+                .filter(|it| it.kind == DataKind::Anonymous);
+            data.extend(anonymous.map(|it| format!("{it} of {}", container.name)));
+            data.extend(
+                container
+                    .data
+                    .clone()
+                    .filter(|_| container.details.is_none()),
+            );
+        }
+        data.into_iter().collect()
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,25 +87,24 @@ pub(crate) struct EngineInfo {
     pub(crate) is_podman: bool,
     /// The socket of the endpoint on that host.
     pub(crate) socket: PathBuf,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ContainerSummary {
-    pub(crate) id: String,
-    pub(crate) name: String,
-    pub(crate) image: String,
-    /// Seconds since 1970.
-    pub(crate) created: i64,
-    pub(crate) is_running: bool,
-    pub(crate) labels: Value,
-    /// A volume or directory that only its node has. `None` for a stateless container.
-    pub(crate) data: Option<String>,
+    /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with the release bc144eeb.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) joined: i64,
+    /// Whether the engine does not respond to its agent.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_stopped: bool,
+    /// Whether the node rejects the requests of others, after `arpanet2 hide docker`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_hidden: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeSummary {
     pub(crate) name: String,
     pub(crate) is_shared: bool,
+    /// Whether containers use it that have nothing to do with the cluster. Other hosts can have their own volume of this name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_private: bool,
     pub(crate) labels: Value,
 }
 
@@ -78,24 +112,12 @@ pub(crate) struct VolumeSummary {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Removal {
     pub(crate) node: NodeAddr,
-    /// The value of its label `arpanet.placement.id`, which is known even if the response to its creation was lost.
+    /// The container's [key](crate::labels::key), which is known even if the response to its creation was lost.
     pub(crate) placement: String,
     pub(crate) with_volumes: bool,
-}
-
-/// Selects the labels that Compose and the endpoint need. Others can be large or secret.
-fn summary_labels(labels: &Value) -> Value {
-    let selected = labels.entries().filter(|(name, value)| {
-        (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
-            && *name != label::PLACEMENT
-            && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
-    });
-    let mut selected: Vec<_> = selected.collect();
-    selected.sort_by_key(|(name, _)| (!name.starts_with(label::PLACEMENT), name.starts_with('a')));
-    let selected = selected.into_iter().take(MAX_LABELS);
-    selected
-        .map(|(name, value)| (name, value.clone()))
-        .collect()
+    /// Whether the container stays if it turns out to be running.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) only_if_stopped: bool,
 }
 
 /// The content of `endpoint.json`.
@@ -104,6 +126,9 @@ fn summary_labels(labels: &Value) -> Value {
 struct StoredState {
     /// The nodes that this one has seen, including itself.
     nodes: Vec<StoredNode>,
+    /// The last inventories with data of the nodes that were removed, or have lost their state.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    former: Vec<StoredNode>,
     removals: BTreeSet<Removal>,
 }
 
@@ -119,23 +144,45 @@ struct StoredNode {
 #[derive(Debug)]
 pub(crate) struct InventoryState {
     stored: PersistedValue<StoredState>,
-    /// This node's inventory, and its records as they are published.
-    local: tokio::sync::Mutex<(Inventory, Records)>,
+    local: tokio::sync::Mutex<LocalInventory>,
+    /// See [`EngineInfo::joined`].
+    joined: i64,
+    /// See [`StoredState::former`].
+    former: parking_lot::Mutex<BTreeMap<NodeAddr, Arc<Inventory>>>,
 }
 
 impl InventoryState {
     /// A damaged file counts as empty: no volume is then created while a node is down.
-    pub(crate) async fn open(state_dir: &Path, local: NodeAddr) -> Result<Self> {
+    pub(crate) async fn open(
+        state_dir: &Path,
+        local: NodeAddr,
+        key: Option<NodePublicKey>,
+    ) -> Result<Self> {
         let stored = state_file::open::<StoredState>(state_dir.join("endpoint.json")).await?;
         let state = stored.get();
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
         inventory.removals.clone_from(&state.removals);
+        if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
+            // Nothing is published until the engine has confirmed it.
+            inventory.info = None;
+        }
+        let now = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis();
         Ok(Self {
-            local: (inventory, Records::new()).into(),
+            joined: (inventory.info.as_ref())
+                .map_or(now.try_into().unwrap_or_default(), |info| info.joined),
+            local: LocalInventory::new(inventory).into(),
+            former: Default::default(),
             stored,
         })
+    }
+
+    pub(crate) fn former(&self) -> BTreeMap<NodeAddr, Arc<Inventory>> {
+        self.former.lock().clone()
     }
 
     /// Returns the removals of this node's clients.
@@ -159,6 +206,7 @@ mod tests {
 
     use super::*;
     use crate::labels;
+    use arpanet_core::label;
 
     fn read_json(path: &Path) -> Value {
         serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
@@ -176,7 +224,7 @@ mod tests {
     #[tokio::test]
     async fn state_format_1_opens_whole() {
         for path in state_fixtures::find("docker/endpoint.json") {
-            let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap());
+            let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap(), None);
             let state = state.await.unwrap();
             let stored = state.stored.get();
             assert_eq!(json!(*stored), read_json(&path));

@@ -2,77 +2,187 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use arpanet_core::cluster::ClusterEvent;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hyper::StatusCode;
+use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::Notify;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{sleep, timeout};
 
-use super::records::{self, INDEX_KEY, Records};
-use super::{ContainerSummary, EngineInfo, Inventory, Removal, VolumeSummary, summary_labels};
+use super::local::{Changes, LocalInventory};
+use super::records::{self, INDEX_KEY};
+use super::{EngineInfo, Removal};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
-use crate::mounts::{is_anonymous, is_on_every_host};
+use crate::mounts::is_anonymous;
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
-use crate::{images, labels, volumes};
+use crate::{images, labels};
 
-/// The route that makes an endpoint publish its volumes at once.
+/// The route that makes an endpoint publish its volumes at once, and the `container` with this id.
 pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
-/// After more changes at once, all containers are listed.
-const MAX_LISTED_IDS: usize = 50;
-const ACTIONS: [&str; 10] = [
-    "create", "start", "die", "rename", "destroy", "tag", "pull", "load", "import", "delete",
+/// Interval for containers that have not started yet. Docker 28 sends no event if a first start fails.
+const START_INTERVAL: Duration = Duration::from_secs(5);
+/// How far back stop commands are requested at a start. Docker keeps only its last 256 events, but Podman keeps all.
+const STOP_HISTORY: Duration = Duration::from_secs(24 * 60 * 60);
+/// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
+const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
+#[rustfmt::skip]
+const ACTIONS: [&str; 17] = [
+    "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "destroy", "connect", "disconnect",
+    "tag", "pull", "load", "import", "delete",
 ];
 
 pub(super) async fn run(context: Arc<Context>) {
-    loop {
-        if let Err(error) = follow(&context).await {
-            tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
+    let follow_engine = async {
+        loop {
+            if let Err(error) = follow(&context).await {
+                tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
+            }
+            // Without an engine, other nodes need the last inventory.
+            let _ = change_info(&context, |info| info.is_stopped = true).await;
+            sleep(RETRY_INTERVAL).await;
         }
-        // Without an engine, other nodes need the last inventory.
-        let _ = refresh(&context, None, Changes::default()).await;
-        sleep(RETRY_INTERVAL).await;
+    };
+    let follow_hiding = async {
+        let mut is_hidden = context.is_hidden.clone();
+        while is_hidden.changed().await.is_ok() {
+            let _ = change_info(&context, |_| {}).await;
+        }
+    };
+    tokio::join!(follow_engine, follow_hiding);
+}
+
+/// The changes that have not been applied yet.
+#[derive(Debug, Default)]
+struct Queue {
+    changes: Mutex<Changes>,
+    added: Notify,
+}
+
+impl Queue {
+    fn add(&self, add: impl FnOnce(&mut Changes)) {
+        add(&mut self.changes.lock());
+        self.added.notify_one();
     }
 }
 
+/// An engine that shuts down also reports stop commands. The end of its events discards these, because it accepts no new connection before.
 async fn follow(context: &Context) -> ApiResult<()> {
     let request = ApiRequest::get("/events").filter("event", ACTIONS);
-    let mut events = JsonLines::new(context.local.call(request).await?);
-    let version = context.local.json(ApiRequest::get("/version")).await?;
-    let info = engine_info(context, &version)?;
-    refresh(context, Some(info), Changes::all()).await?;
+    let events = JsonLines::new(context.local.call(request).await?);
+    let queue = Queue::default();
+    tokio::select! {
+        biased;
+        result = read_events(context, events, &queue) => result,
+        () = follow_health(context, &queue) => Ok(()),
+        result = apply_changes(context, &queue) => result,
+    }
+}
+
+async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) -> ApiResult<()> {
     images::on_event(context, None).await;
-    let (mut changes, mut deadline) = (Changes::default(), None);
-    loop {
-        let event = match deadline {
-            Some(deadline) => timeout_at(deadline, events.next()).await.ok(),
-            None => Some(events.next().await),
-        };
-        let Some(event) = event else {
-            refresh(context, None, std::mem::take(&mut changes)).await?;
-            deadline = None;
-            continue;
-        };
-        let Some(event) = event.map_err(|error| context.local.unreachable(&error))? else {
-            return Ok(());
-        };
+    let failed = |error| context.local.unreachable(&error);
+    while let Some(event) = events.next().await.map_err(failed)? {
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
-        match event["Type"].text() {
-            "container" if attributes[labels::ID].is_string() => changes.add_container(id),
-            "volume" if !is_anonymous(id) => changes.volumes = true,
-            "image" => images::on_event(context, Some(&event)).await,
+        match (event["Type"].text(), attributes["container"].as_str()) {
+            ("container", _) => queue.add(|changes| {
+                changes.container_ids.insert(id.to_owned());
+                let is_early = ["die", "pause", "unpause"].contains(&event["Action"].text());
+                if is_early && labels::service("", attributes).is_some() {
+                    changes.unsettled.insert(id.to_owned());
+                }
+                changes.stops.extend(stop_command(&event));
+            }),
+            ("network", Some(id)) => queue.add(|it| it.container_ids.extend([id.to_owned()])),
+            ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
+            ("image", _) => images::on_event(context, Some(&event)).await,
             _ => {}
         }
-        if changes != Changes::default() {
-            deadline.get_or_insert_with(|| Instant::now() + BATCH_TIME);
+    }
+    Ok(())
+}
+
+/// Returns the container and the time of an event that a command such as `docker stop` has caused.
+fn stop_command(event: &Value) -> Option<(String, i64)> {
+    let (action, actor) = (event["Action"].text(), &event["Actor"]);
+    let signal = actor["Attributes"]["signal"].as_str();
+    let is_kill = action == "kill" && signal.is_none_or(|it| STOP_SIGNALS.contains(&it));
+    let time = event["timeNano"].as_i64()?;
+    (is_kill || action == "stop").then(|| (actor["ID"].text().to_owned(), time))
+}
+
+/// Returns the stop commands that the engine still knows.
+async fn earlier_stops(context: &Context) -> BTreeMap<String, i64> {
+    let (now, mut stops) = (
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+        BTreeMap::new(),
+    );
+    let request = ApiRequest::get("/events")
+        .filter("event", ["kill", "stop"])
+        .param("since", now.saturating_sub(STOP_HISTORY).as_secs())
+        .param(
+            "until",
+            format!("{}.{:09}", now.as_secs(), now.subsec_nanos()),
+        );
+    let read = async {
+        let mut events = JsonLines::new(context.local.call(request).await.ok()?);
+        loop {
+            stops.extend(stop_command(&events.next().await.ok()??));
+        }
+    };
+    let _: Result<Option<()>, _> = timeout(RETRY_INTERVAL, read).await;
+    stops
+}
+
+/// Follows the checks of the label `arpanet.check`, which the engine does not know.
+async fn follow_health(context: &Context, queue: &Queue) {
+    let mut events = context.cluster.events();
+    loop {
+        match events.recv().await {
+            Ok(ClusterEvent::Health { container, .. }) => {
+                queue.add(|changes| changes.container_names.extend([container.to_string()]));
+            }
+            Ok(_) => {}
+            Err(RecvError::Lagged(_)) => queue.add(|changes| changes.all_containers = true),
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+async fn apply_changes(context: &Context, queue: &Queue) -> ApiResult<()> {
+    let version = context.local.json(ApiRequest::get("/version")).await?;
+    let mut changes = Changes {
+        info: Some(engine_info(context, &version)?),
+        all_containers: true,
+        volumes: true,
+        stops: earlier_stops(context).await,
+        ..Changes::default()
+    };
+    loop {
+        let unstarted = refresh(context, changes).await?;
+        match unstarted.is_empty() {
+            true => queue.added.notified().await,
+            false => drop(timeout(START_INTERVAL, queue.added.notified()).await),
+        }
+        sleep(BATCH_TIME).await;
+        changes = std::mem::take(&mut queue.changes.lock());
+        let local = context.inventory.local.lock().await;
+        changes
+            .container_ids
+            .extend(local.due_for_start(START_INTERVAL));
+        if !changes.stops.is_empty() {
+            context.local.close_idle();
         }
     }
 }
@@ -88,65 +198,35 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
         architecture: version["Arch"].text().to_owned(),
         is_podman: components.any(|component| component["Name"].text().contains("Podman")),
         socket: context.config.socket.clone(),
+        joined: context.inventory.joined,
+        is_stopped: false,
+        is_hidden: false,
     })
 }
 
-/// The parts of the inventory that are outdated.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Changes {
-    all_containers: bool,
-    container_ids: BTreeSet<String>,
-    volumes: bool,
+/// Returns the containers that wait for their first start.
+async fn refresh(context: &Context, changes: Changes) -> ApiResult<Vec<String>> {
+    let local = &mut *context.inventory.local.lock().await;
+    local.update(context, changes).await?;
+    publish(context, local).await?;
+    Ok(local.due_for_start(Duration::ZERO))
 }
 
-impl Changes {
-    const fn all() -> Self {
-        Self {
-            all_containers: true,
-            container_ids: BTreeSet::new(),
-            volumes: true,
-        }
-    }
-
-    fn add_container(&mut self, id: &str) {
-        self.container_ids.insert(id.to_owned());
-        self.all_containers |= self.container_ids.len() > MAX_LISTED_IDS;
-    }
-}
-
-async fn refresh(context: &Context, info: Option<EngineInfo>, changes: Changes) -> ApiResult<()> {
-    let (inventory, published) = &mut *context.inventory.local.lock().await;
-    if changes.volumes {
-        let list = context.local.json(ApiRequest::get("/volumes")).await?;
-        let volumes = list["Volumes"].items().iter().filter_map(volume_summary);
-        inventory.volumes = volumes.map(|it| (it.name.clone(), it)).collect();
-    }
-    if changes.all_containers || !changes.container_ids.is_empty() {
-        let request = ApiRequest::get("/containers/json").param("all", true);
-        let request = match changes.all_containers {
-            true => request.filter("label", [labels::ID]),
-            false => request.filter("id", &changes.container_ids),
-        };
-        let list = context.local.json(request).await?;
-        let is_current =
-            |id: &String| !changes.all_containers && !changes.container_ids.contains(id);
-        inventory.containers.retain(|id, _| is_current(id));
-        let listed = list.items().iter();
-        let listed = listed.map(|it| container_summary(it, &inventory.volumes));
-        (inventory.containers).extend(listed.map(|it| (it.id.clone(), it)));
-    }
-    inventory.info = info.or(inventory.info.take());
-    publish(context, inventory, published).await
-}
-
-/// Returns when the other nodes have received the current volumes.
-pub(crate) async fn refresh_volumes(context: &Context) -> ApiResult<Response> {
+/// Returns when the other nodes have received the changes.
+pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let changes = Changes {
         volumes: true,
+        container_ids: request.query.all("container").map(str::to_owned).collect(),
         ..Changes::default()
     };
-    refresh(context, None, changes).await?;
+    refresh(context, changes).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+async fn change_info(context: &Context, change: fn(&mut EngineInfo)) -> ApiResult<()> {
+    let local = &mut *context.inventory.local.lock().await;
+    local.inventory.info.iter_mut().for_each(change);
+    publish(context, local).await
 }
 
 /// Stores and publishes a change of this node's removals.
@@ -154,63 +234,38 @@ pub(crate) async fn change_removals(
     context: &Context,
     change: impl FnOnce(&mut BTreeSet<Removal>),
 ) -> ApiResult<()> {
-    let (inventory, published) = &mut *context.inventory.local.lock().await;
+    let local = &mut *context.inventory.local.lock().await;
     let stored = &context.inventory.stored;
     stored.change(|state| change(&mut state.removals)).await?;
-    inventory.removals = context.inventory.removals();
-    publish(context, inventory, published).await
+    local.inventory.removals = context.inventory.removals();
+    publish(context, local).await
 }
 
-fn volume_summary(volume: &Value) -> Option<VolumeSummary> {
-    let name = volume["Name"].text();
-    (!is_anonymous(name) && !name.ends_with(volumes::PENDING_SUFFIX)).then(|| VolumeSummary {
-        name: name.to_owned(),
-        is_shared: volumes::is_shared(volume),
-        labels: summary_labels(&volume["Labels"]),
-    })
-}
-
-fn container_summary(
-    container: &Value,
-    volumes: &BTreeMap<String, VolumeSummary>,
-) -> ContainerSummary {
-    let data = container["Mounts"].items().iter().filter_map(|mount| {
-        let (name, source) = (mount["Name"].text(), mount["Source"].text());
-        let is_shared = volumes.get(name).is_some_and(|volume| volume.is_shared);
-        match mount["Type"].text() {
-            "volume" if !is_anonymous(name) && !is_shared => Some(format!("the volume {name}")),
-            "bind" if mount["RW"] == true && !is_on_every_host(source) => {
-                Some(format!("the path {source}"))
-            }
-            _ => None,
-        }
-    });
-    ContainerSummary {
-        id: container["Id"].text().to_owned(),
-        name: labels::container_name(container).to_owned(),
-        image: container["Image"].text().to_owned(),
-        created: container["Created"].as_i64().unwrap_or_default(),
-        is_running: container["State"] == "running",
-        labels: summary_labels(&container["Labels"]),
-        data: data.min(),
+/// After a failure or a cancellation, the next call repeats the writes.
+async fn publish(context: &Context, local: &mut LocalInventory) -> ApiResult<()> {
+    if let Some(info) = &mut local.inventory.info {
+        info.is_hidden = context.is_hidden();
     }
-}
-
-async fn publish(
-    context: &Context,
-    inventory: &Inventory,
-    published: &mut Records,
-) -> ApiResult<()> {
-    let (discovery, records) = (context.cluster.discovery(), records::encode(inventory));
+    let (discovery, records) = (
+        context.cluster.discovery(),
+        records::encode(&local.inventory),
+    );
+    let published = &mut local.published;
     // The index is last, so that the records that it names have arrived.
     for is_index in [false, true] {
-        let changed = records.iter().filter(|(key, value)| {
+        let changed = Vec::from_iter(records.iter().filter(|(key, value)| {
             (*key == INDEX_KEY) == is_index && published.get(*key) != Some(value)
-        });
-        let writes = changed.map(|(key, value)| discovery.publish(key, Bytes::from(value.clone())));
+        }));
+        published.extend(changed.iter().map(|it| (it.0.clone(), String::new())));
+        let writes = changed.into_iter();
+        let writes = writes.map(|(key, value)| discovery.publish(key, Bytes::from(value.clone())));
         try_join_all(Vec::from_iter(writes)).await?;
     }
-    for key in published.keys().filter(|key| !records.contains_key(*key)) {
+    for (key, value) in published
+        .iter_mut()
+        .filter(|it| !records.contains_key(it.0))
+    {
+        value.clear();
         discovery.retract(key).await?;
     }
     *published = records;

@@ -4,13 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use arpanet_core::NodeAddr;
+use arpanet_core::discovery::{Record, RecordKey};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
+use crate::paths::UsedPath;
 
-pub(super) const PREFIX: &str = "endpoint/";
+pub(crate) const PREFIX: &str = "endpoint/";
 pub(super) const INDEX_KEY: &str = "endpoint/index";
 const MAX_RECORD_BYTES: usize = 16 * 1024;
 const BUCKETS: u64 = 16;
@@ -39,7 +42,12 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     let Some(info) = inventory.info.clone() else {
         return records;
     };
-    add_lists(&mut records, "containers", &inventory.containers);
+    // The release bc144eeb expects the label of a placement on all `containers`.
+    let (placed, others): (Vec<_>, _) =
+        inventory.containers.iter().partition(|it| it.1.is_placed());
+    add_lists(&mut records, "containers", placed);
+    add_lists(&mut records, "other-containers", others);
+    add_lists(&mut records, "paths", &inventory.paths);
     add_lists(&mut records, "volumes", &inventory.volumes);
     let removals = inventory.removals.iter().map(|it| (&it.placement, it));
     add_lists(&mut records, "removals", removals);
@@ -81,16 +89,37 @@ pub(super) fn merge(stored: &Records, published: &Records) -> Option<Records> {
     Some(records.collect())
 }
 
+/// Selects the records of one node.
+pub(super) fn of_node(node: NodeAddr, all: &BTreeMap<(NodeAddr, RecordKey), Record>) -> Records {
+    let records = all
+        .range((node, String::new())..)
+        .take_while(|it| it.0.0 == node);
+    let records =
+        records.map(|((_, key), it)| (key.clone(), String::from_utf8_lossy(&it.value).into()));
+    records.collect()
+}
+
+/// Returns the inventory that a node has published, without stored records.
+pub(crate) fn published_by(
+    node: NodeAddr,
+    all: &BTreeMap<(NodeAddr, RecordKey), Record>,
+) -> Inventory {
+    decode(&merge(&Records::new(), &of_node(node, all)).unwrap_or_default())
+}
+
 /// Ignores invalid records.
 pub(super) fn decode(records: &Records) -> Inventory {
     let index = records.get(INDEX_KEY);
     let index = index.and_then(|index| serde_json::from_str::<Index>(index).ok());
     let containers = items::<ContainerSummary>(records, "containers");
+    let containers = containers.chain(items(records, "other-containers"));
+    let paths = items::<UsedPath>(records, "paths");
     let volumes = items::<VolumeSummary>(records, "volumes");
     Inventory {
         info: index.map(|index| index.info),
         containers: containers.map(|it| (it.id.clone(), it)).collect(),
         volumes: volumes.map(|it| (it.name.clone(), it)).collect(),
+        paths: paths.map(|it| (it.path.clone(), it)).collect(),
         removals: items(records, "removals").collect(),
     }
 }
@@ -112,6 +141,7 @@ mod tests {
         let volume = |number| VolumeSummary {
             name: format!("volume-{number}"),
             is_shared: false,
+            is_private: false,
             labels: json!({"com.docker.compose.project": "shop"}),
         };
         let (min, max) = (ApiVersion(1, 24), ApiVersion(1, 51));
@@ -122,6 +152,9 @@ mod tests {
                 architecture: "amd64".to_owned(),
                 is_podman: false,
                 socket: "/run/arpanet2/docker.sock".into(),
+                joined: 1,
+                is_stopped: false,
+                is_hidden: false,
             }),
             volumes: (0..volumes)
                 .map(volume)

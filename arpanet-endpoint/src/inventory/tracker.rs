@@ -30,8 +30,11 @@ pub(super) struct Tracker {
     members: BTreeMap<NodeAddr, Member>,
     records: BTreeMap<(NodeAddr, RecordKey), Record>,
     /// The same as in the file, unless the disk is full.
-    seen: BTreeMap<NodeAddr, (StoredNode, Arc<Inventory>)>,
+    seen: BTreeMap<NodeAddr, SeenNode>,
+    former: BTreeMap<NodeAddr, SeenNode>,
 }
+
+type SeenNode = (StoredNode, Arc<Inventory>);
 
 impl Tracker {
     pub(super) async fn start(
@@ -39,16 +42,17 @@ impl Tracker {
         peers: Arc<dyn CallTransport>,
     ) -> Result<Self> {
         let (discovery, stored) = (context.cluster.discovery(), context.inventory.stored.get());
-        let seen = stored.nodes.iter().map(|node| {
+        let decode = |node: &StoredNode| {
             let inventory = Arc::new(records::decode(&node.records));
             (node.address, (node.clone(), inventory))
-        });
+        };
         let mut tracker = Self {
             member_changes: discovery.watch_members().await?,
             record_changes: discovery.watch_records(PREFIX).await?,
             members: BTreeMap::new(),
             records: BTreeMap::new(),
-            seen: seen.collect(),
+            seen: stored.nodes.iter().map(decode).collect(),
+            former: stored.former.iter().map(decode).collect(),
             context,
             peers,
         };
@@ -62,9 +66,13 @@ impl Tracker {
 
     pub(super) async fn run(mut self) {
         while let Some(is_node_away) = self.update().await {
-            let nodes = self.seen.values().map(|(node, _)| node.clone()).collect();
+            let [nodes, former] =
+                [&self.seen, &self.former].map(|all| all.values().map(|it| it.0.clone()).collect());
             let stored = &self.context.inventory.stored;
-            if let Err(error) = stored.change(|state| state.nodes = nodes).await {
+            if let Err(error) = stored
+                .change(|state| (state.nodes, state.former) = (nodes, former))
+                .await
+            {
                 tracing::warn!(%error, "could not store the volumes and containers of other nodes");
             }
             tokio::select! {
@@ -93,7 +101,12 @@ impl Tracker {
         let names: BTreeMap<NodeAddr, String> = holders.chain(members).collect();
         // The roster is empty only while discovery stops.
         if roster.holders().next().is_some() {
-            self.seen.retain(|address, _| names.contains_key(address));
+            let removed = self
+                .seen
+                .extract_if(.., |address, _| !names.contains_key(address));
+            for (_, node) in Vec::from_iter(removed) {
+                self.retire(node);
+            }
         }
         let (earlier, mut nodes, mut is_node_away) =
             (self.context.nodes(), Nodes::default(), false);
@@ -123,6 +136,11 @@ impl Tracker {
             nodes.0.insert(address, node);
         }
         let nodes = Arc::new(nodes);
+        let former = self
+            .former
+            .iter()
+            .map(|(address, it)| (*address, Arc::clone(&it.1)));
+        *self.context.inventory.former.lock() = former.collect();
         self.context.nodes.send_replace(Arc::clone(&nodes));
         for engine in earlier.engines() {
             if nodes.engine(engine.node).is_none() && engine.node != self.context.local.node {
@@ -138,27 +156,40 @@ impl Tracker {
         key: Option<NodePublicKey>,
         is_up: bool,
     ) -> Option<Arc<Inventory>> {
-        let published = self.records.range((address, String::new())..);
-        let published: Records = published
-            .take_while(|((node, _), _)| *node == address)
-            .map(|((_, key), record)| (key.clone(), String::from_utf8_lossy(&record.value).into()))
-            .collect();
-        let seen = self.seen.remove(&address);
-        let seen = seen.filter(|(node, _)| key.is_none() || node.key == key);
+        let published = records::of_node(address, &self.records);
+        let mut seen = self.seen.remove(&address);
+        if let Some(earlier) = seen.take_if(|(node, _)| key.is_some() && node.key != key) {
+            self.retire(earlier);
+        }
         let stored = seen.as_ref().map(|(node, _)| node.records.clone());
         let merged = records::merge(stored.as_ref().unwrap_or(&Records::new()), &published);
         let records = merged.or(stored).or_else(|| is_up.then(Records::new))?;
-        let unchanged = seen.filter(|(node, _)| node.records == records);
-        let entry = unchanged.unwrap_or_else(|| {
-            let inventory = Arc::new(records::decode(&records));
-            let node = StoredNode {
-                address,
-                key,
-                records,
-            };
-            (node, inventory)
-        });
+        let entry = seen
+            .take_if(|(node, _)| node.records == records)
+            .unwrap_or_else(|| {
+                let inventory = Arc::new(records::decode(&records));
+                let node = StoredNode {
+                    address,
+                    key,
+                    records,
+                };
+                (node, inventory)
+            });
+        let joined = |node: &SeenNode| node.1.info.as_ref().map(|info| info.joined);
+        if let Some(earlier) = seen.filter(|earlier| joined(earlier) != joined(&entry)) {
+            self.retire(earlier);
+        }
         Some(Arc::clone(&self.seen.entry(address).or_insert(entry).1))
+    }
+
+    /// Keeps the last inventory of a node that was removed, or has lost its state.
+    fn retire(&mut self, node: SeenNode) {
+        if node.1.containers.values().any(|it| it.data.is_some()) || !node.1.local_data().is_empty()
+        {
+            self.former.insert(node.0.address, node);
+        } else if node.1.info.is_some() {
+            self.former.remove(&node.0.address);
+        }
     }
 
     fn connect(&self, node: NodeAddr) -> Engine {

@@ -63,7 +63,11 @@ pub(super) async fn create(context: &Context, mut request: ApiRequest) -> ApiRes
     if is_cluster_network {
         let added = async {
             loop {
-                match cluster_id(context, &name) {
+                match context
+                    .cluster
+                    .engine_network(&name)
+                    .and(cluster_id(context, &name))
+                {
                     Some(id) => return id,
                     None => sleep(POLL_INTERVAL).await,
                 }

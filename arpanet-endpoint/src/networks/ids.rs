@@ -5,13 +5,23 @@
 use serde_json::Value;
 
 use crate::context::Context;
+use crate::inventory::stable_hash;
 use crate::json::Json;
 use crate::query::Query;
 
 /// Returns the id that `arpanet2 networks` shows, repeated to the length of Docker's ids.
+///
+/// A removed network that engines retain also has one id. Otherwise, Compose would recreate the containers on all other engines.
 pub(crate) fn cluster_id(context: &Context, name: &str) -> Option<String> {
-    let network = context.cluster.engine_network(name)?;
-    Some(network.id.to_string().repeat(4))
+    let cluster = &context.cluster;
+    let id = match cluster.engine_network(name) {
+        Some(network) => network.id.to_string(),
+        None => match cluster.network_id(name, cluster.retained_subnet(name)?) {
+            Some(id) => id.to_string(),
+            None => format!("{:016x}", stable_hash(name)),
+        },
+    };
+    Some(id.repeat(4))
 }
 
 /// Returns the name of the cluster network whose id starts with this text. Any other text is returned unchanged.

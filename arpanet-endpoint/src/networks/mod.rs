@@ -58,7 +58,7 @@ fn with_cluster_id(context: &Context, mut network: Value) -> Value {
     network
 }
 
-/// Lists each name once, because Compose refuses duplicates. The entry node's network has precedence.
+/// Lists each name once, because Compose refuses duplicates. A cluster network has precedence, then that of the entry node.
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value>> {
     let mut filters = request.query.filters();
     let ids = filters.0.remove("id").unwrap_or_default();
@@ -68,8 +68,10 @@ async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value
     let mut found = context.nodes().ask_all(&request).await?.found;
     found.sort_by_key(|(engine, _)| engine.node != context.local.node);
     let mut names = BTreeSet::new();
-    let networks = found.into_iter().flat_map(|(_, list)| list.into_items());
+    let mut networks = Vec::from_iter(found.into_iter().flat_map(|(_, list)| list.into_items()));
+    networks.sort_by_key(|network| network["Driver"] != DRIVER);
     Ok(networks
+        .into_iter()
         .filter(|network| names.insert(network["Name"].text().to_owned()))
         .map(|network| with_cluster_id(context, network))
         .filter(|it| ids.is_empty() || ids.iter().any(|id| it["Id"].text().contains(id)))
@@ -84,7 +86,7 @@ async fn find(
 ) -> ApiResult<Vec<(Engine, Value)>> {
     request.path = format!("/networks/{}", name_of(context, reference));
     let mut found = context.nodes().ask_all(&request).await?.found;
-    found.sort_by_key(|(engine, _)| engine.node != context.local.node);
+    found.sort_by_key(|(engine, it)| (it["Driver"] != DRIVER, engine.node != context.local.node));
     match found.first() {
         None => {
             return Err(ApiError::not_found(format!(

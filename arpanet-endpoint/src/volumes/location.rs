@@ -93,23 +93,17 @@ impl VolumeLocation {
         Some(self.requests.first()?.0.node)
     }
 
-    /// Creates the volume on an engine, if it is pending or shared. Returns whether it did. Engines create unknown volumes themselves.
-    pub(crate) async fn provide(&self, target: &Engine) -> ApiResult<bool> {
-        let is_there = self.copies.iter().any(|it| it.0.node == target.node);
-        let model = self.copies.first().or(self.requests.first());
-        let Some((_, model)) = model.filter(|_| !is_there) else {
-            return Ok(false);
-        };
-        let body = json!({
-            "Name": self.name,
-            "Driver": model["Driver"],
-            "DriverOpts": model["Options"],
-            "Labels": model["Labels"],
-        });
-        target
-            .json(ApiRequest::post("/volumes/create").json(&body))
-            .await?;
-        Ok(true)
+    /// Returns the request that creates the volume on a node, if it is pending or shared. Engines create unknown volumes themselves.
+    pub(crate) fn missing_on(&self, node: NodeAddr) -> Option<Value> {
+        let (_, model) = self.copies.first().or(self.requests.first())?;
+        self.copies.iter().all(|it| it.0.node != node).then(|| {
+            json!({
+                "Name": self.name,
+                "Driver": model["Driver"],
+                "DriverOpts": model["Options"],
+                "Labels": model["Labels"],
+            })
+        })
     }
 
     /// Removes the requests, which the existing volume hides in any case.

@@ -1,6 +1,7 @@
 //! The routes of volumes. A volume lives on one node, which its first container decides.
 
 mod location;
+mod prune;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, announce, is_shared};
+use self::location::announce;
+pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, is_shared};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::VolumeSummary;
@@ -28,7 +30,7 @@ pub(crate) async fn route(
     match (request.method.clone().as_str(), path) {
         ("GET", "") => list(context, &request).await,
         ("POST", "create") => create(context, request).await,
-        ("POST", "prune") => prune(context, &request).await,
+        ("POST", "prune") => prune::prune(context, &request).await,
         ("GET", name) => inspect(context, name).await,
         ("DELETE", name) => remove(context, name, request).await,
         _ => proxy::forward(context, &context.local, request).await,
@@ -158,6 +160,9 @@ async fn remove(context: &Context, name: &str, request: ApiRequest) -> ApiResult
     if location.copies.is_empty() && location.requests.is_empty() {
         return context.local.send(request).await;
     }
+    if location.node().is_none() && !location.is_new() {
+        check_unused(context, name).await?;
+    }
     for (engine, _) in &location.copies {
         engine.json(request.head()).await?;
         announce(engine).await?;
@@ -166,10 +171,26 @@ async fn remove(context: &Context, name: &str, request: ApiRequest) -> ApiResult
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
-    let mut report = context.nodes().ask_all(request).await?.total();
-    let deleted = report["VolumesDeleted"].items().iter();
-    let deleted = deleted.map(|name| name.text().trim_end_matches(PENDING_SUFFIX).to_owned());
-    *report.field_mut("VolumesDeleted") = Value::from_iter(BTreeSet::from_iter(deleted));
-    Ok(response::ok(&report))
+/// Each engine knows only its own users of a shared volume, and a plugin deletes the data at the first removal.
+async fn check_unused(context: &Context, name: &str) -> ApiResult<()> {
+    let users = ApiRequest::get("/containers/json").param("all", true);
+    let answers = context
+        .nodes()
+        .ask_all(&users.filter("volume", [name]))
+        .await?;
+    for (engine, list) in &answers.found {
+        if let Some(user) = list.items().first() {
+            let message = format!("remove {name}: volume is in use - [{}]", user["Id"].text());
+            return Err(ApiError::conflict(message).on_node(&engine.name));
+        }
+    }
+    let has_copy = |node: &&Node| {
+        node.inventory
+            .iter()
+            .any(|it| it.volumes.contains_key(name))
+    };
+    match answers.unreachable.iter().find(has_copy) {
+        Some(node) => Err(node.unreachable(&format!("the volume {name} can be in use"))),
+        None => Ok(()),
+    }
 }

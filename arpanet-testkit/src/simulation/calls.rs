@@ -1,5 +1,7 @@
 //! Simulated connections for calls between nodes.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,11 +21,34 @@ const BUFFER_BYTES: usize = 16 * 1024;
 #[derive(Debug, Clone)]
 pub struct MemoryCalls {
     handle: HostHandle,
+    server: Option<Server>,
+}
+
+#[derive(Clone)]
+struct Server(Arc<dyn Fn(NodeAddr, DuplexStream) + Send + Sync>);
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Server")
+    }
 }
 
 impl MemoryCalls {
     pub(super) const fn new(handle: HostHandle) -> Self {
-        Self { handle }
+        Self {
+            handle,
+            server: None,
+        }
+    }
+
+    /// Passes the far end of each connection to a function, with its node, in place of that node's cluster logic.
+    #[must_use]
+    pub fn served_by(
+        mut self,
+        server: impl Fn(NodeAddr, DuplexStream) + Send + Sync + 'static,
+    ) -> Self {
+        self.server = Some(Server(Arc::new(server)));
+        self
     }
 }
 
@@ -47,14 +72,20 @@ impl CallTransport for MemoryCalls {
         })?;
         sleep(round_trip).await;
         let ((client_end, near), (server_end, far)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-        let client = self.handle.clone();
+        let (client, other_server) = (self.handle.clone(), self.server.clone());
+        let serve = async move {
+            match other_server {
+                Some(server) => server.0(node, server_end),
+                None => drop(cluster.serve_call(server_end).await),
+            }
+        };
         tokio::spawn(async move {
             let (near, far, delay) = (split(near), split(far), round_trip / 2);
             let connection = async {
                 let _ = tokio::join!(
                     relay(near.0, far.1, (&client, &server), delay),
                     relay(far.0, near.1, (&server, &client), delay),
-                    cluster.serve_call(server_end),
+                    serve,
                 );
             };
             tokio::select! {

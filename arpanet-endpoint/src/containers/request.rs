@@ -1,30 +1,43 @@
-//! Reads from the request for a container what decides its node.
+//! The request for a container, with everything that decides its node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::label;
+use arpanet_core::{NodeAddr, label};
 use serde_json::Value;
 
+use super::creations::{Creation, Occupant};
+use super::ingress;
+use crate::data::is_disposable;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::mounts::{self, Mount};
 use crate::placement::Constraint;
-use crate::{labels, mounts};
+use crate::version::ApiVersion;
+use crate::{labels, paths};
+
+const SUBPATH_VERSION: ApiVersion = ApiVersion(1, 45);
 
 /// A range with more ports is not checked for conflicts.
 const MAX_PORTS: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Requirements {
+pub(super) struct ContainerRequest {
+    /// The JSON for the engine, with the fields that the endpoint does not know.
+    pub(super) body: Value,
+    pub(super) version: Option<ApiVersion>,
+    /// The version without which an engine would ignore a setting that selects the container's data.
+    pub(super) min_version: Option<ApiVersion>,
     pub(super) name: String,
+    /// See [`paths::owner`].
+    pub(super) owner: String,
     pub(super) image: String,
     pub(super) constraint: Constraint,
     /// The service of Compose or arpanet2, or else the image.
     pub(super) group: String,
     /// Empty without Compose.
     pub(super) project: String,
-    pub(super) volumes: BTreeSet<String>,
-    /// The bind mounts that exist only on the entry node.
-    pub(super) paths: Vec<String>,
+    pub(super) mounts: Vec<Mount>,
+    pub(super) is_disposable: bool,
     pub(super) networks: BTreeSet<String>,
     /// The containers whose namespaces or volumes it uses.
     pub(super) containers: BTreeSet<String>,
@@ -37,10 +50,16 @@ pub(super) struct Requirements {
     pub(super) keeps_engine_socket: bool,
 }
 
-impl Requirements {
+impl ContainerRequest {
     /// # Errors
     /// 400 for an invalid label.
-    pub(super) fn of(name: &str, body: &Value) -> ApiResult<Self> {
+    pub(super) fn parse(
+        name: &str,
+        version: Option<ApiVersion>,
+        mut body: Value,
+    ) -> ApiResult<Self> {
+        ingress::remove_bindings(&mut body)?;
+        let name = name.trim_start_matches('/');
         let (host, image) = (body.field("HostConfig"), body.field("Image").text());
         let label = |name: &str| body.field("Labels")[name].text().trim();
         let group = match (label(labels::SERVICE), label(label::SERVICE)) {
@@ -55,24 +74,63 @@ impl Requirements {
             let message = format!("{socket:?} is not a valid value of {}", label::SOCKET);
             return Err(ApiError::invalid(message).with_hint("use cluster or engine"));
         }
-        let (paths, volumes): (Vec<_>, Vec<_>) = mounts::sources(host)
-            .map(str::to_owned)
-            .partition(|source| source.starts_with('/'));
-        let mut requirements = Self {
-            name: name.trim_start_matches('/').to_owned(),
+        let is_disposable = is_disposable(body.field("Labels")).ok_or_else(|| {
+            let (value, name) = (label(label::DISPOSABLE), label::DISPOSABLE);
+            ApiError::invalid(format!("{value:?} is not a valid value of {name}"))
+                .with_hint("use true or false")
+        })?;
+        let mut subpaths = host.field("Mounts").items().iter();
+        let has_subpath =
+            subpaths.any(|it| !it.field("VolumeOptions").field("Subpath").text().is_empty());
+        let mut request = Self {
+            version,
+            min_version: has_subpath.then_some(SUBPATH_VERSION),
+            name: name.to_owned(),
+            owner: paths::owner(name, body.field("Labels")),
             image: image.to_owned(),
             constraint: label(label::NODE).parse()?,
             group,
             project: label(labels::PROJECT).to_owned(),
-            volumes: volumes.into_iter().collect(),
-            paths,
+            mounts: mounts::requested(&body),
+            is_disposable,
             keeps_engine_socket: socket == "engine",
             ..Self::default()
         };
-        (requirements.paths).retain(|path| !mounts::is_on_every_host(path));
-        requirements.add_namespaces(body);
-        requirements.add_ports(host);
-        Ok(requirements)
+        request.add_namespaces(&body);
+        request.add_ports(host);
+        Ok(Self { body, ..request })
+    }
+
+    /// Iterates over the names of its volumes.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &str> {
+        let volumes = self
+            .mounts
+            .iter()
+            .filter(|it| !it.is_bind() && !it.source.is_empty());
+        BTreeSet::from_iter(volumes.map(|it| it.source.as_str())).into_iter()
+    }
+
+    /// Iterates over the bind mounts whose content differs between hosts. Writable ones are first.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &Mount> {
+        let paths = self
+            .mounts
+            .iter()
+            .filter(|it| it.is_bind() && !mounts::is_on_every_host(&it.source));
+        let writable = paths.clone().filter(|it| it.is_writable);
+        writable.chain(paths.filter(|it| !it.is_writable))
+    }
+
+    pub(super) fn creation_on(&self, node: NodeAddr, id: &str) -> Creation {
+        Creation {
+            occupant: Occupant {
+                id: id.to_owned(),
+                node,
+                group: self.group.clone(),
+                project: self.project.clone(),
+                ports: self.ports.clone(),
+            },
+            completed: None,
+        }
     }
 
     fn add_namespaces(&mut self, body: &Value) {
@@ -150,9 +208,16 @@ impl Requirements {
 
     /// Returns the start of the id of the container that Compose is replacing.
     pub(super) fn predecessor(&self) -> Option<&str> {
-        let (id, _) = self.name.split_once('_')?;
-        let is_id = id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_id && !self.project.is_empty()).then_some(id)
+        labels::predecessor(&self.name).filter(|_| !self.project.is_empty())
+    }
+
+    /// Returns the name for messages, without the prefix of a replacement.
+    pub(super) fn shown_name(&self) -> &str {
+        match self.predecessor() {
+            Some(id) => &self.name[id.len() + 1..],
+            None if self.name.is_empty() => "the container",
+            None => &self.name,
+        }
     }
 }
 
@@ -176,7 +241,7 @@ mod tests {
             },
             "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d:db", "d:db-2", "d:shop-db-2", "shop-e-1:e", "shop-e-1:e-1"]}}},
         });
-        let found = Requirements::of("0123456789ab_shop-web-1", &body).unwrap();
+        let found = ContainerRequest::parse("0123456789ab_shop-web-1", None, body).unwrap();
         assert_eq!(found.predecessor(), Some("0123456789ab"));
         assert_eq!(
             (found.group.as_str(), found.host_feature),
@@ -185,8 +250,11 @@ mod tests {
         let links = [("c", "c"), ("d", "db"), ("shop-e-1", "e"), ("a", "a")];
         let is_free = links.map(|(name, service)| found.reaches_from_any_node(name, name, service));
         assert_eq!(is_free, [false, true, true, false]);
-        assert_eq!(found.paths, ["/srv/a.conf"]);
-        assert_eq!(Vec::from_iter(found.volumes), ["data"]);
+        assert_eq!(
+            Vec::from_iter(found.paths().map(|it| &it.source)),
+            ["/srv/a.conf"]
+        );
+        assert_eq!(Vec::from_iter(found.volumes()), ["data"]);
         assert_eq!(Vec::from_iter(found.containers), ["a", "b"]);
         assert_eq!(Vec::from_iter(found.networks), ["shop_back", "shop_front"]);
         assert_eq!(Vec::from_iter(found.ports), ["8080/tcp"]);
@@ -195,7 +263,7 @@ mod tests {
     #[test]
     fn keeps_a_random_port_on_the_entry_node_without_compose() {
         let body = json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": ""}]}}});
-        let found = Requirements::of("", &body).unwrap();
+        let found = ContainerRequest::parse("", None, body).unwrap();
         assert_eq!(found.host_feature, Some("a random port"));
     }
 }

@@ -1,0 +1,62 @@
+//! The host of an endpoint: its Docker engine and its files.
+
+use std::fmt::Debug;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use arpanet_core::cluster::CallStream;
+use futures_util::future::BoxFuture;
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+
+/// The pause while the engine's queue of new connections is full.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A file server that does not respond must not block requests.
+const PATH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A host with a Docker engine. Tests implement it to simulate one.
+pub trait EngineHost: Debug + Send + Sync {
+    /// Opens a connection to the engine's API.
+    fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>>;
+
+    /// Whether the engine would find a file or directory at an absolute path. `None` if that is unknown.
+    fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>>;
+}
+
+/// This host, with the socket of its engine.
+#[derive(Debug)]
+pub(crate) struct LocalHost(pub(crate) PathBuf);
+
+impl LocalHost {
+    async fn open(&self) -> io::Result<UnixStream> {
+        loop {
+            match UnixStream::connect(&self.0).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sleep(CONNECT_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl EngineHost for LocalHost {
+    fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>> {
+        Box::pin(async { Ok(Box::new(self.open().await?) as Box<dyn CallStream>) })
+    }
+
+    fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>> {
+        // This process can have other mounts than the engine, such as a private /tmp.
+        let look_up = async move {
+            let pid = self.open().await.ok()?.peer_cred().ok()?.pid()?;
+            let root = format!("/proc/{pid}/root/");
+            tokio::fs::metadata(&root).await.ok()?;
+            match tokio::fs::symlink_metadata(root + path).await {
+                Ok(_) => Some(true),
+                Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(false),
+            }
+        };
+        Box::pin(async { timeout(PATH_TIMEOUT, look_up).await.ok()? })
+    }
+}

@@ -1,0 +1,245 @@
+//! Reads the inventory of the local engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use arpanet_core::application::ServingState;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::records::Records;
+use super::summary::{Observation, needs_inspection, summary_labels};
+use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
+use crate::context::Context;
+use crate::data::{DataKind, data_of};
+use crate::error::ApiResult;
+use crate::json::Json;
+use crate::request::ApiRequest;
+use crate::{duplicates, labels, mounts, networks, paths, volumes};
+
+/// After more changes at once, all containers are listed.
+const MAX_LISTED_IDS: usize = 50;
+/// Limits the records of a host whose jobs each mount a new directory.
+const MAX_PATHS: usize = 1_000;
+/// A container of a service counts as crashed if nothing has started it by then.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The parts of the inventory that are outdated.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// Only after a new connection to the engine.
+    pub(super) info: Option<EngineInfo>,
+    pub(super) all_containers: bool,
+    pub(super) container_ids: BTreeSet<String>,
+    pub(super) container_names: BTreeSet<String>,
+    /// The containers whose event can have arrived before the engine's list has the change. An inspection waits for that.
+    pub(super) unsettled: BTreeSet<String>,
+    pub(super) volumes: bool,
+    /// The times of stop commands by container, in nanoseconds since 1970.
+    pub(super) stops: BTreeMap<String, i64>,
+}
+
+impl Changes {
+    fn concerns(&self, container: &String) -> bool {
+        self.all_containers || self.container_ids.contains(container)
+    }
+}
+
+/// When a container that has not started yet was first seen, and when it was last checked.
+#[derive(Debug, Clone, Copy)]
+struct Unstarted {
+    since: Instant,
+    checked: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LocalInventory {
+    pub(super) inventory: Inventory,
+    /// The records as they are published. An empty value is unknown.
+    pub(super) published: Records,
+    /// A container can end long after its stop command.
+    stops: BTreeMap<String, i64>,
+    unstarted: BTreeMap<String, Unstarted>,
+    /// The volumes of the containers that have nothing to do with the cluster, by container.
+    private_volumes: BTreeMap<String, Vec<String>>,
+}
+
+impl LocalInventory {
+    pub(super) fn new(inventory: Inventory) -> Self {
+        Self {
+            inventory,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the containers that wait for their first start, and have not been checked for this time.
+    pub(super) fn due_for_start(&self, interval: Duration) -> Vec<String> {
+        let due = self
+            .unstarted
+            .iter()
+            .filter(|it| it.1.checked.elapsed() >= interval);
+        due.map(|it| it.0.clone()).collect()
+    }
+
+    pub(super) async fn update(
+        &mut self,
+        context: &Context,
+        mut changes: Changes,
+    ) -> ApiResult<()> {
+        if changes.volumes {
+            let list = context.local.json(ApiRequest::get("/volumes")).await?;
+            let volumes = list["Volumes"].items().iter().filter_map(volume_summary);
+            self.inventory.volumes = volumes.map(|it| (it.name.clone(), it)).collect();
+        }
+        let known = self.inventory.containers.values();
+        let named = known.filter(|it| changes.container_names.contains(&it.name));
+        changes.container_ids.extend(named.map(|it| it.id.clone()));
+        changes.all_containers |= changes.container_ids.len() > MAX_LISTED_IDS;
+        if changes.all_containers || !changes.container_ids.is_empty() {
+            self.update_containers(context, &changes).await?;
+        }
+        let private = BTreeSet::from_iter(self.private_volumes.values().flatten());
+        for volume in self.inventory.volumes.values_mut() {
+            volume.is_private = private.contains(&volume.name);
+        }
+        self.inventory.info = changes.info.or(self.inventory.info.take());
+        Ok(())
+    }
+
+    async fn update_containers(&mut self, context: &Context, changes: &Changes) -> ApiResult<()> {
+        for id in &changes.unsettled {
+            inspect(context, id).await?;
+        }
+        let mut request = ApiRequest::get("/containers/json").param("all", true);
+        if !changes.all_containers {
+            request = request.filter("id", &changes.container_ids);
+        }
+        let list = context.local.json(request).await?.into_items();
+        let data = list
+            .iter()
+            .map(|it| data_of(&mounts::listed(it), &it["Labels"]));
+        let data = Vec::from_iter(data);
+        let networks = match data.iter().all(Vec::is_empty) {
+            true => BTreeSet::new(),
+            false => cluster_networks(context).await?,
+        };
+        let mut inspections = Vec::new();
+        for listed in &list {
+            inspections.push(match needs_inspection(listed) {
+                true => inspect(context, listed["Id"].text()).await?,
+                false => Value::Null,
+            });
+        }
+
+        self.stops.extend(changes.stops.clone());
+        let (health, nodes, now) = (context.cluster.health(), context.nodes(), Instant::now());
+        // Containers that are first seen after a start can be older than those of other nodes.
+        let others = nodes
+            .iter()
+            .filter(|it| it.address != context.local.node && changes.info.is_none());
+        let others = Vec::from_iter(others.filter_map(|node| node.inventory.as_deref()));
+        let mut current = BTreeMap::new();
+        self.private_volumes.retain(|id, _| !changes.concerns(id));
+        for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
+            let (id, name) = (listed["Id"].text(), labels::container_name(listed));
+            let unstarted = self.unstarted.remove(id).map_or(now, |it| it.since);
+            let observation = Observation {
+                listed,
+                inspected,
+                health: name.parse().ok().and_then(|name| health.get(&name)),
+                stopped_at: self.stops.get(id).copied(),
+                is_overdue: now - unstarted >= START_TIMEOUT,
+                previous: self.inventory.containers.get(id),
+                is_first_list: changes.info.is_some(),
+            };
+            let mut summary = observation.summarize(&networks);
+            let since = duplicates::since(&summary, &self.inventory, others.iter().copied());
+            if let Some(details) = &mut summary.details {
+                details.since = since.max(context.inventory.joined);
+                if details.state == ServingState::Created {
+                    let (since, checked) = (unstarted, now);
+                    self.unstarted
+                        .insert(id.to_owned(), Unstarted { since, checked });
+                }
+            }
+            for path in data
+                .iter()
+                .filter(|it| it.kind == DataKind::Path && summary.is_published())
+            {
+                let owner = paths::owner(name, &listed["Labels"]);
+                paths::record_use(&mut self.inventory.paths, &path.name, owner);
+            }
+            if !summary.is_in_cluster() {
+                let volumes = data.into_iter().filter(|it| it.kind == DataKind::Volume);
+                self.private_volumes
+                    .insert(id.to_owned(), volumes.map(|it| it.name).collect());
+            }
+            current.extend(summary.is_published().then(|| (id.to_owned(), summary)));
+        }
+        self.replace_containers(context, changes, current).await;
+        Ok(())
+    }
+
+    async fn replace_containers(
+        &mut self,
+        context: &Context,
+        changes: &Changes,
+        current: BTreeMap<String, ContainerSummary>,
+    ) {
+        let containers = &mut self.inventory.containers;
+        let removed = containers.extract_if(.., |id, _| {
+            changes.concerns(id) && !current.contains_key(id)
+        });
+        let has_path =
+            |it: &ContainerSummary| it.all_data().iter().any(|it| it.kind == DataKind::Path);
+        let has_freed_path = removed.filter(|it| has_path(&it.1)).count() > 0;
+        containers.extend(current);
+        self.stops.retain(|id, _| containers.contains_key(id));
+        self.unstarted.retain(|id, _| containers.contains_key(id));
+        if has_freed_path || changes.all_containers {
+            self.release_paths(context).await;
+        }
+    }
+
+    /// Removes the paths that were deleted. Beyond the limit, it also removes those that no Compose project has used.
+    async fn release_paths(&mut self, context: &Context) {
+        let unused = self
+            .inventory
+            .paths
+            .values()
+            .filter(|it| !self.inventory.is_mounted(&it.path));
+        for used in Vec::from_iter(unused.cloned()) {
+            let is_surplus = self.inventory.paths.len() > MAX_PATHS && !used.is_of_compose();
+            if is_surplus || context.host.has_path(&used.path).await == Some(false) {
+                self.inventory.paths.remove(&used.path);
+            }
+        }
+    }
+}
+
+/// Returns null for a container that has been removed meanwhile.
+async fn inspect(context: &Context, id: &str) -> ApiResult<Value> {
+    let request = ApiRequest::get(format!("/containers/{id}/json"));
+    match context.local.json(request).await {
+        Err(error) if error.status != hyper::StatusCode::SERVICE_UNAVAILABLE => Ok(Value::Null),
+        result => result,
+    }
+}
+
+async fn cluster_networks(context: &Context) -> ApiResult<BTreeSet<String>> {
+    let request = ApiRequest::get("/networks").filter("driver", [networks::DRIVER]);
+    let list = context.local.json(request).await?;
+    let names = list.items().iter().map(|it| it["Name"].text().to_owned());
+    Ok(names.collect())
+}
+
+fn volume_summary(volume: &Value) -> Option<VolumeSummary> {
+    let name = volume["Name"].text();
+    let is_named = !mounts::is_anonymous(name) && !name.ends_with(volumes::PENDING_SUFFIX);
+    is_named.then(|| VolumeSummary {
+        name: name.to_owned(),
+        is_private: false,
+        is_shared: volumes::is_shared(volume),
+        labels: summary_labels(&volume["Labels"]),
+    })
+}

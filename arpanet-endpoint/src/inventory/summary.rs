@@ -1,0 +1,261 @@
+//! Describes a container of the local engine for the other nodes. Without I/O.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::application::ServingState;
+use arpanet_core::health::ContainerHealth;
+use arpanet_core::label;
+use arpanet_core::runtime::NetRequest;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::data::{Data, DataKind, data_of};
+use crate::json::Json;
+use crate::removals::is_running;
+use crate::{labels, mounts};
+
+/// The limits of a summary, so that it fits into a record.
+const MAX_LABELS: usize = 20;
+const MAX_LABEL_BYTES: usize = 600;
+const MAX_DATA_BYTES: usize = 2_000;
+/// The exit codes after SIGINT, SIGKILL and SIGTERM.
+const SIGNAL_EXIT_CODES: [i64; 3] = [130, 137, 143];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContainerSummary {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) image: String,
+    /// Seconds since 1970.
+    pub(crate) created: i64,
+    /// As in an inspection, this includes paused and restarting containers.
+    pub(crate) is_running: bool,
+    pub(crate) labels: Value,
+    /// A description of its first data. `None` for a stateless container.
+    pub(crate) data: Option<String>,
+    /// `None` from a node of the release bc144eeb.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) details: Option<Details>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Details {
+    pub(crate) state: ServingState,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+    /// The end of the run to which the state refers, as the engine reports it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) finished: String,
+    /// Of a very long list, only the start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) data: Vec<Data>,
+    /// Its cluster networks, if it has data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) networks: BTreeSet<String>,
+    /// Since when the cluster has its data, in milliseconds since 1970. Of duplicates, the earliest one is established.
+    pub(crate) since: i64,
+}
+
+/// What the publisher knows about a container.
+#[derive(Debug)]
+pub(super) struct Observation<'a> {
+    pub(super) listed: &'a Value,
+    /// Null unless [`needs_inspection`].
+    pub(super) inspected: &'a Value,
+    pub(super) health: Option<&'a ContainerHealth>,
+    /// The time of the last command that has stopped it, in nanoseconds since 1970.
+    pub(super) stopped_at: Option<i64>,
+    /// Whether it has had enough time for its first start.
+    pub(super) is_overdue: bool,
+    pub(super) previous: Option<&'a ContainerSummary>,
+    /// Whether its events can have been missed.
+    pub(super) is_first_list: bool,
+}
+
+/// Whether the list lacks something that decides the state of a container.
+pub(super) fn needs_inspection(listed: &Value) -> bool {
+    !is_running(listed)
+        && !listed["Status"].text().starts_with("Exited (0)")
+        && labels::service("", &listed["Labels"]).is_some()
+}
+
+impl Observation<'_> {
+    /// `cluster_networks` are the names of the engine's networks that have the driver of arpanet2.
+    pub(super) fn summarize(&self, cluster_networks: &BTreeSet<String>) -> ContainerSummary {
+        let (listed, all_labels) = (self.listed, &self.listed["Labels"]);
+        let mut data = data_of(&mounts::listed(listed), all_labels);
+        let (first, mut bytes) = (data.first().map(Data::to_string), 0);
+        data.retain(|it| {
+            bytes += it.name.len() + 32;
+            bytes <= MAX_DATA_BYTES
+        });
+        let networks = listed["NetworkSettings"]["Networks"].entries();
+        let networks = networks.filter_map(|it| cluster_networks.get(it.0).cloned());
+        let networks = networks.chain(networks_of_labels(all_labels));
+        let (state, reason) = self.state();
+        let created = listed["Created"].as_i64().unwrap_or_default();
+        let finished = self.inspected["State"]["FinishedAt"].text();
+        ContainerSummary {
+            id: listed["Id"].text().to_owned(),
+            name: labels::container_name(listed).to_owned(),
+            image: listed["Image"].text().to_owned(),
+            created,
+            is_running: is_running(listed),
+            labels: summary_labels(all_labels),
+            details: Some(Details {
+                state,
+                reason,
+                finished: finished.to_owned(),
+                networks: networks.filter(|_| first.is_some()).collect(),
+                data,
+                since: created.saturating_mul(1000),
+            }),
+            data: first,
+        }
+    }
+
+    fn state(&self) -> (ServingState, Option<String>) {
+        let (status, end) = (self.listed["Status"].text(), &self.inspected["State"]);
+        let failure = |state, reason: &str| (state, Some(reason.to_owned()));
+        let previous = self.previous.and_then(|it| it.details.as_ref());
+        match (self.listed["State"].text(), self.health) {
+            ("paused", _) => failure(ServingState::Failing, "is paused"),
+            ("restarting", _) => failure(ServingState::Restarting, "restarts repeatedly"),
+            ("running", health)
+                if status.ends_with("(unhealthy)")
+                    || matches!(health, Some(ContainerHealth::Failing { .. })) =>
+            {
+                failure(ServingState::Failing, "fails its health check")
+            }
+            ("running", _) if status.ends_with("starting)") => (ServingState::Starting, None),
+            ("running", _) => (ServingState::Running, None),
+            _ if end.is_null() => (ServingState::Stopped, None),
+            // The text of the error can contain arguments, which can be secrets.
+            ("created" | "exited", _)
+                if end["ExitCode"] != 0 && !end["Error"].text().is_empty() =>
+            {
+                failure(ServingState::Crashed, "could not start")
+            }
+            ("created", _)
+                if self.is_overdue
+                    || previous.is_some_and(|it| it.state == ServingState::Crashed) =>
+            {
+                failure(ServingState::Crashed, "has not been started")
+            }
+            ("created", _) => (ServingState::Created, None),
+            ("exited", _) if !self.has_ended_on_purpose() => match end["OOMKilled"] == true {
+                true => failure(ServingState::Crashed, "has run out of memory"),
+                false => {
+                    let reason = format!("has exited with code {}", end["ExitCode"]);
+                    (ServingState::Crashed, Some(reason))
+                }
+            },
+            _ => (ServingState::Stopped, None),
+        }
+    }
+
+    /// Engines do not report whether a command has stopped a container, except by an event.
+    fn has_ended_on_purpose(&self) -> bool {
+        let (end, settings) = (&self.inspected["State"], &self.inspected["HostConfig"]);
+        let code = end["ExitCode"].as_i64().unwrap_or_default();
+        let started = OffsetDateTime::parse(end["StartedAt"].text(), &Rfc3339);
+        let started = started.map_or(0, OffsetDateTime::unix_timestamp_nanos);
+        let previous = self.previous.and_then(|it| it.details.as_ref());
+        let was_stopped = match previous {
+            Some(it) => it.state == ServingState::Stopped && end["FinishedAt"] == *it.finished,
+            None => {
+                self.is_first_list
+                    && self.previous.is_none_or(|it| !it.is_running)
+                    && SIGNAL_EXIT_CODES.contains(&code)
+                    && end["OOMKilled"] != true
+            }
+        };
+        code == 0
+            || was_stopped
+            || self.stopped_at.is_some_and(|at| i128::from(at) >= started)
+            // The engine would have started it again.
+            || ["always", "unless-stopped"].contains(&settings["RestartPolicy"]["Name"].text())
+    }
+}
+
+fn networks_of_labels(labels: &Value) -> impl Iterator<Item = String> {
+    let settings = [label::NET, label::IP].into_iter();
+    let settings = settings.filter_map(|it| Some((it.to_owned(), labels[it].as_str()?.to_owned())));
+    let requests = label::parse(&settings.collect(), None).nets.into_iter();
+    requests.filter_map(|request| match request {
+        NetRequest::Addr(addr) => Some(addr.net()?.to_string()),
+        other => Some(other.to_string()),
+    })
+}
+
+/// Selects the labels that Compose and the endpoint need. Others can be large or secret.
+pub(super) fn summary_labels(labels: &Value) -> Value {
+    let selected = labels.entries().filter(|(name, value)| {
+        (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
+            && ![label::PLACEMENT, label::CHECK, labels::SPEC].contains(&name.as_str())
+            && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
+    });
+    let mut selected: Vec<_> = selected.collect();
+    selected.sort_by_key(|(name, _)| {
+        let is_needed = name.starts_with(label::PLACEMENT)
+            || [label::SERVICE, label::INGRESS].contains(&name.as_str());
+        (!is_needed, name.starts_with('a'))
+    });
+    let selected = selected.into_iter().take(MAX_LABELS);
+    let selected = selected.map(|(name, value)| (name.as_str(), value.clone()));
+    let service = labels::service_of_spec(labels).map(|name| (label::SERVICE, name.into()));
+    selected.chain(service).collect()
+}
+
+impl ContainerSummary {
+    /// Returns the text by which a [`Removal`](super::Removal) refers to it.
+    pub(crate) fn key(&self) -> &str {
+        labels::key(&self.labels, &self.id)
+    }
+
+    /// See [`Details::since`].
+    pub(crate) fn since(&self) -> i64 {
+        self.details
+            .as_ref()
+            .map_or(self.created.saturating_mul(1000), |it| it.since)
+    }
+
+    pub(crate) fn service(&self) -> Option<(String, Option<String>)> {
+        labels::service(&self.name, &self.labels)
+    }
+
+    /// Whether an endpoint has created it.
+    pub(crate) fn is_placed(&self) -> bool {
+        self.labels[labels::ID].is_string()
+    }
+
+    /// Whether other nodes need to know it.
+    pub(super) fn is_published(&self) -> bool {
+        self.is_in_cluster() || self.service().is_some()
+    }
+
+    /// Whether an endpoint has created it, or it has data and a cluster network.
+    pub(super) fn is_in_cluster(&self) -> bool {
+        self.is_placed() || self.details.iter().any(|it| !it.networks.is_empty())
+    }
+
+    pub(crate) fn all_data(&self) -> &[Data] {
+        self.details.as_ref().map_or(&[], |it| &it.data)
+    }
+
+    pub(crate) fn has_data(&self, kind: DataKind, name: &str) -> bool {
+        (self.all_data().iter()).any(|it| it.kind == kind && it.name == name)
+    }
+
+    /// Whether `arpanet.disposable` would make it stateless.
+    pub(crate) fn has_only_anonymous_volumes(&self) -> bool {
+        (self.all_data().first()).is_some_and(|it| it.kind == DataKind::Anonymous)
+    }
+
+    /// Whether Compose has created this container to replace the other one.
+    pub(crate) fn replaces(&self, other: &Self) -> bool {
+        labels::predecessor(&self.name).is_some_and(|id| other.id.starts_with(id))
+    }
+}

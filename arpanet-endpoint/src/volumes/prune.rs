@@ -1,0 +1,111 @@
+//! Prunes volumes. Before API version 1.42, a prune also deletes named volumes, and one old engine lowers the version of all clients.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::PENDING_SUFFIX;
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::inventory::EngineInfo;
+use crate::json::{Json, add_report};
+use crate::mounts::is_anonymous;
+use crate::nodes::Node;
+use crate::query::Filters;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+use crate::version::ApiVersion;
+
+/// The first version whose prune keeps named volumes, unless it has the filter `all`.
+const KEEPS_NAMED: ApiVersion = ApiVersion(1, 42);
+
+fn is_old(engine: &EngineInfo) -> bool {
+    engine.api.max < KEEPS_NAMED
+}
+
+/// Whether a prune includes named volumes: on request, or if each engine on its own would delete them for this client.
+fn includes_named(
+    all: &[String],
+    version: Option<ApiVersion>,
+    engines: &[&EngineInfo],
+) -> ApiResult<bool> {
+    match all {
+        [] if engines.iter().any(|it| is_old(it)) => {
+            Ok(engines.iter().all(|it| is_old(it)) && version.is_none_or(|it| it < KEEPS_NAMED))
+        }
+        [] => Ok(!engines.is_empty() && version.is_some_and(|it| it < KEEPS_NAMED)),
+        [value] if ["1", "t", "true"].contains(&value.to_lowercase().as_str()) => Ok(true),
+        [value] if ["0", "f", "false"].contains(&value.to_lowercase().as_str()) => Ok(false),
+        _ => Err(ApiError::invalid("invalid filter 'all'").with_hint("use all=true or all=false")),
+    }
+}
+
+pub(super) async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
+    let (nodes, mut filters) = (context.nodes(), request.query.filters());
+    let all = filters.0.remove("all").unwrap_or_default();
+    if !request.query.has_valid_filters() || !filters.has_only(&["label", "label!"]) {
+        return Err(ApiError::invalid("invalid filter").with_hint("use label, label! or all"));
+    }
+    let engines = Vec::from_iter(nodes.iter().filter_map(Node::info));
+    let with_named = includes_named(&all, request.version, &engines)?;
+    let prunes = nodes.iter().filter_map(|node| {
+        Some(prune_on(
+            node.engine.as_ref()?,
+            node.info(),
+            filters.clone(),
+            with_named,
+        ))
+    });
+    let mut report = json!({"VolumesDeleted": [], "SpaceReclaimed": 0});
+    for result in join_all(Vec::from_iter(prunes)).await {
+        match result {
+            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {}
+            result => add_report(&mut report, result?),
+        }
+    }
+    let deleted = report["VolumesDeleted"].items().iter();
+    let deleted = deleted.map(|name| name.text().trim_end_matches(PENDING_SUFFIX).to_owned());
+    report["VolumesDeleted"] = Value::from_iter(BTreeSet::from_iter(deleted));
+    Ok(response::ok(&report))
+}
+
+/// Requests have no version, so that each engine uses its latest one.
+async fn prune_on(
+    engine: &Engine,
+    info: Option<&EngineInfo>,
+    mut filters: Filters,
+    with_named: bool,
+) -> ApiResult<Value> {
+    let mut request = ApiRequest::post("/volumes/prune");
+    // Podman deletes named volumes in every version.
+    let knows_all = info.is_some_and(|info| !is_old(info) && !info.is_podman);
+    if knows_all || (with_named && info.is_some()) {
+        filters
+            .0
+            .extend((knows_all && with_named).then(|| ("all".to_owned(), vec!["true".to_owned()])));
+        request.query.set_filters(&filters);
+        return engine.json(request).await;
+    }
+    let unused = engine
+        .json(ApiRequest::get("/volumes").filter("dangling", ["true"]))
+        .await?;
+    let mut deleted = Vec::new();
+    for volume in unused["Volumes"].items() {
+        let name = volume["Name"].text();
+        if is_anonymous(name)
+            && volume["Driver"] == "local"
+            && volume["Options"].entries().next().is_none()
+            && filters.allows_labels(&volume["Labels"])
+            && engine
+                .json(ApiRequest::delete(format!("/volumes/{name}")))
+                .await
+                .is_ok()
+        {
+            deleted.push(name);
+        }
+    }
+    Ok(json!({"VolumesDeleted": deleted}))
+}

@@ -1,0 +1,352 @@
+//! Sends the request sequences of Docker's client and of Compose 2.40, for the project `shop`.
+
+use arpanet_test_support::engine::{IMAGE, IMAGE_WITH_VOLUME, call, filters};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::io::DuplexStream;
+
+use crate::cluster::NETWORK;
+
+const PREFIX: &str = "com.docker.compose.";
+
+/// The error is the message of the response.
+pub(crate) type Outcome<T = ()> = Result<T, String>;
+
+#[track_caller]
+pub(crate) fn assert_refused<T: std::fmt::Debug>(outcome: Outcome<T>, texts: &[&str]) {
+    let message = outcome.unwrap_err();
+    assert!(
+        texts.iter().all(|text| message.contains(text)),
+        "{message}\nlacks one of {texts:?}"
+    );
+}
+
+/// A service of a compose file, or the options of `docker run`.
+#[derive(Debug, Clone)]
+pub(crate) struct Service {
+    pub(crate) name: &'static str,
+    pub(crate) body: Value,
+    scale: usize,
+    /// The request for its named volume.
+    volume: Option<Value>,
+}
+
+impl Service {
+    pub(crate) fn stateless(name: &'static str, scale: usize) -> Self {
+        let body = json!({"Image": IMAGE, "Labels": {}, "HostConfig": {"NetworkMode": NETWORK}});
+        Self {
+            name,
+            body,
+            scale,
+            volume: None,
+        }
+    }
+
+    pub(crate) fn with_path(name: &'static str, path: &str) -> Self {
+        Self::stateless(name, 1).set("Binds", json!([format!("{path}:/data")]))
+    }
+
+    pub(crate) fn with_volume(name: &'static str) -> Self {
+        let volume = format!("shop_{name}");
+        let service = Self::with_path(name, &volume);
+        let volume =
+            Some(json!({"Name": volume, "Labels": {"com.docker.compose.project": "shop"}}));
+        Self { volume, ..service }
+    }
+
+    pub(crate) fn with_nfs(name: &'static str) -> Self {
+        let mut service = Self::with_volume(name);
+        service.volume.as_mut().unwrap()["DriverOpts"] = json!({"type": "nfs"});
+        service
+    }
+
+    pub(crate) fn with_anonymous_volume(name: &'static str) -> Self {
+        let mut service = Self::stateless(name, 1);
+        service.body["Image"] = IMAGE_WITH_VOLUME.into();
+        service
+    }
+
+    pub(crate) fn label(mut self, name: &str, value: &str) -> Self {
+        self.body["Labels"][name] = value.into();
+        self
+    }
+
+    /// Sets a field of the `HostConfig`.
+    pub(crate) fn set(mut self, field: &str, value: Value) -> Self {
+        self.body["HostConfig"][field] = value;
+        self
+    }
+
+    pub(crate) fn on(self, host: usize) -> Self {
+        self.label("arpanet.node", &format!("0.{}", host + 1))
+    }
+
+    pub(crate) fn restarting(self) -> Self {
+        self.set("RestartPolicy", json!({"Name": "unless-stopped"}))
+    }
+
+    fn hash(&self) -> String {
+        let bytes = self.body.to_string().into_bytes().into_iter();
+        bytes
+            .fold(0_u64, |hash, byte| {
+                hash.wrapping_mul(31).wrapping_add(byte.into())
+            })
+            .to_string()
+    }
+
+    fn container(&self, number: usize) -> Value {
+        let (mut body, hash, number) = (self.body.clone(), self.hash(), number.to_string());
+        let labels = [
+            ("project", "shop"),
+            ("service", self.name),
+            ("oneoff", "False"),
+            ("config-hash", &hash),
+            ("container-number", &number),
+        ];
+        for (name, value) in labels {
+            body["Labels"][format!("{PREFIX}{name}")] = value.into();
+        }
+        body
+    }
+}
+
+fn label<'a>(container: &'a Value, name: &str) -> &'a str {
+    container["Labels"][format!("{PREFIX}{name}")]
+        .as_str()
+        .unwrap()
+}
+
+pub(crate) fn id(container: &Value) -> &str {
+    container["Id"].as_str().unwrap()
+}
+
+pub(crate) struct Docker {
+    connect: Box<dyn Fn() -> DuplexStream>,
+    /// The responses to creations.
+    pub(crate) created: Mutex<Vec<Value>>,
+    /// The ids in the removals that were accepted.
+    pub(crate) removed: Mutex<Vec<String>>,
+}
+
+impl Docker {
+    pub(crate) fn new(connect: impl Fn() -> DuplexStream + 'static) -> Self {
+        Self {
+            connect: Box::new(connect),
+            created: Mutex::default(),
+            removed: Mutex::default(),
+        }
+    }
+
+    /// Sends a request such as `POST /containers/prune`, with the version that the server offers.
+    pub(crate) async fn send_with(&self, line: &str, body: &Value) -> Outcome<Value> {
+        let (_, version) = call((self.connect)(), "GET /version", &Value::Null).await;
+        let line = line.replacen(
+            ' ',
+            &format!(" /v{}", version["ApiVersion"].as_str().unwrap()),
+            1,
+        );
+        self.send_exactly(&line, body).await
+    }
+
+    pub(crate) async fn send_exactly(&self, line: &str, body: &Value) -> Outcome<Value> {
+        match call((self.connect)(), line, body).await {
+            (..400, body) => Ok(body),
+            (status, body) => Err(format!(
+                "{status} {}",
+                body["message"].as_str().unwrap_or_default()
+            )),
+        }
+    }
+
+    pub(crate) async fn send(&self, line: &str) -> Outcome<Value> {
+        self.send_with(line, &Value::Null).await
+    }
+
+    pub(crate) async fn list(&self, filter: Value) -> Vec<Value> {
+        let list = self
+            .send(&format!("GET /containers/json?all=1&{}", filters(&filter)))
+            .await;
+        list.unwrap().as_array().unwrap().clone()
+    }
+
+    pub(crate) async fn inspect(&self, name: &str) -> Outcome<Value> {
+        self.send(&format!("GET /containers/{name}/json")).await
+    }
+
+    /// Sends an action such as `start`.
+    pub(crate) async fn act(&self, action: &str, name: &str) -> Outcome {
+        self.send(&format!("POST /containers/{name}/{action}"))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn remove(&self, name: &str, query: &str) -> Outcome {
+        let container = self.inspect(name).await?;
+        self.send(&format!("DELETE /containers/{name}?{query}"))
+            .await?;
+        self.removed.lock().push(id(&container).to_owned());
+        Ok(())
+    }
+
+    pub(crate) async fn create(&self, name: &str, body: &Value) -> Outcome<String> {
+        let created = self
+            .send_with(&format!("POST /containers/create?name={name}"), body)
+            .await?;
+        self.created.lock().push(created.clone());
+        Ok(id(&created).to_owned())
+    }
+
+    /// `docker run -d --name NAME`
+    pub(crate) async fn run(&self, service: &Service) -> Outcome {
+        self.act("start", &self.create(service.name, &service.body).await?)
+            .await
+    }
+
+    pub(crate) fn warnings(&self) -> String {
+        self.created
+            .lock()
+            .iter()
+            .map(|it| it["Warnings"].to_string())
+            .collect()
+    }
+
+    async fn project(&self) -> Vec<Value> {
+        self.list(json!({"label": [format!("{PREFIX}project=shop")]}))
+            .await
+    }
+
+    pub(crate) async fn up(&self, services: &[Service]) -> Outcome {
+        self.converge(services, false).await
+    }
+
+    /// `compose up -d`, optionally with `--force-recreate`
+    pub(crate) async fn converge(&self, services: &[Service], is_forced: bool) -> Outcome {
+        for volume in services.iter().flat_map(|it| &it.volume) {
+            match self
+                .send(&format!(
+                    "GET /volumes/{}",
+                    volume["Name"].as_str().unwrap()
+                ))
+                .await
+            {
+                Err(error) if error.starts_with("404") => {
+                    self.send_with("POST /volumes/create", volume).await?
+                }
+                result => result?,
+            };
+        }
+        let existing = self.project().await;
+        for service in services {
+            let mut containers = Vec::from_iter(
+                existing
+                    .iter()
+                    .filter(|it| label(it, "service") == service.name),
+            );
+            containers.sort_by_key(|it| {
+                (
+                    label(it, "config-hash") != service.hash(),
+                    label(it, "container-number"),
+                )
+            });
+            for surplus in containers.split_off(service.scale.min(containers.len())) {
+                self.act("stop", id(surplus)).await?;
+                self.remove(id(surplus), "force=1").await?;
+            }
+            let number = |container: &Value| {
+                label(container, "container-number")
+                    .parse::<usize>()
+                    .unwrap()
+            };
+            for old in containers
+                .iter()
+                .filter(|it| is_forced || label(it, "config-hash") != service.hash())
+            {
+                self.recreate(service, id(old), number(old)).await?;
+            }
+            let last = containers
+                .iter()
+                .map(|it| number(it))
+                .max()
+                .unwrap_or_default();
+            for number in (last + 1..).take(service.scale - containers.len()) {
+                self.create(
+                    &format!("shop-{}-{number}", service.name),
+                    &service.container(number),
+                )
+                .await?;
+            }
+        }
+        for container in self.project().await {
+            if container["State"] != "running"
+                && services
+                    .iter()
+                    .any(|it| it.name == label(&container, "service"))
+            {
+                self.act("start", id(&container)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn recreate(&self, service: &Service, old: &str, number: usize) -> Outcome {
+        let (name, mut body) = (
+            format!("shop-{}-{number}", service.name),
+            service.container(number),
+        );
+        if body["Image"] == IMAGE_WITH_VOLUME
+            && let Some(volume) = self.inspect(old).await?["Mounts"][0].get("Name")
+        {
+            body["HostConfig"]["Mounts"] =
+                json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+        }
+        let new = self
+            .create(&format!("{}_{name}", &old[..12]), &body)
+            .await?;
+        self.act("stop", old).await?;
+        self.remove(old, "").await?;
+        self.act(&format!("rename?name={name}"), &new).await
+    }
+
+    /// `compose stop`
+    pub(crate) async fn stop(&self) -> Outcome {
+        for container in self.project().await {
+            self.act("stop", id(&container)).await?;
+        }
+        Ok(())
+    }
+
+    /// `compose rm -fv`
+    pub(crate) async fn remove_stopped(&self) -> Outcome {
+        for container in self.project().await {
+            if self.inspect(id(&container)).await?["State"]["Running"] == false {
+                self.remove(id(&container), "force=1&v=1").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `compose down`. With services, their volumes are removed, too.
+    pub(crate) async fn down(&self, with_volumes_of: &[Service]) -> Outcome {
+        for container in self.project().await {
+            self.act("stop", id(&container)).await?;
+            self.remove(
+                id(&container),
+                &format!("force=1&v={}", !with_volumes_of.is_empty()),
+            )
+            .await?;
+        }
+        for volume in with_volumes_of.iter().flat_map(|it| &it.volume) {
+            match self
+                .send(&format!(
+                    "DELETE /volumes/{}",
+                    volume["Name"].as_str().unwrap()
+                ))
+                .await
+            {
+                Err(error) if !error.starts_with("404") => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

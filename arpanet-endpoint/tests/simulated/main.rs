@@ -1,0 +1,11 @@
+//! The endpoints of a simulated cluster, with fake engines and in virtual time.
+
+#![allow(clippy::unwrap_used)]
+
+mod applications;
+mod client;
+mod cluster;
+mod data;
+mod duplicates;
+mod placement;
+mod property;

@@ -1,0 +1,289 @@
+//! The containers of the fake engine.
+
+use std::time::SystemTime;
+
+use serde_json::{Value, json};
+
+use super::routes::{Request, image, text, texts};
+use super::volumes::is_anonymous;
+use super::{EngineState, Outcome};
+
+/// A container of a [`FakeEngine`](super::FakeEngine).
+#[derive(Debug, Clone)]
+pub struct Container {
+    /// Its id.
+    pub id: String,
+    /// Its name, without a slash.
+    pub name: String,
+    /// The body of its creation.
+    pub body: Value,
+    /// `created`, `running`, `restarting` or `exited`.
+    pub state: &'static str,
+    /// Whether it has neither been stopped by a request, nor exited with 0.
+    pub is_expected: bool,
+    /// Whether it fails its health check.
+    pub is_unhealthy: bool,
+    mounts: Vec<Value>,
+    exit_code: i64,
+    created: SystemTime,
+    started: SystemTime,
+    finished: SystemTime,
+}
+
+impl Container {
+    /// Whether it runs or restarts.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        ["running", "restarting"].contains(&self.state)
+    }
+
+    /// Iterates over the names of its volumes, and the paths that it mounts.
+    pub fn sources(&self) -> impl Iterator<Item = &str> {
+        (self.mounts.iter()).map(|mount| text(mount.get("Name").unwrap_or(&mount["Source"])))
+    }
+
+    pub(super) fn restarts(&self) -> bool {
+        ["always", "unless-stopped"]
+            .contains(&text(&self.body["HostConfig"]["RestartPolicy"]["Name"]))
+    }
+
+    pub(super) fn end(&mut self, code: i64) {
+        (self.state, self.exit_code, self.finished) = ("exited", code, SystemTime::now());
+    }
+
+    fn networks(&self) -> Value {
+        let name = self.body["HostConfig"]["NetworkMode"]
+            .as_str()
+            .unwrap_or("bridge");
+        json!({"Networks": {name: {"NetworkID": ""}}})
+    }
+
+    fn listed(&self) -> Value {
+        let status = match self.state {
+            "running" if self.is_unhealthy => "Up 1 second (unhealthy)".to_owned(),
+            "running" => "Up 1 second".to_owned(),
+            "restarting" => format!("Restarting ({}) 1 second ago", self.exit_code),
+            "exited" => format!("Exited ({}) 1 second ago", self.exit_code),
+            _ => "Created".to_owned(),
+        };
+        json!({
+            "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.body["Image"], "Labels": self.body["Labels"],
+            "Created": self.created.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs(),
+            "State": self.state, "Status": status, "Mounts": self.mounts, "NetworkSettings": self.networks(),
+        })
+    }
+
+    fn inspected(&self) -> Value {
+        let [started, finished] =
+            [self.started, self.finished].map(|it| humantime::format_rfc3339_nanos(it).to_string());
+        json!({
+            "Id": self.id, "Name": format!("/{}", self.name), "Config": self.body, "HostConfig": self.body["HostConfig"],
+            "State": {
+                "Status": self.state, "Running": self.is_running(), "ExitCode": self.exit_code, "Error": "", "OOMKilled": false,
+                "StartedAt": started, "FinishedAt": finished,
+            },
+            "Mounts": self.mounts, "NetworkSettings": self.networks(),
+        })
+    }
+}
+
+impl EngineState {
+    pub(super) fn route_containers(
+        &mut self,
+        method: &str,
+        path: &[&str],
+        request: &Request,
+    ) -> Outcome {
+        let (reference, action) = match (method, path) {
+            ("GET", ["json"]) => return Ok((200, self.list(request))),
+            ("POST", ["create"]) => return self.create(request),
+            ("POST", ["prune"]) => {
+                let stopped = self.containers.values().filter(|it| !it.is_running());
+                let ids = Vec::from_iter(stopped.map(|it| it.id.clone()));
+                ids.iter().for_each(|id| self.remove(id, false));
+                return Ok((200, json!({"ContainersDeleted": ids})));
+            }
+            ("DELETE", [reference]) => (reference, "remove"),
+            (_, [reference, action]) => (reference, *action),
+            _ => return Err((404, "page not found".to_owned())),
+        };
+        let container = self
+            .find(reference)
+            .ok_or((404, format!("No such container: {reference}")))?;
+        let (id, is_running) = (&container.id.clone(), container.is_running());
+        match action {
+            "json" => return Ok((200, container.inspected())),
+            "start" | "stop" if is_running == (action == "start") => return Ok((304, Value::Null)),
+            "start" => self.start(id),
+            "stop" => {
+                self.kill(id, 15);
+                self.emit_container("stop", id, None);
+            }
+            "kill" if is_running => self.kill(id, 9),
+            "kill" => return Err((409, format!("container {id} is not running"))),
+            "remove" if is_running && !request.is_true("force") => {
+                return Err((
+                    409,
+                    format!("cannot remove container {reference}: container is running"),
+                ));
+            }
+            "remove" => self.remove(id, request.is_true("v")),
+            "rename" => {
+                self.containers.get_mut(id).unwrap().name =
+                    self.free_name(&request.query["name"])?;
+                self.emit_container("rename", id, None);
+            }
+            _ => return Err((501, format!("the fake engine lacks the action {action}"))),
+        }
+        Ok((204, Value::Null))
+    }
+
+    /// Returns a container by its name, or by the start of its id.
+    #[must_use]
+    pub fn find(&self, reference: &str) -> Option<&Container> {
+        (self.containers.values()).find(|it| it.name == reference || it.id.starts_with(reference))
+    }
+
+    fn free_name(&self, name: &str) -> Result<String, (u16, String)> {
+        match self.containers.values().any(|it| it.name == name) {
+            true => Err((
+                409,
+                format!("Conflict. The container name \"/{name}\" is already in use"),
+            )),
+            false => Ok(name.to_owned()),
+        }
+    }
+
+    fn list(&self, request: &Request) -> Value {
+        let listed = self.containers.values().filter(|it| {
+            (it.is_running() || request.is_true("all") || request.filters.contains_key("status"))
+                && request.allows("id", |id| it.id.starts_with(id))
+                && request.allows("status", |status| it.state == status)
+                && request.allows("volume", |name| it.sources().any(|source| source == name))
+                && request.allows_labels(&it.body["Labels"])
+        });
+        listed.map(Container::listed).collect()
+    }
+
+    fn create(&mut self, request: &Request) -> Outcome {
+        let (body, id) = (&request.body, self.new_id());
+        let image = image(text(&body["Image"])).ok_or((404, "No such image".to_owned()))?;
+        let name = request.query.get("name").filter(|name| !name.is_empty());
+        let name = self.free_name(name.map_or(&id[..8], String::as_str))?;
+        let mut requested = Vec::new();
+        for bind in texts(&body["HostConfig"]["Binds"]) {
+            let parts = Vec::from_iter(bind.split(':'));
+            requested.push((
+                parts[0].to_owned(),
+                parts[1].to_owned(),
+                parts.get(2) != Some(&"ro"),
+            ));
+        }
+        for mount in body["HostConfig"]["Mounts"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
+            requested.push((
+                text(&mount["Source"]).to_owned(),
+                text(&mount["Target"]).to_owned(),
+                mount["ReadOnly"] != true,
+            ));
+        }
+        for target in [texts(&body["Volumes"]), texts(&image["Config"]["Volumes"])].concat() {
+            if requested.iter().all(|it| it.1 != target) {
+                requested.push((String::new(), target, true));
+            }
+        }
+        let mounts = requested.into_iter().map(|(source, target, is_writable)| match source.starts_with('/') {
+            true => json!({"Type": "bind", "Source": source, "Destination": target, "RW": is_writable}),
+            false => {
+                let volume = self.create_volume(&json!({"Name": source}));
+                json!({"Type": "volume", "Name": volume["Name"], "Destination": target, "RW": is_writable})
+            }
+        });
+        let container = Container {
+            mounts: mounts.collect(),
+            id: id.clone(),
+            name,
+            body: body.clone(),
+            state: "created",
+            is_expected: true,
+            is_unhealthy: false,
+            exit_code: 0,
+            created: SystemTime::now(),
+            started: SystemTime::UNIX_EPOCH,
+            finished: SystemTime::UNIX_EPOCH,
+        };
+        self.containers.insert(id.clone(), container);
+        self.emit_container("create", &id, None);
+        Ok((201, json!({"Id": id, "Warnings": []})))
+    }
+
+    pub(super) fn start(&mut self, id: &str) {
+        let container = self.containers.get_mut(id).unwrap();
+        (container.state, container.started, container.exit_code) =
+            ("running", SystemTime::now(), 0);
+        (container.is_expected, container.is_unhealthy) = (true, false);
+        for source in container.sources() {
+            self.content.entry(source.to_owned()).or_default();
+        }
+        let command = texts(&container.body["Cmd"]).pop().unwrap_or_default();
+        self.emit_container("start", id, None);
+        if let Some(code) = command.strip_prefix("exit ") {
+            self.exit(id, code.parse().unwrap());
+        }
+    }
+
+    /// Ends a container without a request. With a restart policy, it restarts until a request stops it.
+    pub fn exit(&mut self, id: &str, code: i64) {
+        let container = self.containers.get_mut(id).unwrap();
+        container.end(code);
+        container.is_expected = code != 0 || container.restarts();
+        if container.restarts() {
+            container.state = "restarting";
+        }
+        self.emit_container("die", id, None);
+    }
+
+    /// Sets the result of a container's health check.
+    pub fn set_unhealthy(&mut self, id: &str, is_unhealthy: bool) {
+        self.containers.get_mut(id).unwrap().is_unhealthy = is_unhealthy;
+        let status = if is_unhealthy { "unhealthy" } else { "healthy" };
+        self.emit_container(&format!("health_status: {status}"), id, None);
+    }
+
+    fn kill(&mut self, id: &str, signal: i64) {
+        self.emit_container("kill", id, Some(signal));
+        let container = self.containers.get_mut(id).unwrap();
+        container.end(128 + signal);
+        container.is_expected = false;
+        self.emit_container("die", id, None);
+    }
+
+    fn remove(&mut self, id: &str, with_volumes: bool) {
+        let container = self.containers[id].clone();
+        if container.is_running() {
+            self.kill(id, 9);
+        }
+        self.containers.remove(id);
+        for name in container
+            .sources()
+            .filter(|name| with_volumes && is_anonymous(name))
+        {
+            if !self.is_used(name) {
+                self.remove_volume(name);
+            }
+        }
+        self.emit("container", "destroy", id, &json!({"name": container.name}));
+        self.removed_containers.push(container);
+    }
+
+    fn emit_container(&mut self, action: &str, id: &str, signal: Option<i64>) {
+        let mut attributes = json!({"name": self.containers[id].name});
+        if let Some(signal) = signal {
+            attributes["signal"] = signal.to_string().into();
+        }
+        self.emit("container", action, id, &attributes);
+    }
+}

@@ -1,0 +1,165 @@
+//! A Docker engine in memory, with the part of the API that the cluster endpoint and Compose use for containers and volumes.
+//!
+//! All engines have the same [images](IMAGE). The lab compares [`transcript`] with real engines.
+
+mod client;
+mod containers;
+mod routes;
+mod transcript;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
+use serde_json::{Value, json};
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+pub use self::client::{Reply, call, filters};
+pub use self::containers::Container;
+pub use self::transcript::transcript;
+
+/// An image without volumes. Its containers run until they are stopped, unless their command ends with `exit CODE`.
+pub const IMAGE: &str = "arpanet2-lab";
+/// The same with `VOLUME /data`.
+pub const IMAGE_WITH_VOLUME: &str = "database";
+
+/// The status and the body of a response.
+type Outcome = Result<(u16, Value), (u16, String)>;
+type Observer = Box<dyn FnMut(&BTreeMap<String, Container>) + Send>;
+
+/// An engine and the disk of its host. Clones share them.
+#[derive(Clone, derive_more::Debug)]
+#[debug("FakeEngine")]
+pub struct FakeEngine(Arc<Mutex<EngineState>>);
+
+/// The state of a [`FakeEngine`].
+#[derive(derive_more::Debug)]
+#[debug("EngineState")]
+pub struct EngineState {
+    /// The containers, by id.
+    pub containers: BTreeMap<String, Container>,
+    /// The volumes as the API returns them, by name.
+    pub volumes: BTreeMap<String, Value>,
+    /// The lines that containers have written, by the name of a volume or by a path.
+    pub content: BTreeMap<String, BTreeSet<String>>,
+    /// The subnets of the networks with the driver of arpanet2, by name.
+    pub networks: BTreeMap<String, String>,
+    /// The containers that were removed, as they were before.
+    pub removed_containers: Vec<Container>,
+    /// The names of the volumes that were removed with content.
+    pub removed_data: Vec<String>,
+    /// The minor number of the latest API version.
+    version: u16,
+    /// Makes ids unique among engines.
+    seed: u64,
+    count: u64,
+    events: Vec<Value>,
+    subscribers: Vec<mpsc::UnboundedSender<Value>>,
+    observer: Option<Observer>,
+    /// Cancelled while the engine is off.
+    power: CancellationToken,
+}
+
+impl FakeEngine {
+    /// Creates an engine with the API version 1.`version`. Engines with different seeds have different ids.
+    #[must_use]
+    pub fn new(version: u16, seed: u64) -> Self {
+        Self(Arc::new(Mutex::new(EngineState {
+            containers: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            content: BTreeMap::new(),
+            networks: BTreeMap::new(),
+            removed_containers: Vec::new(),
+            removed_data: Vec::new(),
+            version,
+            seed,
+            count: 0,
+            events: Vec::new(),
+            subscribers: Vec::new(),
+            observer: None,
+            power: CancellationToken::new(),
+        })))
+    }
+
+    /// Locks the state.
+    pub fn state(&self) -> MutexGuard<'_, EngineState> {
+        self.0.lock()
+    }
+
+    /// Opens a connection to the API.
+    ///
+    /// # Errors
+    /// While the engine is off.
+    pub fn connect(&self) -> io::Result<DuplexStream> {
+        let (engine, power) = (self.clone(), self.state().power.clone());
+        if power.is_cancelled() {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let service = service_fn(move |request| {
+            let engine = engine.clone();
+            async move { Ok::<_, Infallible>(routes::respond(&engine, request).await) }
+        });
+        let connection = http1::Builder::new().serve_connection(TokioIo::new(far), service);
+        tokio::spawn(power.run_until_cancelled_owned(connection));
+        Ok(near)
+    }
+}
+
+impl EngineState {
+    /// Calls a function with the containers, now and after each event.
+    pub fn observe(
+        &mut self,
+        mut observer: impl FnMut(&BTreeMap<String, Container>) + Send + 'static,
+    ) {
+        observer(&self.containers);
+        self.observer = Some(Box::new(observer));
+    }
+
+    /// Ends all connections and containers, without events. Also ends the observation.
+    pub fn power_off(&mut self) {
+        self.power.cancel();
+        (self.events, self.subscribers, self.observer) = (Vec::new(), Vec::new(), None);
+        for container in self.containers.values_mut().filter(|it| it.is_running()) {
+            container.end(255);
+        }
+    }
+
+    /// Starts the engine, which applies the restart policies.
+    pub fn power_on(&mut self) {
+        self.power = CancellationToken::new();
+        let due = self
+            .containers
+            .values()
+            .filter(|it| it.restarts() && it.state != "created" && it.is_expected);
+        for id in Vec::from_iter(due.map(|it| it.id.clone())) {
+            self.start(&id);
+        }
+    }
+
+    fn new_id(&mut self) -> String {
+        self.count += 1;
+        let number = (self.seed << 32 | self.count).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        format!("{number:016x}").repeat(4)
+    }
+
+    fn emit(&mut self, kind: &str, action: &str, id: &str, attributes: &Value) {
+        let time = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos()).unwrap();
+        let event = json!({"Type": kind, "Action": action, "Actor": {"ID": id, "Attributes": attributes}, "timeNano": time});
+        self.subscribers
+            .retain(|subscriber| subscriber.send(event.clone()).is_ok());
+        self.events.push(event);
+        if let Some(observer) = &mut self.observer {
+            observer(&self.containers);
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Decodes requests, and serves the routes that concern no container or volume.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::{EngineState, FakeEngine, IMAGE, IMAGE_WITH_VOLUME, Outcome};
+
+type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+#[derive(Debug)]
+pub(super) struct Request {
+    /// The minor number of the API version.
+    pub(super) version: u16,
+    pub(super) query: BTreeMap<String, String>,
+    pub(super) filters: BTreeMap<String, Vec<String>>,
+    pub(super) body: Value,
+}
+
+impl Request {
+    pub(super) fn is_true(&self, name: &str) -> bool {
+        self.query
+            .get(name)
+            .is_some_and(|it| ["1", "true"].contains(&it.as_str()))
+    }
+
+    /// Whether a filter is missing, or one of its values matches.
+    pub(super) fn allows(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
+        self.filters
+            .get(name)
+            .is_none_or(|values| values.iter().any(|it| matches(it)))
+    }
+
+    pub(super) fn allows_labels(&self, labels: &Value) -> bool {
+        self.filters
+            .get("label")
+            .into_iter()
+            .flatten()
+            .all(|filter| match filter.split_once('=') {
+                Some((key, value)) => labels[key] == value,
+                None => labels.get(filter).is_some(),
+            })
+    }
+}
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Returns the texts of a list, or the keys of an object.
+pub(super) fn texts(value: &Value) -> Vec<String> {
+    let keys = value
+        .as_object()
+        .into_iter()
+        .flat_map(|it| it.keys().cloned());
+    keys.chain(
+        value
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|it| text(it).to_owned()),
+    )
+    .collect()
+}
+
+pub(super) async fn respond(
+    engine: &FakeEngine,
+    request: hyper::Request<Incoming>,
+) -> hyper::Response<Body> {
+    let (head, body) = request.into_parts();
+    let body = body
+        .collect()
+        .await
+        .map(|it| it.to_bytes())
+        .unwrap_or_default();
+    let state = &mut *engine.state();
+    let (version, path) = match head.uri.path().strip_prefix("/v1.") {
+        Some(rest) => (rest[..2].parse().unwrap(), &rest[2..]),
+        None => (state.version, head.uri.path()),
+    };
+    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let query = BTreeMap::from_iter(query.into_owned());
+    let filters = query
+        .get("filters")
+        .map(|it| serde_json::from_str::<BTreeMap<String, Value>>(it).unwrap());
+    let request = Request {
+        filters: filters
+            .into_iter()
+            .flatten()
+            .map(|(name, values)| (name, texts(&values)))
+            .collect(),
+        body: serde_json::from_slice(&body).unwrap_or_default(),
+        version,
+        query,
+    };
+    let outcome = match (head.method.as_str(), &Vec::from_iter(path.split('/'))[1..]) {
+        _ if version > state.version => {
+            Err((400, format!("client version 1.{version} is too new")))
+        }
+        ("GET", ["events"]) => return hyper::Response::new(state.stream_events(request)),
+        (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
+        (method, ["volumes", rest @ ..]) => state.route_volumes(method, rest, &request),
+        ("GET", rest) => state.describe(rest),
+        _ => Err((501, format!("the fake engine lacks {} {path}", head.method))),
+    };
+    let (status, body) =
+        outcome.unwrap_or_else(|(status, message)| (status, json!({"message": message})));
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    let response = hyper::Response::builder().status(status);
+    response
+        .body(Full::new(body.into()).boxed_unsync())
+        .unwrap()
+}
+
+pub(super) fn image(name: &str) -> Option<Value> {
+    let name = name.trim_end_matches(":latest");
+    let number = [IMAGE, IMAGE_WITH_VOLUME]
+        .iter()
+        .position(|it| *it == name)?;
+    let volumes = (name == IMAGE_WITH_VOLUME).then(|| json!({"/data": {}}));
+    Some(json!({
+        "Id": format!("sha256:{number:064x}"), "RepoTags": [format!("{name}:latest")], "Architecture": "amd64", "Created": 1,
+        "Config": {"Volumes": volumes}, "RootFS": {"Layers": ["sha256:0"]},
+    }))
+}
+
+impl EngineState {
+    fn describe(&self, path: &[&str]) -> Outcome {
+        let network = |(name, subnet): (&String, &String)| json!({"Name": name, "Id": name, "Driver": "arpanet", "IPAM": {"Config": [{"Subnet": subnet}]}});
+        let version = format!("1.{}", self.version);
+        let found = match path {
+            ["_ping"] => Some("OK".into()),
+            ["version"] => Some(
+                json!({"Version": version, "ApiVersion": version, "MinAPIVersion": "1.24", "Arch": "amd64"}),
+            ),
+            ["images", "json"] => [IMAGE, IMAGE_WITH_VOLUME].into_iter().map(image).collect(),
+            ["images", name, "json"] => image(name),
+            ["networks"] => Some(self.networks.iter().map(network).collect()),
+            ["networks", name] => self.networks.get_key_value(*name).map(network),
+            _ => return Err((501, format!("the fake engine lacks {path:?}"))),
+        };
+        Ok((200, found.ok_or((404, "not found".to_owned()))?))
+    }
+
+    /// With `since`, the stream starts with all earlier events. With `until`, it ends after them.
+    fn stream_events(&mut self, request: Request) -> Body {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        for event in self
+            .events
+            .iter()
+            .filter(|_| request.query.contains_key("since"))
+        {
+            sender.send(event.clone()).unwrap();
+        }
+        self.subscribers
+            .extend((!request.query.contains_key("until")).then_some(sender));
+        let events =
+            stream::poll_fn(move |context| receiver.poll_recv(context)).filter(move |event| {
+                let is_selected = request
+                    .allows("event", |it| text(&event["Action"]).starts_with(it))
+                    && request.allows("type", |it| event["Type"] == it);
+                std::future::ready(is_selected)
+            });
+        StreamBody::new(events.map(|event| Ok(Frame::data(format!("{event}\n").into()))))
+            .boxed_unsync()
+    }
+}

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use arpanet_client::problems::{ClusterState, ProblemKind};
 use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, ServiceName};
@@ -24,6 +25,7 @@ use tokio::net::TcpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::error::ApiError;
+use crate::api::handlers::problems;
 use crate::node::parts::NodeParts;
 
 /// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
@@ -170,6 +172,7 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         "Connections and UDP flows that this node has forwarded, by public port and service",
         ingress_connections(cluster).await?,
     );
+    register_applications(&mut registry, &problems::read_state(&state).await?);
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|source| {
         Error::new(ErrorKind::Internal, "the metrics could not be encoded").with_source(source)
@@ -177,13 +180,69 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
     Ok(text)
 }
 
+/// The encoder does not escape values, and a name can come from any label of Compose.
+fn label_value(name: &str) -> String {
+    name.replace(['"', '\\', '\n'], "_")
+}
+
+fn register_applications(registry: &mut Registry, state: &ClusterState) {
+    let [problems, running, expected] = [(); 3].map(|()| Family::<Labels, Gauge>::default());
+    let set = |family: &Family<Labels, Gauge>, labels: &Labels, count: usize| {
+        family
+            .get_or_create(labels)
+            .set(i64::try_from(count).unwrap_or(i64::MAX));
+    };
+    let found = state.problems();
+    for kind in ProblemKind::DEGRADING {
+        let name = serde_json::json!(kind)
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
+        set(
+            &problems,
+            &vec![("kind", name)],
+            found.iter().filter(|it| it.kind == *kind).count(),
+        );
+    }
+    for service in &state.applications.services {
+        let project = label_value(service.project.as_deref().unwrap_or_default());
+        let labels = vec![
+            ("project", project),
+            ("service", label_value(service.short_name())),
+        ];
+        set(&running, &labels, service.running);
+        set(&expected, &labels, service.expected);
+    }
+    let is_degraded: Gauge = Gauge::default();
+    is_degraded.set(found.iter().any(|problem| problem.degrades).into());
+    registry.register(
+        "degraded",
+        "Whether arpanet2 status --check fails",
+        is_degraded,
+    );
+    registry.register(
+        "problems",
+        "Problems that degrade the cluster, by kind",
+        problems,
+    );
+    registry.register(
+        "containers_running",
+        "Containers that serve, by project and service",
+        running,
+    );
+    registry.register(
+        "containers_expected",
+        "Containers that should serve, by project and service",
+        expected,
+    );
+}
+
 async fn ingress_connections(cluster: &Cluster) -> Result<Family<Labels, Counter>, Error> {
     let family = Family::<Labels, Counter>::default();
     let counts = cluster.overlay().ingress_connections().await?;
     for status in cluster.ingress() {
         if let Some(count) = counts.get(&status.port) {
-            // The encoder does not escape values, and the name can come from any label of Compose.
-            let service = status.service.replace(['"', '\\', '\n'], "_");
+            let service = label_value(&status.service);
             let labels = vec![("port", status.port.to_string()), ("service", service)];
             family.get_or_create(&labels).inc_by(*count);
         }

@@ -5,12 +5,13 @@ use std::marker::PhantomData;
 
 use arpanet_client::UPGRADE_PROTOCOL;
 use arpanet_client::kv::REVISION_HEADER;
-use arpanet_core::cluster::{StateEvent, StateEvents};
+use arpanet_core::cluster::StateEvent;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -48,7 +49,7 @@ impl<T: JsonSchema> Output for JsonLines<T> {
 }
 
 /// Server-sent events, with a comment after 15 s without one.
-pub(crate) struct EventStream(pub(super) StateEvents);
+pub(crate) struct EventStream(pub(super) BoxStream<'static, StateEvent>);
 
 impl IntoResponse for EventStream {
     fn into_response(self) -> Response {

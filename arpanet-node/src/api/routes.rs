@@ -6,8 +6,8 @@ use axum::extract::{DefaultBodyLimit, FromRef};
 use axum::http::Method;
 
 use super::handlers::{
-    addresses, cluster, containers, events, images, ingress, keys, kv, networks, records, roles,
-    services, status, tokens, why,
+    addresses, cluster, containers, events, images, ingress, keys, kv, networks, problems, records,
+    roles, services, status, tokens, why,
 };
 use super::metrics;
 use super::openapi::{self, Routes};
@@ -43,6 +43,8 @@ fn agent() -> Routes<NodeParts> {
         .add(GET, "/v1/ping", "ping", async || Json(()), "Checks whether the agent responds")
         .add(GET, "/v1/openapi.json", "read_openapi", async || Json(openapi::document(&all())), "Returns this description")
         .add(GET, "/v1/status", "read_status", status::read, "Returns the node, its backends, all nodes and all services")
+        .add(GET, "/v1/problems", "list_problems", problems::list, "Lists what is wrong with the cluster, the most severe first")
+        .add(GET, "/v1/missing-data", "list_missing_data", problems::list_missing_data, "Lists the data that other nodes know of this one, and that its host lacks")
         .add(GET, "/v1/host-problems", "list_host_problems", status::list_host_problems, "Lists conflicts of the host with the cluster, and problems of its routing")
         .add(GET, "/v1/membership-problems", "list_membership_problems", roles::list_problems, "Lists what is wrong with this node's membership, or with its servers")
         .add(GET, "/v1/family-mismatch", "read_family_mismatch", cluster::family_mismatch, "Describes the members that have no address family in common with this node")
@@ -98,6 +100,7 @@ pub(super) fn images<S: Clone + Send + Sync + 'static>() -> Routes<S> where Clus
 fn services() -> Routes<NodeParts> {
     Routes::new("services")
         .add(GET, "/v1/services", "list_services", services::list, "Lists services with all instances, healthy or not")
+        .add(GET, "/v1/applications", "list_applications", problems::list_applications, "Returns the services of all Docker engines with their containers, and the data of each node")
         .add(GET, "/v1/summary", "summarize_services", services::summarize, "Counts the instances of each service")
         .add(GET, "/v1/ingress", "list_ingress", ingress::list, "Lists the ports that all nodes forward, with their instances and problems")
         .add(GET, "/v1/resolve", "resolve_name", services::resolve, "Returns the addresses that DNS returns")

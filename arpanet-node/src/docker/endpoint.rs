@@ -11,10 +11,10 @@ use std::time::Duration;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_endpoint::{Endpoint, EndpointConfig};
+use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions};
 use arpanet_macros::async_impl;
 use tokio::net::UnixListener;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -29,6 +29,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct EndpointSubsystem {
     config: EndpointConfig,
+    options: EndpointOptions,
     port: Arc<TlsPort>,
     dns: Arc<ClusterDns>,
     descriptors: DescriptorStore,
@@ -45,16 +46,34 @@ struct RunningEndpoint {
 impl EndpointSubsystem {
     pub(crate) fn new(
         config: EndpointConfig,
+        is_hidden: watch::Receiver<bool>,
         port: TlsPort,
         dns: Arc<ClusterDns>,
         descriptors: DescriptorStore,
     ) -> Self {
+        let mut options = EndpointOptions::default();
+        options.is_hidden = Some(is_hidden);
         Self {
             config,
+            options,
             port: Arc::new(port),
             dns,
             descriptors,
             running: Mutex::default(),
+        }
+    }
+
+    /// See [`Endpoint::missing_data`].
+    pub(crate) async fn missing_data(&self) -> Result<Vec<String>> {
+        let endpoint = self
+            .running
+            .lock()
+            .await
+            .as_ref()
+            .map(|it| Arc::clone(&it.endpoint));
+        match endpoint {
+            Some(endpoint) => endpoint.missing_data().await,
+            None => Ok(Vec::new()),
         }
     }
 
@@ -103,7 +122,9 @@ impl Subsystem for EndpointSubsystem {
         let cluster = cluster
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
         let (node, peers) = (cluster.local_node(), Arc::clone(&self.port));
-        let endpoint = Arc::new(Endpoint::start(cluster, peers, self.config.clone()).await?);
+        let endpoint =
+            Endpoint::start_with(cluster, peers, self.config.clone(), self.options.clone());
+        let endpoint = Arc::new(endpoint.await?);
         let (mut tasks, served) = (JoinSet::new(), Arc::clone(&endpoint));
         let serve: ConnectionHandler = Arc::new(move |stream| {
             served.serve(stream);

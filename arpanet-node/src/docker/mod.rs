@@ -4,5 +4,6 @@ pub(crate) mod api;
 pub(crate) mod certificates;
 pub(crate) mod endpoint;
 pub(crate) mod network_driver;
+pub(crate) mod observer;
 mod published_ports;
 pub(crate) mod tls_port;

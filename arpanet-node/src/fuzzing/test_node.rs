@@ -68,6 +68,8 @@ impl SimulatedNode {
             DescriptorStore::default(),
         );
         let state = NodeParts {
+            endpoint: None,
+            recent_links: Default::default(),
             cluster,
             descriptors: DescriptorStore::default(),
             dns: Arc::new(dns),

@@ -17,6 +17,7 @@ use arpanet_util::dual_stack;
 use super::calls::CallServer;
 use super::settings::ResolvedSettings;
 use crate::agent::descriptor_store::DescriptorStore;
+use crate::api::RecentLinks;
 use crate::backends::address_families::FamilyTable;
 use crate::backends::cluster_detection::detection_time;
 use crate::backends::consul::{ConsulSetup, ConsulSubsystem};
@@ -28,6 +29,7 @@ use crate::docker::api::DockerApiSubsystem;
 use crate::docker::certificates::DockerCertificates;
 use crate::docker::endpoint::EndpointSubsystem;
 use crate::docker::network_driver::NetworkDriverSubsystem;
+use crate::docker::observer::ApplicationObserver;
 use crate::docker::tls_port::TlsPort;
 use crate::host::network::HostNetworkSubsystem;
 use crate::host::resources::ResourceReporter;
@@ -67,6 +69,9 @@ pub(crate) struct NodeParts {
     pub(crate) consul: Option<Arc<ConsulSubsystem>>,
     /// `None` without a Docker engine.
     pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
+    /// `None` without a Docker engine.
+    pub(crate) endpoint: Option<Arc<EndpointSubsystem>>,
+    pub(crate) recent_links: RecentLinks,
     pub(crate) process_runtime: Option<ProcessRuntime>,
     pub(crate) is_embedded: bool,
 }
@@ -96,6 +101,7 @@ impl NodeParts {
         };
         let (runtime, process_runtime) = settings.runtime.open(is_new).await?;
         let mut cluster = cluster_builder(&settings, identity, state, is_engine_starting)
+            .disabled_addresses(operator_state.disabled_addresses())
             .overlay(overlay.overlay)
             .discovery(Arc::clone(&members))
             .runtime(Arc::clone(&runtime));
@@ -133,7 +139,7 @@ impl NodeParts {
             .transport(Arc::clone(&calls) as _)
             .subsystem(Arc::clone(&certificates) as _)
             .subsystem(Arc::new(CallServer::new(calls)));
-        let mut docker_networks = None;
+        let (mut docker_networks, mut endpoint) = (None, None);
         if let Some(docker) = &settings.docker {
             let driver = Arc::new(NetworkDriverSubsystem::new(
                 paths,
@@ -142,12 +148,13 @@ impl NodeParts {
                 Arc::clone(&dns),
                 Arc::clone(&host_network),
             ));
-            let endpoint = EndpointSubsystem::new(
+            let subsystem = EndpointSubsystem::new(
                 EndpointConfig::new(
                     &docker.engine.socket,
                     paths.docker_socket(),
                     paths.state_dir(),
                 ),
+                operator_state.is_docker_hidden.subscribe(),
                 tls_port(DOCKER_ENDPOINT_PORT),
                 Arc::clone(&dns),
                 descriptors.clone(),
@@ -162,10 +169,12 @@ impl NodeParts {
             );
             // An engine that starts its containers through the driver must find the endpoint's socket.
             cluster = cluster
-                .subsystem(Arc::new(endpoint))
+                .subsystem(Arc::clone(endpoint.insert(Arc::new(subsystem))) as _)
                 .subsystem(Arc::clone(&driver) as _)
                 .subsystem(Arc::new(api));
             docker_networks = Some(driver);
+        } else {
+            cluster = cluster.subsystem(Arc::new(ApplicationObserver::default()));
         }
         let resources = ResourceReporter::new(paths.state_dir(), settings.runtime.engine());
         let others = peer_search
@@ -184,6 +193,8 @@ impl NodeParts {
             overlay: overlay.status,
             consul,
             docker_networks,
+            endpoint,
+            recent_links: RecentLinks::default(),
             process_runtime,
             is_embedded: settings.service_manager.is_none(),
         })

@@ -141,7 +141,7 @@ impl StartPlan {
             return Err(error);
         }
         if let Err(error) = parts.operator_state.restore(cluster).await {
-            tracing::error!(%error, "could not restore all registrations and hidden addresses");
+            tracing::error!(%error, "could not restore all registrations");
         }
         parts.dns.set_node_ready();
         if !self.labels.is_empty()

@@ -6,6 +6,7 @@ use arpanet_client::{HideableSubnet, Registration};
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::discovery::Instance;
 use arpanet_core::{Cluster, Error, ErrorKind, InstanceId, Result, SystemSubnet};
+use tokio::sync::watch;
 
 use crate::state::json_files::open_persisted;
 use crate::state::paths::Paths;
@@ -15,6 +16,7 @@ use crate::state::paths::Paths;
 pub(crate) struct OperatorState {
     registrations: PersistedValue<BTreeMap<InstanceId, Registration>>,
     hidden_subnets: PersistedValue<BTreeSet<HideableSubnet>>,
+    pub(crate) is_docker_hidden: watch::Sender<bool>,
 }
 
 const fn system_subnet(subnet: HideableSubnet) -> SystemSubnet {
@@ -26,9 +28,14 @@ const fn system_subnet(subnet: HideableSubnet) -> SystemSubnet {
 
 impl OperatorState {
     pub(crate) fn open(paths: &Paths) -> Result<Self> {
+        let hidden_subnets: PersistedValue<BTreeSet<_>> =
+            open_persisted(paths.hidden_subnets_file())?;
         Ok(Self {
             registrations: open_persisted(paths.registrations_file())?,
-            hidden_subnets: open_persisted(paths.hidden_subnets_file())?,
+            is_docker_hidden: watch::Sender::new(
+                hidden_subnets.get().contains(&HideableSubnet::Docker),
+            ),
+            hidden_subnets,
         })
     }
 
@@ -40,12 +47,16 @@ impl OperatorState {
         ((*registrations).clone(), (*hidden).clone())
     }
 
-    /// Applies the changes to a node that has just started.
+    /// The system subnets in which the node starts without its address.
+    pub(crate) fn disabled_addresses(&self) -> Vec<SystemSubnet> {
+        self.hidden_subnets()
+            .into_iter()
+            .map(system_subnet)
+            .collect()
+    }
+
+    /// Registers the instances on a node that has just started.
     pub(crate) async fn restore(&self, cluster: &Cluster) -> Result<()> {
-        for subnet in &*self.hidden_subnets.get() {
-            let overlay = cluster.overlay();
-            overlay.disable_address(system_subnet(*subnet)).await?;
-        }
         for (id, registration) in &*self.registrations.get() {
             let instance = to_instance(cluster, id.clone(), registration);
             cluster.register(instance).await?;
@@ -107,9 +118,16 @@ impl OperatorState {
         self.hidden_subnets.get().iter().copied().collect()
     }
 
+    fn report(&self, subnet: HideableSubnet, is_hidden: bool) {
+        if subnet == HideableSubnet::Docker {
+            self.is_docker_hidden.send_replace(is_hidden);
+        }
+    }
+
     pub(crate) async fn expose(&self, cluster: &Cluster, subnet: HideableSubnet) -> Result<()> {
         let overlay = cluster.overlay();
         overlay.enable_address(system_subnet(subnet)).await?;
+        self.report(subnet, false);
         self.hidden_subnets
             .change(|hidden| hidden.remove(&subnet))
             .await
@@ -120,6 +138,7 @@ impl OperatorState {
     pub(crate) async fn hide(&self, cluster: &Cluster, subnet: HideableSubnet) -> Result<()> {
         let overlay = cluster.overlay();
         overlay.disable_address(system_subnet(subnet)).await?;
+        self.report(subnet, true);
         self.hidden_subnets
             .change(|hidden| hidden.insert(subnet))
             .await

@@ -16,12 +16,11 @@ pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<
     Ok(Json(nodes.into_iter().map(NodeDetails::from).collect()))
 }
 
-pub(crate) async fn list_links(State(cluster): State<Cluster>) -> Json<Vec<NodeLinks>> {
-    let all = cluster.disconnected_nodes_of_all().await.into_iter();
-    Json(
-        all.map(|(node, result)| NodeLinks::new(node, result))
-            .collect(),
-    )
+pub(crate) async fn list_links(State(state): State<NodeParts>) -> Json<Vec<NodeLinks>> {
+    let all = state.cluster.disconnected_nodes_of_all().await.into_iter();
+    let links = Vec::from_iter(all.map(|(node, result)| NodeLinks::new(node, result)));
+    state.recent_links.set(&links);
+    Json(links)
 }
 
 pub(crate) async fn has_quorum(State(cluster): State<Cluster>) -> Json<bool> {

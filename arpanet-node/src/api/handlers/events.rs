@@ -1,9 +1,12 @@
 //! The changes of the whole cluster.
 
+use std::future::ready;
+
 use arpanet_core::Cluster;
-use arpanet_core::cluster::EventId;
+use arpanet_core::cluster::{EventId, StateChange, StateEvent};
 use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
+use futures_util::StreamExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -19,6 +22,9 @@ pub(crate) struct EventQuery {
     /// Whether to start with the current state, unless the request resumes.
     #[serde(default)]
     state: bool,
+    /// Whether to include events of the type `application`, which earlier clients do not know.
+    #[serde(default)]
+    applications: bool,
 }
 
 pub(crate) struct LastEventId(Option<EventId>);
@@ -49,8 +55,12 @@ pub(crate) async fn watch(
     Query(query): Query<EventQuery>,
     LastEventId(last): LastEventId,
 ) -> EventStream {
-    EventStream(match (last, query.state) {
+    let events = match (last, query.state) {
         (None, true) => cluster.state_events(),
         _ => cluster.state_events_after(last).await,
-    })
+    };
+    let is_sent = move |event: &StateEvent| {
+        ready(query.applications || !matches!(event.change, StateChange::Application { .. }))
+    };
+    EventStream(events.filter(is_sent).boxed())
 }

@@ -9,6 +9,7 @@ pub(crate) mod ingress;
 pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod networks;
+pub(crate) mod problems;
 pub(crate) mod records;
 pub(crate) mod roles;
 pub(crate) mod services;

@@ -20,6 +20,20 @@ use crate::node::parts::NodeParts;
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDetails> {
+    Ok(Json(details(&state, &host_problems(&state).await).await?))
+}
+
+/// Returns the problems of this host's routes and address families.
+pub(super) async fn host_problems(state: &NodeParts) -> Vec<Error> {
+    let families = state.family_table().await;
+    let mut problems = Vec::from_iter(families.and_then(|table| table.local_mismatch()));
+    if let Ok(Ok(of_host)) = timeout(BACKEND_TIMEOUT, state.host_network.problems()).await {
+        problems.extend(of_host);
+    }
+    problems
+}
+
+pub(super) async fn details(state: &NodeParts, host_problems: &[Error]) -> Result<StatusDetails> {
     let cluster = &state.cluster;
     let membership = cluster
         .membership()
@@ -34,12 +48,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDeta
         advice.extend(consul.advice(servers, catalog.is_stale).await);
     }
     advice.extend(state.dns.advice());
-    let families = state.family_table().await;
-    let mut problems = Vec::from_iter(families.and_then(|table| table.local_mismatch()));
-    if let Ok(Ok(of_host)) = timeout(BACKEND_TIMEOUT, state.host_network.problems()).await {
-        problems.extend(of_host);
-    }
-    for problem in problems {
+    for problem in host_problems {
         advice.push(format!("{problem}; {}", problem.hint().unwrap_or_default()));
     }
     let connections = timeout(BACKEND_TIMEOUT, state.overlay.weave_connections()).await;
@@ -83,7 +92,7 @@ pub(crate) async fn read(State(state): State<NodeParts>) -> ApiResult<StatusDeta
     if state.is_embedded {
         details.embedded_in = Some(crate::host::current_program()?.display().to_string());
     }
-    Ok(Json(details))
+    Ok(details)
 }
 
 async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails> {

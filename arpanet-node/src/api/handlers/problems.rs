@@ -1,0 +1,108 @@
+//! The problems of the cluster, its applications and their data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_client::problems::{ClusterState, Problem};
+use arpanet_client::{ErrorReport, NodeDetails, NodeLinks};
+use arpanet_core::application::Applications;
+use arpanet_core::cluster::StateChange;
+use arpanet_core::{Cluster, Result};
+use axum::Json;
+use axum::extract::{Query, State};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::status;
+use crate::api::error::ApiResult;
+use crate::node::parts::NodeParts;
+
+/// Longer than the interval at which the web page of a large cluster asks for the links.
+const LINK_LIFETIME: Duration = Duration::from_secs(30);
+
+/// The last response of `/v1/links`, which costs a call to each node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RecentLinks(Arc<Mutex<Option<TimedLinks>>>);
+
+type TimedLinks = (Instant, Vec<NodeLinks>);
+
+impl RecentLinks {
+    pub(super) fn set(&self, links: &[NodeLinks]) {
+        *self.0.lock() = Some((Instant::now(), links.to_vec()));
+    }
+
+    fn get(&self) -> Vec<NodeLinks> {
+        let recent = self
+            .0
+            .lock()
+            .clone()
+            .filter(|it| it.0.elapsed() < LINK_LIFETIME);
+        recent.map(|it| it.1).unwrap_or_default()
+    }
+}
+
+#[derive(Deserialize, schemars::JsonSchema)]
+pub(crate) struct ProblemQuery {
+    /// Whether to add the problems of all single containers, and of the links that `/v1/links` has returned in the last 30 s. The node
+    /// then connects to all others, as for `/v1/events`.
+    #[serde(default)]
+    all: bool,
+}
+
+pub(crate) async fn list(
+    State(node): State<NodeParts>,
+    Query(query): Query<ProblemQuery>,
+) -> ApiResult<Vec<Problem>> {
+    let mut state = read_state(&node).await?;
+    if query.all {
+        state.links = node.recent_links.get();
+        let mut events = node.cluster.state_events();
+        while let Some(event) = events.next().await {
+            match event.change {
+                StateChange::Container {
+                    node, container, ..
+                } => state.containers.push((node, *container)),
+                StateChange::Health {
+                    node,
+                    container,
+                    health,
+                    ..
+                } => drop(state.health.insert((node, container), health)),
+                StateChange::Synced => break,
+                _ => {}
+            }
+        }
+    }
+    Ok(Json(state.problems()))
+}
+
+/// Returns what this node knows without a call to another one.
+pub(crate) async fn read_state(node: &NodeParts) -> Result<ClusterState> {
+    let cluster = &node.cluster;
+    let host = status::host_problems(node).await;
+    let mut state = ClusterState::from(status::details(node, &host).await?);
+    state.host = host.iter().map(ErrorReport::from).collect();
+    state.membership = cluster.membership_problems().await.unwrap_or_default();
+    state.nodes = cluster
+        .nodes()
+        .await?
+        .into_iter()
+        .map(NodeDetails::from)
+        .collect();
+    state.networks = cluster.network_list().into_iter().map(Into::into).collect();
+    state.ingress = cluster.ingress();
+    state.applications = cluster.applications();
+    Ok(state)
+}
+
+pub(crate) async fn list_applications(State(cluster): State<Cluster>) -> Json<Applications> {
+    Json(Applications::clone(&cluster.applications()))
+}
+
+pub(crate) async fn list_missing_data(State(node): State<NodeParts>) -> ApiResult<Vec<String>> {
+    Ok(Json(match &node.endpoint {
+        Some(endpoint) => endpoint.missing_data().await?,
+        None => Vec::new(),
+    }))
+}

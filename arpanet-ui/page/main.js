@@ -6,7 +6,7 @@ import { h, render } from "./dom.js";
 import { count } from "./format.js";
 import { Log } from "./logs.js";
 import { buildModel } from "./model.js";
-import { findProblems } from "./problems.js";
+import { linkProblems } from "./problems.js";
 import { parameter, segments, withQuery } from "./routes.js";
 import { search } from "./search.js";
 import { containerView } from "./views/container.js";
@@ -55,7 +55,7 @@ function draw() {
   const { state, isLive } = connection;
   if (state?.details) {
     const model = buildModel(state, state.details);
-    const [problems, matches] = [findProblems(model), search(model, parameter("q"))];
+    const [problems, matches] = [linkProblems(model), search(model, parameter("q"))];
     const problemCount = problems.filter((it) => it.level !== "note").length;
     const [title, view] = selectView(model, problems, matches);
     render(root, frame(connection, matches, problemCount, view));
@@ -90,7 +90,7 @@ function selectView(model, problems, matches) {
   const node = list === "nodes" && model.nodes.find((it) => it.address === name || it.name === name);
   if (node) return [node.name, nodeView(node, model, problems)];
   const service = list === "services" && model.services.find((it) => it.name === name);
-  if (service) return [name, serviceView(service, problems)];
+  if (service) return [name, serviceView(service, model, problems)];
   const network = list === "networks" && model.networks.find((it) => it.name === name);
   if (network) return [name, networkView(network, problems)];
   const back = h("a", { href: `/${list}` }, `Show all ${list}`);

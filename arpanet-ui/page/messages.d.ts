@@ -84,6 +84,14 @@ export interface IngressPort {
   problems: { node: string; container?: string | null; message: string; hint: string }[];
 }
 
+export interface Application {
+  name: string;
+  project: string | null;
+  running: number;
+  expected: number;
+  containers: { node: string; name: string; state: string; reason: string | null }[];
+}
+
 export interface Details {
   node: { address: string; name: string };
   stack: { overlay: string; discovery: string; runtime: string };
@@ -91,11 +99,15 @@ export interface Details {
   stopped_nodes: NodeDetails[];
   disconnected_nodes: string[];
   downtimes_s: Record<string, number>;
-  is_catalog_stale: boolean;
-  is_removed: boolean;
   networks: NetworkDetails[];
   ingress: IngressPort[];
-  notices: { is_failure: boolean; message: string; hint: string }[];
+  problems: {
+    level: "failure" | "warning" | "note";
+    message: string;
+    detail?: string | null;
+    hint: string;
+    subjects: { kind: string; id: string }[];
+  }[];
 }
 
 export interface NodeLinks {
@@ -109,6 +121,7 @@ export type Message =
   | { type: "synced" }
   | ({ type: "member"; removed: boolean } & Member)
   | { type: "service"; instance: Instance; removed: boolean }
+  | { type: "application"; service: Application; removed: boolean }
   | { type: "container"; node: string; container: ShownContainer; removed: boolean }
   | { type: "health"; node: string; container: string; health: Health; removed: boolean }
   | ({ type: "details" } & Details)

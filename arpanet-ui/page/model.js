@@ -3,7 +3,7 @@
 import { byOrder, sortKey } from "./format.js";
 import { path } from "./routes.js";
 
-/** @import { Details, ErrorReport, Health, IngressPort, Instance, NetworkDetails, NodeDetails, ShownContainer } from "./messages.d.ts" */
+/** @import { Application, Details, ErrorReport, Health, IngressPort, Instance, NetworkDetails, NodeDetails, ShownContainer } from "./messages.d.ts" */
 /** @import { State } from "./state.js" */
 
 /** @typedef {"ok" | "pending" | "warning" | "failure" | "unknown" | "off"} Level */
@@ -22,7 +22,7 @@ import { path } from "./routes.js";
 /** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, networks: Network[] }} Container */
 /** @typedef {Item & NetworkDetails & { containers: Container[] }} Network */
 /** @typedef {{ instance: Instance, status: Status, node?: Node, container?: Container }} Provider */
-/** @typedef {Item & { providers: Provider[], isBuiltIn: boolean }} Service */
+/** @typedef {Item & { providers: Provider[], isBuiltIn: boolean, application?: Application }} Service */
 /** @typedef {Item & IngressPort} Port */
 /**
  * @typedef {object} Model
@@ -215,12 +215,22 @@ function buildServices(state, nodeAt, containerAt) {
     const provider = { instance, node, container, status: statusOfInstance(instance.health, isDrained) };
     if (!byName.get(instance.service)?.push(provider)) byName.set(instance.service, [provider]);
   }
+  for (const name of state.applications.keys()) if (!byName.has(name)) byName.set(name, []);
   const services = [...byName].map(([name, providers]) => {
     // Each node registers its agent and its Docker API. Consul registers its servers.
-    const isOwn = ["arpanet2", "docker"].includes(name) && providers.every(({ instance }) => instance.id === `${instance.node}:${name}`);
+    const isOwn =
+      ["arpanet2", "docker"].includes(name) &&
+      providers.length > 0 &&
+      providers.every(({ instance }) => instance.id === `${instance.node}:${name}`);
     const isBuiltIn = isOwn || name === "consul";
     const order = `${Number(isBuiltIn)} ${sortKey(name)}`;
-    return { name, href: path("services", name), order, status: summarize(providers.map((it) => it.status)), providers, isBuiltIn };
+    const application = state.applications.get(name);
+    const states = providers.map((it) => it.status);
+    // A container that does not run has no instance.
+    for (const { state } of application?.containers ?? [])
+      if (providers.length === 0 || state !== "running") states.push(statusOfServing(state));
+    const summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
+    return { name, href: path("services", name), order, status: summary, providers, isBuiltIn, application };
   });
   return services.sort(byOrder);
 }
@@ -235,6 +245,16 @@ export function statusOfInstance(health, isDrained) {
   if (health === "starting") return status("pending", "starting");
   if (health === "suspended" || health === "unreachable") return status("unknown", "unreachable");
   return isDrained || health === "drained" ? status("off", "drained") : status("failure", "failing");
+}
+
+/**
+ * @param {string} state That of a container of an application.
+ * @returns {Status}
+ */
+export function statusOfServing(state) {
+  /** @type {Record<string, Level>} */
+  const levels = { running: "ok", starting: "pending", created: "pending", lost: "unknown", stopped: "off", hidden: "warning" };
+  return status(levels[state] ?? "failure", state);
 }
 
 /**

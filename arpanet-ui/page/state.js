@@ -2,13 +2,15 @@
 
 import { sortKey } from "./format.js";
 
-/** @import { Details, Health, Instance, Member, Message, NodeLinks, ShownContainer } from "./messages.d.ts" */
+/** @import { Application, Details, Health, Instance, Member, Message, NodeLinks, ShownContainer } from "./messages.d.ts" */
 
 export class State {
   /** @type {Map<string, Member>} */
   members = new Map();
   /** @type {Map<string, Instance>} */
   instances = new Map();
+  /** @type {Map<string, Application>} */
+  applications = new Map();
   /**
    * The keys of this map and the next one are `NODE/NAME`.
    * @type {Map<string, { node: string, order: string, shown: ShownContainer }>}
@@ -36,6 +38,9 @@ export class State {
         break;
       case "service":
         set(this.instances, message.instance.id, message.instance, message.removed);
+        break;
+      case "application":
+        set(this.applications, message.service.name, message.service, message.removed);
         break;
       case "container": {
         const { node, container: shown } = message;

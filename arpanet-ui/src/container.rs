@@ -105,12 +105,15 @@ fn names(container: &Container, ip: Ipv4Addr) -> Vec<String> {
     [names.unwrap_or_default(), to_texts(&container.spec.aliases)].concat()
 }
 
-/// Removes the arguments from the result of a check, which has the form `PROBE: REASON`.
 pub(crate) fn hide_check_arguments(health: &mut ContainerHealth) {
-    let (ContainerHealth::Failing { why } | ContainerHealth::Starting { why: Some(why) }) = health
-    else {
-        return;
-    };
+    if let ContainerHealth::Failing { why } | ContainerHealth::Starting { why: Some(why) } = health
+    {
+        shorten_check_result(why);
+    }
+}
+
+/// Removes the arguments from the result of a check, which has the form `PROBE: REASON`.
+pub(crate) fn shorten_check_result(why: &mut String) {
     // A command can contain the separator, unlike a path.
     let parts = match why.split_once(':') {
         Some(("cmd", _)) => why.rsplit_once(": "),

@@ -94,7 +94,7 @@ impl Feed {
     }
 
     async fn follow_events(&self) -> Result<Infallible> {
-        let mut events = self.agent.events(true, None).await?;
+        let mut events = self.agent.events_with_applications(true, None).await?;
         while let Some(event) = events.next().await? {
             if event.id.is_some() {
                 self.any_change.notify_one();
@@ -124,8 +124,14 @@ impl Feed {
     }
 
     async fn poll_links(&self) -> Result<Infallible> {
+        let mut earlier = Vec::new();
         loop {
             let links = self.agent.links().await?;
+            let broken = Vec::from_iter(links.iter().map(|it| it.disconnected.clone()));
+            // The problems include the links.
+            if std::mem::replace(&mut earlier, broken) != earlier {
+                self.any_change.notify_one();
+            }
             let pause =
                 LINK_PAUSE_PER_NODE.saturating_mul(links.len().try_into().unwrap_or(u32::MAX));
             self.send(Message::Links { links }).await;
@@ -159,6 +165,7 @@ fn to_message(mut change: StateChange) -> Option<Message> {
         | StateChange::Synced
         | StateChange::Member { .. }
         | StateChange::Service { .. }
+        | StateChange::Application { .. }
         | StateChange::Health { .. } => Some(Message::Event(Box::new(change))),
         _ => None,
     }

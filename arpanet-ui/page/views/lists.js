@@ -20,7 +20,10 @@ export const LISTS = {
     title: "Containers",
     ifEmpty: "No container is in the cluster. `docker --context arpanet2 run` or `arpanet2 run` starts one.",
   },
-  services: { title: "Services", ifEmpty: "No service is registered. The label `arpanet.service=NAME` registers a container." },
+  services: {
+    title: "Services",
+    ifEmpty: "No service runs. `docker compose up` starts some, and the label `arpanet.service=NAME` registers a container.",
+  },
   networks: { title: "Networks", ifEmpty: "The cluster has no networks. `arpanet2 networks create NAME` creates one." },
   ingress: { title: "Ingress", ifEmpty: "No port is open. The label `arpanet.ingress=8080:80` opens one on all nodes." },
 };
@@ -75,7 +78,7 @@ function listTable(name, model, matches) {
     case "containers":
       return containerTable(matches.containers);
     case "services":
-      return serviceTable(matches.services);
+      return serviceTable(matches.services, model);
     case "networks":
       return networkTable(matches.networks);
     case "ingress":
@@ -115,17 +118,20 @@ export const containerTable = (containers) =>
     ];
   });
 
-/** @type {(services: Service[]) => View} */
-const serviceTable = (services) =>
+/** @type {(services: Service[], model: Model) => View} */
+const serviceTable = (services, model) =>
   table(["Service", "State", "Instances", "Ports", "Nodes"], services, (service) => {
-    const { providers } = service;
+    const { providers, application } = service;
     const passing = providers.filter((it) => it.status.level === "ok").length;
-    const nodes = [...new Set(providers.flatMap((it) => it.node ?? []))];
+    const ofContainers = (application?.containers ?? []).flatMap((it) => model.nodeAt.get(it.node) ?? []);
+    const nodes = [...new Set([...providers.flatMap((it) => it.node ?? []), ...ofContainers])];
     return [
       service.name,
       [link(service), service.isBuiltIn && h("span", { class: "tag" }, "built in")],
       badge(service.status),
-      `${passing} of ${providers.length} passing`,
+      application && (providers.length === 0 || application.running < application.expected)
+        ? `${application.running} of ${application.expected} running`
+        : `${passing} of ${providers.length} passing`,
       firstOf([...new Set(providers.map((it) => it.instance.port))].filter(Boolean).map(mono)),
       firstOf(nodes.sort((a, b) => a.order.localeCompare(b.order)).map(link)),
     ];

@@ -61,10 +61,10 @@ function totals({ nodes, containers, services }) {
     total(nodes, "node", "up", (it) => it.isUp),
     total(containers, "container", "running", (it) => it.node.isCurrent && it.shown.state === "running"),
     total(
-      services.filter((it) => !it.isBuiltIn),
+      services.filter((it) => !it.isBuiltIn && it.status.level !== "off"),
       "service",
       "available",
-      (it) => it.providers.some(({ status }) => status.level === "ok"),
+      (it) => it.status.level === "ok" || it.status.level === "warning",
     ),
   );
 }

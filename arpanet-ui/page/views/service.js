@@ -2,19 +2,21 @@
 
 import { h } from "../dom.js";
 import { byOrder, sortKey } from "../format.js";
+import { statusOfServing } from "../model.js";
 import { withQuery } from "../routes.js";
 import { badge, button, itemHeader, link, mono, row, section, table } from "../widgets.js";
 
 /** @import { Children } from "../dom.js" */
-/** @import { Service } from "../model.js" */
+/** @import { Model, Service } from "../model.js" */
 /** @import { Problem } from "../problems.js" */
 
 /**
  * @param {Service} service
+ * @param {Model} model
  * @param {Problem[]} problems
  * @returns {Children}
  */
-export function serviceView(service, problems) {
+export function serviceView(service, model, problems) {
   const providers = service.providers.map((it) => ({ ...it, order: it.container?.order ?? sortKey(it.instance.id) })).sort(byOrder);
   const instances = table(
     ["Address", "State", "Container", "Network", "Node", "Tags"],
@@ -33,6 +35,18 @@ export function serviceView(service, problems) {
       row(instance.tags.map((tag) => h("span", { class: "tag" }, tag))),
     ],
   );
-  const trace = button(withQuery("/why", { to: service.name }), "Trace a connection");
-  return [itemHeader(["Services", "/services"], service, problems, trace), section("Instances", instances)];
+  const { application } = service;
+  const members = (application?.containers ?? []).map((it) => ({ ...it, status: statusOfServing(it.state) }));
+  const containers = table(["Container", "State", "Node"], members, ({ node: address, name, status, reason }) => {
+    const node = model.nodeAt.get(address);
+    const container = node?.containers.find((it) => it.name === name);
+    const state = [badge(status), reason && h("p", { class: "reason" }, `It ${reason}.`)];
+    return [`${address}/${name}`, container ? link(container) : name, state, node ? link(node) : address];
+  });
+  const trace = providers.length > 0 && button(withQuery("/why", { to: service.name }), "Trace a connection");
+  return [
+    itemHeader(["Services", "/services"], service, problems, trace),
+    application && section(`${application.running} of ${application.expected} containers running`, containers),
+    providers.length > 0 && section("Instances", instances),
+  ];
 }

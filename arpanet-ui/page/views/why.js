@@ -113,7 +113,7 @@ function senders({ containers, nodes }) {
 function receivers({ services, containers, nodes, ingress, details }) {
   /** @type {[string, string][]} */
   const all = [];
-  for (const { name, providers, isBuiltIn } of services) {
+  for (const { name, providers, isBuiltIn } of services.filter((it) => it.providers.length > 0)) {
     const { port } = providers[0].instance;
     if (!isBuiltIn) all.push([port ? `${name}:${port}` : name, "service"]);
   }

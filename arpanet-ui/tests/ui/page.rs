@@ -51,6 +51,29 @@ fn a_large_cluster_shows_its_problems_first_and_keeps_the_focus() {
 
 #[arpanet_live::needs(browser)]
 #[test]
+fn a_service_of_compose_shows_its_running_and_expected_containers() {
+    let (agent, browser) = open(2);
+    let containers = json!([
+        {"node": "0.1", "name": "app0-1", "state": "running"},
+        {"node": "0.2", "name": "<b>web</b>", "state": "crashed", "reason": "has exited with code 1"},
+    ]);
+    let service = json!({"name": "shop/web", "project": "shop", "running": 1, "expected": 2, "containers": containers});
+    agent.send(json!({"type": "application", "removed": false, "service": service}));
+    browser.click("nav a[href='/services']");
+    browser.expect("tbody tr", &["shop/web degraded 1 of 2 running"]);
+    browser.click("a[href='/services/shop%2Fweb']");
+    browser.expect(
+        "main",
+        &[
+            "1 of 2 containers running",
+            "<b>web</b>",
+            "It has exited with code 1.",
+        ],
+    );
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
 fn an_agent_that_hangs_or_a_server_that_ends_is_shown() {
     let (agent, browser) = open(2);
     agent.shared.hangs.store(true, Ordering::Relaxed);

@@ -1,11 +1,13 @@
 //! The real server of the page, in front of an API that serves a generated cluster of any size.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use arpanet_client::NodeClient;
+use arpanet_client::problems::ClusterState;
 use arpanet_client::stdio_frames::{StdioFrameKind, encode};
+use arpanet_client::{NodeClient, StatusDetails};
 use arpanet_ui::UiServer;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -33,6 +35,8 @@ pub(crate) struct SimulatedAgent {
 pub(crate) struct Shared {
     nodes: usize,
     events: broadcast::Sender<Value>,
+    /// The instances that have been sent as failing, by id.
+    failing: Mutex<BTreeMap<String, Value>>,
     /// The method and the path of each request so far.
     pub(crate) requests: Mutex<Vec<String>>,
     /// Whether new requests get no response.
@@ -45,6 +49,7 @@ impl SimulatedAgent {
         let shared = Arc::new(Shared {
             nodes,
             events: broadcast::channel(1 << 14).0,
+            failing: Mutex::default(),
             requests: Mutex::default(),
             hangs: AtomicBool::new(false),
         });
@@ -70,6 +75,13 @@ impl SimulatedAgent {
 
     pub(crate) fn send(&self, mut event: Value) {
         event["id"] = json!("1-1");
+        if let Some(instance) = event.get("instance") {
+            let mut failing = self.shared.failing.lock().unwrap();
+            match instance["health"] == "critical" {
+                true => failing.insert(instance["id"].to_string(), instance.clone()),
+                false => failing.remove(&instance["id"].to_string()),
+            };
+        }
         let _ = self.shared.events.send(event);
     }
 }
@@ -136,18 +148,37 @@ async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Respons
     let nodes = || Vec::from_iter((0..shared.nodes).map(node));
     Json(match path.as_str() {
         "/v1/events" => return events(&shared),
-        "/v1/status" => json!({
-            "node": node(0), "ready": true, "version": "0.1.0", "cluster": SECRET, "key": 1, "nodes": nodes(), "services": [],
-            "stack": {"overlay": "wireguard", "discovery": "gossip", "runtime": "docker"},
-        }),
+        "/v1/status" => status(&shared),
+        "/v1/problems" => problems(&shared),
         "/v1/nodes" => json!(nodes()),
         "/v1/networks" => (0..NETWORKS).map(network).collect(),
-        "/v1/links" => (0..shared.nodes).map(|it| json!({"node": address(it), "disconnected": []})).collect(),
+        "/v1/links" => (0..shared.nodes)
+            .map(|it| json!({"node": address(it), "disconnected": []}))
+            .collect(),
         "/v1/family-mismatch" => Value::Null,
         _ if path.ends_with("/logs") => return logs(),
         _ => json!([]),
     })
     .into_response()
+}
+
+fn status(shared: &Shared) -> Value {
+    json!({
+        "node": node(0), "ready": true, "version": "0.1.0", "cluster": SECRET, "key": 1, "nodes": Vec::from_iter((0..shared.nodes).map(node)), "services": [],
+        "stack": {"overlay": "wireguard", "discovery": "gossip", "runtime": "docker"},
+    })
+}
+
+/// Applies the agent's rules. Each failing instance has a passing one beside it.
+fn problems(shared: &Shared) -> Value {
+    let (mut status, failing) = (status(shared), shared.failing.lock().unwrap());
+    let services = failing.values().map(|instance| {
+        let mut passing = instance.clone();
+        passing["health"] = "passing".into();
+        json!({"name": instance["service"], "instances": [instance, passing]})
+    });
+    status["services"] = services.collect();
+    json!(ClusterState::from(serde_json::from_value::<StatusDetails>(status).unwrap()).problems())
 }
 
 fn events(shared: &Shared) -> Response {

@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Stop,
     /// Leave the cluster and undo all changes to this host
     Reset {
-        /// Do not ask before running containers are disconnected
+        /// Do not ask before running containers are disconnected, and the cluster gives up the data of this host
         #[arg(long, short)]
         yes: bool,
     },
@@ -144,9 +144,14 @@ pub(crate) enum Command {
         subnet: HideableSubnet,
     },
     /// Remove a failed node from the cluster, and rotate the cluster key
+    ///
+    /// Names the data that the cluster gives up with the node. In a terminal, it asks first.
     Forget {
         /// The name or the address of the failed node
         node: NodeRef,
+        /// Do not ask before the data of the node is given up
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Make a client a server
     ///

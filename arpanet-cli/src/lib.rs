@@ -7,8 +7,10 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod applications;
 mod args;
 mod commands;
+mod confirmation;
 mod container_lookup;
 mod context;
 mod docker_login;
@@ -143,7 +145,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Expose { subnet } => context.client()?.expose(subnet).await,
         Command::Hide { subnet } => context.client()?.hide(subnet).await,
         Command::Addr { node } => commands::addr::run(context, &node).await,
-        Command::Forget { node } => commands::forget::run(context, &node).await,
+        Command::Forget { node, yes } => commands::forget::run(context, &node, yes).await,
         Command::Promote(args) => commands::roles::promote(context, &args).await,
         Command::Demote { node } => commands::roles::demote(context, &node).await,
         Command::Rekey => commands::keys::rekey(context).await,

@@ -1,22 +1,39 @@
 //! `arpanet2 drain` and `undrain`
 
-use arpanet_core::Result;
+use std::collections::BTreeSet;
+
+use arpanet_client::{DRAINED_REASON, NodeClient};
+use arpanet_core::discovery::Health;
 use arpanet_core::roster::NodeRef;
+use arpanet_core::{NodeAddr, Result};
+use itertools::Itertools;
 use serde_json::json;
 
+use super::status::is_built_in;
 use crate::context::CommandContext;
-use crate::node_lookup;
+use crate::output::{print_message, printable};
+use crate::{applications, node_lookup};
 
 pub(crate) async fn run(context: &CommandContext, node: &NodeRef, drained: bool) -> Result<()> {
     let address = node_lookup::resolve(context, node).await?;
     let client = context.client()?;
+    let losing = match drained {
+        true => last_instances(&client, address).await.unwrap_or_default(),
+        false => BTreeSet::new(),
+    };
     match drained {
         true => client.drain(address).await?,
         false => client.undrain(address).await?,
     }
     let node = node_lookup::describe(node, address);
+    if !losing.is_empty() {
+        let names = printable(&losing.iter().join(", "));
+        print_message(format!(
+            "warning: these services have no instance on another node: {names}"
+        ));
+    }
     context.print(
-        &json!({ "address": address, "drained": drained }),
+        &json!({ "address": address, "drained": drained, "last_instances": losing }),
         |_| match drained {
             true => format!(
                 "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
@@ -24,4 +41,36 @@ pub(crate) async fn run(context: &CommandContext, node: &NodeRef, drained: bool)
             false => format!("node {node} is not drained: its healthy services return to DNS and ingress"),
         },
     )
+}
+
+/// Returns the services that are served by this node, and by no other node that is not drained.
+async fn last_instances(client: &NodeClient, node: NodeAddr) -> Result<BTreeSet<String>> {
+    let (status, applications) = tokio::try_join!(client.status(), applications::fetch(client))?;
+    let is_last = |nodes: Vec<NodeAddr>| {
+        let is_drained = |other: &NodeAddr| {
+            status
+                .nodes
+                .iter()
+                .any(|it| it.address == *other && it.drained)
+        };
+        nodes.contains(&node)
+            && nodes
+                .iter()
+                .all(|other| *other == node || is_drained(other))
+    };
+    let registered = status.services.iter().filter(|service| {
+        let serving = service.instances.iter().filter(|it| {
+            matches!(it.health, Health::Passing | Health::Starting)
+                || it.reason.as_deref() == Some(DRAINED_REASON)
+        });
+        !is_built_in(service) && is_last(serving.map(|it| it.node).collect())
+    });
+    let of_engines = applications.services.iter().filter(|service| {
+        let serving = service.containers.iter().filter(|it| it.state.is_running());
+        is_last(serving.map(|it| it.node).collect())
+    });
+    let names = registered.map(|service| service.name.to_string());
+    Ok(names
+        .chain(of_engines.map(|service| service.name.clone()))
+        .collect())
 }

@@ -18,7 +18,10 @@ pub(crate) struct EventsArgs {
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &EventsArgs) -> Result<()> {
-    let mut events = context.client()?.events(args.state, None).await?;
+    let mut events = context
+        .client()?
+        .events_with_applications(args.state, None)
+        .await?;
     while let Some(event) = events.next().await? {
         let line = match context.global.json {
             true => serde_json::to_string(&event).map_err(|source| {
@@ -104,6 +107,19 @@ fn describe(change: &StateChange) -> String {
             removed,
             ..
         } => (format!("record {key}"), removed, value.clone()),
+        StateChange::Application {
+            service, removed, ..
+        } => {
+            let failed = service.containers.iter().filter(|it| it.state.is_failure());
+            let failed = failed.map(|it| format!("; {} on {} is {}", it.name, it.node, it.state));
+            let state = format!(
+                "{} of {} running{}",
+                service.running,
+                service.expected,
+                String::from_iter(failed)
+            );
+            (format!("application {}", service.name), removed, state)
+        }
         _ => return "unknown".to_owned(),
     };
     format!("{subject}: {}", if *removed { "removed" } else { &state })

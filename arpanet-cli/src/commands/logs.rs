@@ -26,12 +26,26 @@ pub(crate) struct LogsArgs {
     /// The node of the container, by name or address [default: this node, or else the only node that has the container]
     #[arg(long)]
     node: Option<NodeRef>,
-    /// Print the output of all containers of a service instead. Each line starts with its node and container
-    #[arg(long, conflicts_with = "name")]
-    service: Option<ServiceName>,
+    /// Print the output of all containers of a service instead, such as web or shop/web. Each line starts with its node and container
+    #[arg(long, conflicts_with = "name", value_parser = parse_service)]
+    service: Option<String>,
     /// The container
     #[arg(required_unless_present = "service")]
     name: Option<ContainerName>,
+}
+
+/// Accepts the names of Compose, and otherwise reports the rules for the name of a service.
+fn parse_service(text: &str) -> Result<String> {
+    let is_name = |part: &str| {
+        !part.is_empty()
+            && part
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
+    };
+    match text.splitn(2, '/').all(is_name) {
+        true => Ok(text.to_owned()),
+        false => text.parse().map(|name: ServiceName| name.to_string()),
+    }
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()> {

@@ -21,11 +21,11 @@ use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
 use super::resume::{self, ResumeArgs};
-use crate::block_on;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
 use crate::service::AgentService;
+use crate::{block_on, confirmation};
 
 /// Time in which a node reaches the others, also if it needs a newer cluster key or replaces it.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,6 +81,7 @@ pub(crate) fn run(context: &CommandContext, args: &RestoreArgs) -> Result<()> {
     resume::run(context, &ResumeArgs::default())?;
     block_on(async {
         warn_about_unreachable_nodes(context).await?;
+        confirmation::warn_about_missing_data(context).await;
         restore_lost_consul_data(context, &backup).await
     })
 }

@@ -9,7 +9,8 @@ use clap::Args;
 use itertools::Itertools;
 
 use crate::context::CommandContext;
-use crate::node_lookup;
+use crate::output::print_message;
+use crate::{confirmation, node_lookup};
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
@@ -26,10 +27,26 @@ pub(crate) struct PromoteArgs {
 pub(crate) async fn promote(context: &CommandContext, args: &PromoteArgs) -> Result<()> {
     let node = node_lookup::resolve(context, &args.node).await?;
     let client = context.client()?;
+    let mut given_up = Vec::new();
+    if args.recover {
+        for server in client
+            .nodes()
+            .await?
+            .iter()
+            .filter(|it| it.role.admits() && it.address != node)
+        {
+            given_up.extend(
+                confirmation::describe_data(&client, server.address, server.name.as_str()).await,
+            );
+        }
+    }
     let change = match args.recover {
         true => client.confirm_recovery(node, args.ignore_down).await?,
         false => client.promote(node).await?,
     };
+    for effect in given_up {
+        print_message(format!("warning: {effect}"));
+    }
     context.print(&change, |change| render(change, args.recover))
 }
 

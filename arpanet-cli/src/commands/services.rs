@@ -8,27 +8,48 @@ use arpanet_core::{Error, ErrorKind, InstanceId, Result, ServiceName, Tag};
 use clap::Args;
 use itertools::Itertools;
 
+use crate::applications;
 use crate::context::CommandContext;
 use crate::output::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// List only the instances of this service
+    /// List only this service or Compose project, such as web, shop/web or shop
     name: Option<String>,
+    /// List only the services of Docker's containers, with those that do not run; with --json, only this lists them
+    #[arg(long)]
+    containers: bool,
 }
 
 pub(crate) async fn list(context: &CommandContext, args: &ListArgs) -> Result<()> {
-    let mut services = context.client()?.services().await?;
+    let client = context.client()?;
+    let mut services = if args.containers {
+        Vec::new()
+    } else {
+        client.services().await?
+    };
+    let mut of_engines = applications::fetch(&client).await?.services;
+    of_engines.retain(|it| args.containers || it.project.is_some() || it.running < it.expected);
     if let Some(name) = &args.name {
         let short = name.split(".service.").next().unwrap_or(name);
         services.retain(|service| spelling_distance(service.name.as_str(), short).is_some());
-        if services.is_empty() {
+        of_engines.retain(|it| {
+            applications::is_named(it, name) || it.project.as_ref().unwrap_or(&it.name) == name
+        });
+        if services.is_empty() && of_engines.is_empty() {
             let message = format!("there is no service {}", Error::sanitize(name));
             return Err(Error::new(ErrorKind::NotFound, message)
                 .with_hint("arpanet2 services lists all services"));
         }
     }
-    context.print(&services, |services| render(services))
+    let containers = applications::render_containers(&of_engines);
+    if args.containers || (services.is_empty() && args.name.is_some()) {
+        return context.print(&of_engines, |_| containers);
+    }
+    context.print(&services, |services| match of_engines.is_empty() {
+        true => render(services),
+        false => format!("{}\n\n{containers}", render(services)),
+    })
 }
 
 /// Returns the health of an instance in one word.

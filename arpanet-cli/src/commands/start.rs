@@ -190,6 +190,12 @@ pub(crate) fn join(context: &CommandContext, args: JoinArgs, role: Role) -> Resu
     }
     result?;
     contexts::add_endpoint(&context.paths());
+    if args.replace {
+        block_on(async {
+            crate::confirmation::warn_about_missing_data(context).await;
+            Ok(())
+        })?;
+    }
     if let Ok(Some(mismatch)) = block_on(async { context.client()?.family_mismatch().await }) {
         let hint = mismatch.hint.unwrap_or_default();
         print_message(format!("warning: {}\nhint: {hint}", mismatch.message));

@@ -6,17 +6,19 @@ mod tests;
 
 use std::process::ExitCode;
 
+use arpanet_client::problems::Problem;
 use arpanet_client::{ListedInstance, ListedService, Status, StatusDetails};
 use arpanet_core::Result;
+use arpanet_core::application::Applications;
 use arpanet_core::discovery::Health;
 use clap::Args;
 use itertools::Itertools;
 use serde::Serialize;
 
-use self::problems::Problem;
 use super::{nodes, services};
+use crate::applications;
 use crate::context::CommandContext;
-use crate::output::table;
+use crate::output::{printable, table};
 
 /// Without `--all`, longer lists are cut. Entries with problems are kept.
 const MAX_NODES: usize = 20;
@@ -30,8 +32,8 @@ pub(crate) struct StatusArgs {
     /// List all nodes and instances, including the built-in services
     #[arg(short, long)]
     all: bool,
-    /// Exit with 1 if the cluster is degraded: a node is down, stopped or disconnected, the catalog is unreachable, an instance
-    /// fails its check, or a service has no instance in DNS
+    /// Exit with 1 if the cluster is degraded: a node is down, stopped or disconnected, the catalog is unreachable, a container of a
+    /// service does not serve, an ingress port has no instance, or a container or volume exists twice
     #[arg(long)]
     check: bool,
 }
@@ -40,12 +42,19 @@ pub(crate) struct StatusArgs {
 struct Report {
     #[serde(flatten)]
     details: StatusDetails,
+    applications: Applications,
     problems: Vec<Problem>,
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &StatusArgs) -> Result<ExitCode> {
-    let (details, problems) = problems::fetch(&context.client()?).await?;
-    let report = Report { details, problems };
+    let client = context.client()?;
+    let (details, problems) = problems::fetch(&client).await?;
+    let applications = applications::fetch(&client).await?;
+    let report = Report {
+        details,
+        applications,
+        problems,
+    };
     context.print(&report, |report| render(report, args.all))?;
     Ok(match args.check && !report.problems.is_empty() {
         true => ExitCode::FAILURE,
@@ -53,7 +62,14 @@ pub(crate) async fn run(context: &CommandContext, args: &StatusArgs) -> Result<E
     })
 }
 
-fn render(Report { details, problems }: &Report, all: bool) -> String {
+fn render(
+    Report {
+        details,
+        applications,
+        problems,
+    }: &Report,
+    all: bool,
+) -> String {
     let status = &details.status;
     let limit = |limit| if all { usize::MAX } else { limit };
     let mut rows = nodes::rows(details);
@@ -61,6 +77,7 @@ fn render(Report { details, problems }: &Report, all: bool) -> String {
     let mut sections = vec![
         render_header(status),
         nodes::render(&rows) + &omitted,
+        summarize_projects(applications, limit(MAX_SERVICES)),
         match all {
             true => services::render(&status.services),
             false => summarize_services(&status.services),
@@ -72,9 +89,14 @@ fn render(Report { details, problems }: &Report, all: bool) -> String {
         let omitted = cut(&mut lines, limit(MAX_CONNECTIONS), is_established);
         sections.push(format!("WEAVE CONNECTIONS\n{}{omitted}", lines.join("\n")));
     }
-    let problems = problems
-        .iter()
-        .map(|problem| format!("degraded: {}\nhint: {}", problem.message, problem.hint));
+    let problems = problems::summarize(problems, all).into_iter();
+    let problems = problems.map(|(it, line)| {
+        format!(
+            "degraded: {}\nhint: {}",
+            printable(&line),
+            printable(&it.hint)
+        )
+    });
     let hidden = status.hidden.iter().map(|subnet| {
         format!("the {subnet} address of this node is closed; arpanet2 expose {subnet} opens it")
     });
@@ -100,6 +122,16 @@ fn render_header(status: &Status) -> String {
         status.stack.dns,
         status.version,
     )
+}
+
+/// Formats a row for each service of Compose. Returns an empty text if there is none.
+fn summarize_projects(all: &Applications, limit: usize) -> String {
+    let mut listed = Vec::from_iter(all.services.iter().filter(|it| it.project.is_some()));
+    if listed.is_empty() {
+        return String::new();
+    }
+    let omitted = cut(&mut listed, limit, |it| it.running == it.expected);
+    applications::render(&listed) + &omitted
 }
 
 /// Formats a row for each service that is not built in. Returns an empty text if there is none.
@@ -128,7 +160,7 @@ fn summarize_services(all: &[ListedService]) -> String {
     table(&["SERVICE", "PORT", "INSTANCES"], rows) + &omitted
 }
 
-fn is_built_in(service: &ListedService) -> bool {
+pub(super) fn is_built_in(service: &ListedService) -> bool {
     let has_built_in_id =
         |one: &ListedInstance| one.id.as_str() == format!("{}:{}", one.node, service.name);
     let name = service.name.as_str();

@@ -1,7 +1,5 @@
 //! `arpanet2 stop` and `reset`
 
-use std::io::IsTerminal;
-
 use arpanet_client::Shutdown;
 use arpanet_core::runtime::ContainerState;
 use arpanet_core::{ErrorKind, Result};
@@ -10,10 +8,10 @@ use arpanet_node::files::remove_dir;
 use arpanet_node::state_files::NodeState;
 use arpanet_node::{agent_lock, consul_container};
 use arpanet_util::http::client_builder;
-use console::Term;
 
 use super::setup;
 use super::upgrade::volatile_records;
+use crate::confirmation;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
@@ -36,11 +34,17 @@ pub(crate) async fn stop(context: &CommandContext) -> Result<()> {
 
 pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Result<()> {
     require_root("reset a node")?;
-    if !is_confirmed {
-        confirm_disconnection(connected_containers(context).await?)?;
-    }
     let state = NodeState::read(&context.paths()).unwrap_or_default();
     let node = state.map(|state| state.membership.local_node.node);
+    let data = match node {
+        Some(node) => confirmation::describe_data(&context.client()?, node, "this node").await,
+        None => None,
+    };
+    let has_asked =
+        !is_confirmed && confirm(connected_containers(context).await?, data.as_deref())?;
+    if let Some(data) = data.filter(|_| !has_asked) {
+        print_message(format!("warning: {data}"));
+    }
     if context.client()?.is_running().await {
         shut_down(context, Shutdown::Reset).await?;
     }
@@ -89,24 +93,23 @@ async fn connected_containers(context: &CommandContext) -> Result<usize> {
         .count())
 }
 
-fn confirm_disconnection(count: usize) -> Result<()> {
-    let effect = match count {
-        0 => return Ok(()),
-        1 => "a reset disconnects 1 running container".to_owned(),
-        _ => format!("a reset disconnects {count} running containers"),
+/// Returns whether it has asked. Without a terminal, only running containers prevent a reset.
+fn confirm(count: usize, data: Option<&str>) -> Result<bool> {
+    let containers = match count {
+        0 => None,
+        1 => Some("1 running container".to_owned()),
+        _ => Some(format!("{count} running containers")),
     };
-    let effect = format!("{effect}, and removes all that arpanet2 run has created");
-    let terminal = Term::stderr();
-    let message = if std::io::stdin().is_terminal() && terminal.is_term() {
-        let answer = terminal
-            .write_str(&format!("{effect}. Continue? [y/N] "))
-            .and_then(|()| terminal.read_line());
-        if answer.is_ok_and(|answer| matches!(answer.trim(), "y" | "Y" | "yes")) {
-            return Ok(());
-        }
-        "the reset was cancelled".to_owned()
-    } else {
-        effect
+    let effect = containers.map(|it| {
+        format!("a reset disconnects {it}, and removes all that arpanet2 run has created")
+    });
+    let question = Vec::from_iter(effect.as_deref().into_iter().chain(data)).join("\n");
+    let answer = (!question.is_empty()).then(|| confirmation::ask(&question));
+    let message = match (answer.flatten(), effect) {
+        (Some(true), _) => return Ok(true),
+        (None, None) => return Ok(false),
+        (None, Some(effect)) => effect,
+        (Some(false), _) => "the reset was cancelled".to_owned(),
     };
     Err(usage_error(
         message,

@@ -45,7 +45,7 @@ fn all_reports_follow_a_node_through_drain_stop_and_failure() {
     lab.expect_findings("node1", 0, &["ok   cluster: "]);
 
     lab.arpanet2("node1", "drain 0.2");
-    wait_for_problem("services without an instance in DNS: web");
+    wait_for_problem("service web has no instance in DNS");
     assert_eq!(row(&check().out, "web"), "web 80 1 drained");
     assert_contains(&lab.arpanet2("node1", "services web"), &[" drained "]);
     assert_contains(
@@ -58,12 +58,12 @@ fn all_reports_follow_a_node_through_drain_stop_and_failure() {
     // Gossip continues, while the overlay loses packets.
     let rule = "INPUT -i arpanet0 -j DROP";
     lab.run("node2", &format!("iptables -A {rule}"));
-    wait_for_problem("do not reply over the overlay: 0.2 (node2)");
+    wait_for_problem("has no link to node2 (0.2)");
     lab.run("node2", &format!("iptables -D {rule}"));
     wait_for_success(check);
 
     lab.arpanet2("node2", "stop");
-    wait_for_problem("nodes that are stopped: 0.2 (node2)");
+    wait_for_problem("node node2 (0.2) is stopped");
     assert_contains(&second_node(), &["node2 server stopped", " ago"]);
     assert_contains(&metrics(), &[&series(true, 0), &series(false, 0)]);
     lab.arpanet2("node2", "start");
@@ -72,12 +72,12 @@ fn all_reports_follow_a_node_through_drain_stop_and_failure() {
 
     let before = UNIX_EPOCH.elapsed().unwrap().as_secs();
     lab.power_off("node2");
-    wait_for_problem("nodes that are down: 0.2 (node2)");
+    wait_for_problem("node node2 (0.2) is down");
     let nodes: Value = serde_json::from_str(&lab.arpanet2("node1", "nodes --json")).unwrap();
     assert!(nodes[1]["down_since"].as_u64() >= Some(before), "{nodes}");
     assert!(nodes[1]["rtt_ms"].is_null(), "{nodes}");
     assert!(!metrics().contains("round_trip_seconds{"));
-    lab.expect_findings("node1", 1, &["FAIL cluster: nodes that are down: 0.2"]);
+    lab.expect_findings("node1", 1, &["FAIL cluster: node node2 (0.2) is down"]);
     lab.arpanet2("node1", "status");
     lab.arpanet2("node1", "setup --dry-run");
     // A new agent does not know when the node failed.

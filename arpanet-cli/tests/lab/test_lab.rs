@@ -403,6 +403,10 @@ impl TestLab {
 
 /// Reading the state of a host.
 impl TestLab {
+    pub(crate) fn host_path(&self, host: &str, path: &Path) -> PathBuf {
+        self.hosts.host_path(host, path).unwrap()
+    }
+
     pub(crate) fn namespace(&self, host: &str) -> Namespace {
         self.hosts.namespace(host).unwrap()
     }

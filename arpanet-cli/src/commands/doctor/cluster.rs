@@ -1,8 +1,11 @@
 //! Checks whether the other nodes and the service catalog are reachable.
 
+use arpanet_client::problems::ProblemKind;
+
 use super::Finding;
-use crate::commands::status::problems::{self, ProblemKind};
+use crate::commands::status::problems;
 use crate::context::CommandContext;
+use crate::output::printable;
 
 const CHECK: &str = "cluster";
 
@@ -19,11 +22,17 @@ pub(super) async fn findings(context: &CommandContext) -> Vec<Finding> {
     }
     // The check of the membership reports it.
     problems.retain(|problem| problem.kind != ProblemKind::Removed);
-    let findings = problems.into_iter().map(|problem| match problem.kind {
-        ProblemKind::NodesDown | ProblemKind::NodesDisconnected | ProblemKind::CatalogStale => {
-            Finding::fail(CHECK, problem.message, problem.hint)
-        }
-        _ => Finding::note(CHECK, problem.message, problem.hint),
-    });
+    let findings = problems::summarize(&problems, false)
+        .into_iter()
+        .map(|(problem, line)| {
+            let (message, hint) = (printable(&line), printable(&problem.hint));
+            match problem.kind {
+                ProblemKind::NodesDown
+                | ProblemKind::NodesDisconnected
+                | ProblemKind::CatalogStale
+                | ProblemKind::Duplicate => Finding::fail(CHECK, message, hint),
+                _ => Finding::note(CHECK, message, hint),
+            }
+        });
     findings.collect()
 }

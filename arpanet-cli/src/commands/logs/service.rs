@@ -5,14 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
+use arpanet_core::application::{ApplicationService, ServingState};
 use arpanet_core::cluster::StateChange;
 use arpanet_core::runtime::Container;
 use arpanet_core::task::JoinSetExt;
-use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result, ServiceName};
+use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::write_output;
+use crate::applications;
 use crate::commands::events;
 use crate::container_lookup::{not_found, warn_about_unreachable_nodes};
 use crate::output::{print_message, printable};
@@ -26,14 +28,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Prints the output of the service's containers on one node, or on all nodes.
 pub(super) async fn run(
     client: NodeClient,
-    service: &ServiceName,
+    service: &str,
     only_on: Option<NodeAddr>,
     query: LogQuery,
 ) -> Result<()> {
     let is_selected = |node: NodeAddr| only_on.is_none_or(|only| only == node);
     let is_instance = |node: NodeAddr, container: &Container| {
         let provided = container.spec.service.as_ref();
-        is_selected(node) && provided.is_some_and(|provided| provided.name == *service)
+        is_selected(node)
+            && provided.is_some_and(|it| it.name.as_str().eq_ignore_ascii_case(service))
     };
     if let Some(node) = only_on {
         // Fails for a node that is unknown or unreachable.
@@ -44,15 +47,29 @@ pub(super) async fn run(
     list.unreachable.retain(|one| is_selected(one.node));
     list.containers
         .retain(|one| is_instance(one.node, &one.listed.container));
+    let mut containers = Vec::from_iter(
+        list.containers
+            .iter()
+            .map(|it| (it.node, it.listed.container.clone())),
+    );
+    // The label `arpanet.service` has precedence over the services of Compose.
+    let mut compose_name = containers.is_empty().then(|| service.to_owned());
+    if let Some(name) = &mut compose_name
+        && let Some(found) =
+            applications::find(&applications::fetch(&client).await?.services, service)?
+    {
+        name.clone_from(&found.name);
+        containers = inspect(&client, found, only_on).await;
+    }
     let place = only_on.map_or_else(String::new, |node| format!(" on {node}"));
     let missing = format!("no container{place} provides the service {service}");
-    if list.containers.is_empty() && !query.follow {
+    if containers.is_empty() && !query.follow {
         return Err(not_found(&list, &missing));
     }
     warn_about_unreachable_nodes(&list);
     if !query.follow {
-        for one in &list.containers {
-            let mut reader = LogReader::new(&client, one.node, &one.listed.container);
+        for (node, container) in &containers {
+            let mut reader = LogReader::new(&client, *node, container);
             match reader.print(&query).await {
                 Ok(true) => {}
                 Ok(false) => break,
@@ -61,10 +78,10 @@ pub(super) async fn run(
         }
         return Ok(());
     }
-    if list.containers.is_empty() {
+    if containers.is_empty() {
         print_message(format!("{missing} yet"));
     }
-    let mut changes = client.events(true, None).await?;
+    let mut changes = client.events_with_applications(true, None).await?;
     let mut followed = BTreeSet::new();
     let mut readers = JoinSet::new();
     loop {
@@ -78,22 +95,54 @@ pub(super) async fn run(
                 },
             }
         };
-        if let StateChange::Container {
-            node,
-            container,
-            removed: false,
-            ..
-        } = event.change
-            && is_instance(node, &container)
-            && followed.insert((node, container.id.clone()))
-        {
-            let query = LogQuery {
-                tail: query.tail.filter(|_| container.created < started),
-                ..query
-            };
-            readers.spawn_boxed(LogReader::new(&client, node, &container).follow(query));
+        let containers = match event.change {
+            StateChange::Container {
+                node,
+                container,
+                removed: false,
+                ..
+            } if is_instance(node, &container) => vec![(node, *container)],
+            StateChange::Application {
+                service,
+                removed: false,
+                ..
+            } if compose_name
+                .as_ref()
+                .is_some_and(|name| applications::is_named(&service, name)) =>
+            {
+                inspect(&client, &service, only_on).await
+            }
+            _ => continue,
+        };
+        for (node, container) in containers {
+            if followed.insert((node, container.id.clone())) {
+                let query = LogQuery {
+                    tail: query.tail.filter(|_| container.created < started),
+                    ..query
+                };
+                readers.spawn_boxed(LogReader::new(&client, node, &container).follow(query));
+            }
         }
     }
+}
+
+/// Returns the containers of a service that can have output. Compose renames a replacement before it starts it.
+async fn inspect(
+    client: &NodeClient,
+    service: &ApplicationService,
+    only_on: Option<NodeAddr>,
+) -> Vec<(NodeAddr, Container)> {
+    let mut containers = Vec::new();
+    for container in &service.containers {
+        if only_on.is_none_or(|only| only == container.node)
+            && ![ServingState::Created, ServingState::Lost].contains(&container.state)
+            && let Ok(name) = container.name.parse()
+            && let Ok(listed) = client.on(container.node).container(&name).await
+        {
+            containers.push((container.node, listed.container));
+        }
+    }
+    containers
 }
 
 /// Prints the output of one container.

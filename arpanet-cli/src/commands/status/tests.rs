@@ -1,7 +1,7 @@
+use arpanet_client::problems::{ClusterState, ProblemKind};
 use arpanet_core::discovery::MemberState;
 use serde_json::{Value, json};
 
-use super::problems::ProblemKind;
 use super::*;
 
 /// The response of an agent of the second release. Each node has the built-in services and an instance of `web`.
@@ -29,8 +29,17 @@ fn cluster(size: u8) -> StatusDetails {
 }
 
 fn text(details: StatusDetails, all: bool) -> String {
-    let problems = problems::find(&details);
-    render(&Report { details, problems }, all)
+    let state = ClusterState::from(details);
+    let (problems, applications) = (state.problems(), Applications::default());
+    let details = state.details;
+    render(
+        &Report {
+            details,
+            applications,
+            problems,
+        },
+        all,
+    )
 }
 
 fn set_web(details: &mut StatusDetails, index: usize, health: Health, reason: Option<&str>) {
@@ -106,7 +115,8 @@ fn each_documented_condition_degrades_the_cluster() {
     for (index, (change, expected)) in cases.into_iter().enumerate() {
         let mut details = cluster(2);
         change(&mut details);
-        let kinds: Vec<_> = problems::find(&details)
+        let kinds: Vec<_> = ClusterState::from(details)
+            .problems()
             .iter()
             .map(|one| one.kind)
             .collect();

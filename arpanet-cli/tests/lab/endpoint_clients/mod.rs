@@ -23,6 +23,7 @@ macro_rules! test_each_compose {
 }
 
 mod application;
+mod data;
 mod docker_py;
 mod failures;
 mod project;

@@ -11,8 +11,8 @@ use arpanet_netlink::Namespace;
 
 use super::project::{Compose, Project, lines};
 use super::{HOSTS, wait_for_all_engines};
-use crate::test_lab::{BINARY, SEED, TestLab, previous_release};
-use crate::waiting::{TIMEOUT, wait_for_eq};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release};
+use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text};
 
 /// Each host has its own copy.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
@@ -176,4 +176,40 @@ fn an_application_keeps_its_containers_data_and_clients() {
     assert_eq!(databases(), [1, 0, 0]);
     assert_eq!(starts("node3").difference(&before).count(), 1);
     wait_for_all_servers(PORTS[2]);
+}
+
+#[arpanet_live::needs(docker, current-docker, previous)]
+#[test]
+fn the_data_of_existing_containers_is_protected() {
+    let project = Project::with_cluster(Compose::V2, start_previous_cluster());
+    let (lab, idle) = (
+        &project.lab,
+        "image: arpanet2-lab, init: true, command: sleep 600",
+    );
+    let services = format!(
+        "files: {{{idle}, volumes: ['/run/shop:/data']}}, queue: {{{idle}, volumes: [/data], labels: {{arpanet.node: node2}}}}, job: {{{idle}}}"
+    );
+    std::fs::write(
+        project.path("compose.yaml"),
+        format!("name: shop\nservices: {{{services}}}"),
+    )
+    .unwrap();
+    project.run(
+        "node2",
+        "docker compose up -d; docker compose stop job; docker exec shop-files-1 touch /data/row",
+    );
+    for host in HOSTS {
+        lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
+    }
+    wait_for_all_engines(lab);
+    wait_for_text("1 stopped", || lab.arpanet2("node1", "status"));
+    wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
+
+    project.run("node1", "docker compose rm -sf files; docker compose up -d files; docker exec shop-files-1 ls /data/row");
+    lab.cut("node2");
+    wait_for_text("service shop/queue is down", || {
+        lab.arpanet2("node1", "status")
+    });
+    let output = project.try_run("node1", "docker compose up -d queue");
+    assert_contains(&output.err, &["the anonymous volume at /data"]);
 }

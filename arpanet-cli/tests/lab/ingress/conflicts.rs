@@ -3,7 +3,7 @@
 use super::server::greeting;
 use super::{start_cluster, start_instance, wait_for_greetings};
 use crate::test_lab::{BINARY, TestLab, assert_contains};
-use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
 /// Returns the response of a host's own program, or else nothing.
 fn fetch(lab: &TestLab, host: &str, address: &str) -> String {
@@ -102,4 +102,22 @@ fn hosts_and_services_keep_their_ports() {
     lab.kill_agent("node1");
     serve("192.168.8.120:8080");
     wait_for_eq("node1", || fetch(&lab, "node2", "192.168.8.120:8080"));
+}
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn missing_forwarding_is_reported_only_after_docker_has_started() {
+    let (lab, warning) = (start_cluster(2), "forwards no packets");
+    let _server = start_instance(&lab, "node1", "web1", "");
+    wait_for_text("web1", || lab.arpanet2("node2", "ingress"));
+    // As at a boot, the agent starts before Docker has enabled forwarding.
+    lab.kill_agent("node2");
+    lab.stop_docker("node2");
+    lab.run("node2", "sysctl -w net.ipv4.ip_forward=0");
+    lab.arpanet2("node2", "start");
+    lab.start_docker("node2");
+    wait_for_success(|| lab.try_arpanet2("node2", "status --check"));
+    assert!(!lab.log("node2").contains(warning), "{}", lab.log("node2"));
+    lab.run("node2", "sysctl -w net.ipv4.ip_forward=0");
+    wait_for_text(warning, || lab.log("node2"));
 }

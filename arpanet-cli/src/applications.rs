@@ -1,0 +1,93 @@
+//! Requests, selects and formats the services of Docker's containers.
+
+use arpanet_client::NodeClient;
+use arpanet_core::application::{ApplicationService, Applications};
+use arpanet_core::{Error, ErrorKind, Result};
+use itertools::Itertools;
+
+use crate::error_output::usage_error;
+use crate::output::table;
+
+/// An agent of an earlier version knows no applications.
+pub(crate) async fn fetch(client: &NodeClient) -> Result<Applications> {
+    match client.applications().await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Applications::default()),
+        result => result,
+    }
+}
+
+/// Whether a text names a service of Compose, with or without its project.
+pub(crate) fn is_named(service: &ApplicationService, name: &str) -> bool {
+    service.project.is_some()
+        && [&service.name, service.short_name()]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(name))
+}
+
+/// Returns the only service of Compose with this name.
+///
+/// # Errors
+/// If several projects have it.
+pub(crate) fn find<'a>(
+    all: &'a [ApplicationService],
+    name: &str,
+) -> Result<Option<&'a ApplicationService>> {
+    match Vec::from_iter(all.iter().filter(|service| is_named(service, name)))[..] {
+        [] => Ok(None),
+        [service] => Ok(Some(service)),
+        ref several => {
+            let names = Error::sanitize(&several.iter().map(|it| &it.name).join(", "));
+            let message = format!(
+                "several projects have the service {}",
+                Error::sanitize(name)
+            );
+            Err(usage_error(
+                message,
+                &format!("use one of these names: {names}"),
+            ))
+        }
+    }
+}
+
+/// Formats a table with a row for each service.
+pub(crate) fn render(services: &[&ApplicationService]) -> String {
+    let rows = services.iter().map(|service| {
+        let states = service
+            .containers
+            .iter()
+            .map(|it| it.state)
+            .sorted()
+            .dedup_with_count();
+        vec![
+            service.name.clone(),
+            format!("{}/{}", service.running, service.expected),
+            states
+                .map(|(count, state)| format!("{count} {state}"))
+                .join(", "),
+        ]
+    });
+    table(&["PROJECT/SERVICE", "RUNNING", "CONTAINERS"], rows)
+}
+
+/// Formats a table with a row for each container.
+pub(crate) fn render_containers(services: &[ApplicationService]) -> String {
+    let rows = services.iter().flat_map(|service| {
+        service.containers.iter().map(|container| {
+            let reason = container
+                .reason
+                .as_ref()
+                .map(|reason| format!(" ({reason})"));
+            vec![
+                service.name.clone(),
+                format!("{}/{}", service.running, service.expected),
+                container.name.clone(),
+                container.node.to_string(),
+                format!("{}{}", container.state, reason.unwrap_or_default()),
+            ]
+        })
+    });
+    table(
+        &["PROJECT/SERVICE", "RUNNING", "CONTAINER", "NODE", "STATE"],
+        rows,
+    )
+}

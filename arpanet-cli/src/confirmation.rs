@@ -1,0 +1,57 @@
+//! Names the data that a command gives up, and asks the operator.
+
+use std::io::IsTerminal;
+
+use arpanet_client::NodeClient;
+use arpanet_core::NodeAddr;
+use console::Term;
+use itertools::Itertools;
+
+use crate::applications;
+use crate::context::CommandContext;
+use crate::output::{print_message, printable};
+
+/// Prints an effect, and returns whether the operator accepts it. Returns `None` without a terminal.
+pub(crate) fn ask(effect: &str) -> Option<bool> {
+    let terminal = Term::stderr();
+    (std::io::stdin().is_terminal() && terminal.is_term()).then(|| {
+        let answer = terminal.write_str(&format!("{effect}\nContinue? [y/N] "));
+        let answer = answer.and_then(|()| terminal.read_line());
+        answer.is_ok_and(|answer| ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+    })
+}
+
+/// Formats one line for each item of data.
+fn list_data(data: &[String]) -> String {
+    data.iter()
+        .map(|item| format!("\n  {}", printable(item)))
+        .join("")
+}
+
+/// Describes the data that the cluster gives up with a node. Returns `None` if there is none, or the agent does not know it.
+pub(crate) async fn describe_data(
+    client: &NodeClient,
+    node: NodeAddr,
+    name: &str,
+) -> Option<String> {
+    let data = applications::fetch(client).await.ok()?.data.remove(&node)?;
+    Some(format!(
+        "the cluster gives up the data of {name}. It stays on that host, but new containers on other hosts start without it:{}",
+        list_data(&data)
+    ))
+}
+
+/// Names the data that a node had on its previous host. Neither a backup nor a replacement of the node brings it along.
+pub(crate) async fn warn_about_missing_data(context: &CommandContext) {
+    match async { context.client()?.missing_data().await }.await {
+        Ok(data) if data.is_empty() => {}
+        Ok(data) => print_message(format!(
+            "warning: this host lacks data that the node had, so new containers start without it:{}\n\
+            hint: before you deploy again, restore it on this host from a backup of the application",
+            list_data(&data)
+        )),
+        Err(error) => print_message(format!(
+            "warning: the data of the node was not checked: {error}"
+        )),
+    }
+}

@@ -1,0 +1,223 @@
+//! Compose keeps the data of a project, and `status` reports its failures. The simulation of `arpanet-endpoint` has further cases.
+
+use std::ops::Deref;
+
+use super::project::{Compose, Project, lines};
+use super::wait_for_all_engines;
+use crate::test_lab::{BINARY, assert_contains};
+use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
+
+/// Serves `/data/id`, which names the first container with this data.
+const SERVER: &str = r#"image: arpanet2-lab, init: true, restart: unless-stopped,
+    command: 'sh -c "mkdir -p /data; [ -e /data/id ] || hostname >/data/id; echo listening; exec httpd -f -h /data"'"#;
+
+struct Application(Project);
+
+impl Deref for Application {
+    type Target = Project;
+
+    fn deref(&self) -> &Project {
+        &self.0
+    }
+}
+
+impl Application {
+    /// Starts the services on node2. `%` stands for the settings of a server.
+    fn start(compose: Compose, services: &str) -> Self {
+        let project = Project::new(compose);
+        let file = format!(
+            "name: shop\nservices: {{{}}}\nvolumes: {{data: {{}}}}",
+            services.replace('%', SERVER)
+        );
+        std::fs::write(project.path("compose.yaml"), file).unwrap();
+        let on_others = |command: &str| {
+            ["node1", "node3"]
+                .map(|node| project.lab.arpanet2("node2", &format!("{command} {node}")))
+        };
+        on_others("drain");
+        project.run("node2", "docker compose up -d --wait");
+        on_others("undrain");
+        Self(project)
+    }
+
+    /// Returns the ids with which a service responds to a new container on a host.
+    fn answers(&self, host: &str, service: &str) -> String {
+        let script = format!(
+            "for i in 1 2 3 4 5 6 7 8; do timeout 3 wget -qO- {service}/id; done | sort -u"
+        );
+        self.lab.shell(
+            host,
+            &format!("docker run --rm --network shop_default arpanet2-lab sh -c '{script}'"),
+        )
+    }
+
+    #[track_caller]
+    fn wait_for_problem(&self, host: &str, text: &str) {
+        wait_for_text(text, || self.lab.arpanet2(host, "status"));
+        assert_eq!(self.lab.try_arpanet2(host, "status --check").code, Some(1));
+    }
+}
+
+fn keeps_paths_and_anonymous_volumes(compose: Compose) {
+    let app = Application::start(
+        compose,
+        "files: {%, volumes: ['/run/shop:/data']}, queue: {%, volumes: [/data]}, web: {%}",
+    );
+    let ids = || {
+        ["files", "queue"].map(|service| {
+            app.run(
+                "node1",
+                &format!("docker exec shop-{service}-1 cat /data/id"),
+            )
+        })
+    };
+    let first = ids();
+    app.run(
+        "node1",
+        "docker compose up -d --force-recreate; docker compose rm -sf files",
+    );
+    app.run("node3", "docker compose up -d");
+    assert_eq!(ids(), first);
+
+    let containers = || lines(&app.run("node1", "docker ps -q"));
+    let before = containers();
+
+    app.lab.cut("node2");
+    app.wait_for_problem("node1", "shop-queue-1 on node2 is lost");
+    assert_eq!(app.run("node1", "docker ps -qf status=exited"), "");
+    app.run("node1", "docker compose rm -fv");
+    let output = app.try_run("node1", "docker compose up -d queue");
+    assert_contains(
+        &output.err,
+        &["the anonymous volume at /data", "arpanet.disposable=true"],
+    );
+    app.lab.heal();
+    wait_for_success(|| app.lab.try_arpanet2("node1", "status --check"));
+    assert_eq!((&containers(), ids()), (&before, first));
+
+    // A prune on an idle host keeps the network. Its removal there recreates nothing either.
+    app.lab.docker("node3", "network prune -f");
+    wait_for_text("shop_default", || app.lab.docker_networks("node3"));
+    app.lab.docker("node3", "network rm shop_default");
+    wait_for_text("(removed", || app.lab.arpanet2("node1", "networks"));
+    wait_for_eq("", || app.lab.docker_networks("node1"));
+    app.run("node1", "docker compose up -d");
+    assert_eq!(containers(), before);
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn compose_2_keeps_paths_and_anonymous_volumes() {
+    keeps_paths_and_anonymous_volumes(Compose::V2);
+}
+
+#[arpanet_live::needs(docker, current-docker, clients, conda)]
+#[test]
+fn compose_5_keeps_paths_and_anonymous_volumes() {
+    keeps_paths_and_anonymous_volumes(Compose::V5);
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn clients_reach_only_the_established_database() {
+    let app = Application::start(Compose::V2, "db: {%, volumes: ['data:/data']}");
+    let lab = &app.lab;
+    let first = app.answers("node1", "db");
+    app.run("node3", "DOCKER_HOST= docker compose up -d");
+    app.wait_for_problem("node1", "Clients reach only the one on node2");
+    for host in ["node1", "node3"] {
+        assert_eq!(app.answers(host, "db"), first);
+    }
+    assert_contains(
+        &app.try_run("node1", "docker compose up -d").err,
+        &["hint: "],
+    );
+    lab.expect_findings(
+        "node1",
+        1,
+        &["FAIL cluster: container shop-db-1 exists with different data"],
+    );
+    lab.arpanet2("node1", "docker node3 rm -f shop-db-1");
+    lab.arpanet2("node1", "docker node3 volume rm shop_data");
+    wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
+
+    lab.cut("node2");
+    wait_for_success(|| lab.try_arpanet2("node1", "forget node2"));
+    wait_for_success(|| app.try_run("node1", "docker compose up -d"));
+    let second = app.answers("node1", "db");
+    assert!(!second.is_empty() && second != first, "{second}");
+    lab.heal();
+    app.run(
+        "node2",
+        &format!("ARPANET2_PASSWORD=Apples {BINARY} rejoin"),
+    );
+    assert_eq!(app.answers("node1", "db"), second);
+    wait_for_all_engines(lab);
+    app.wait_for_problem("node2", "Clients reach only the one on node1");
+    assert_eq!(app.answers("node2", "db"), second);
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn all_commands_show_the_services_of_compose() {
+    let web = "scale: 2, labels: {arpanet.ingress: '8080:80'}, healthcheck: {test: 'test -e /data/id', interval: 200ms, retries: 1}";
+    let app = Application::start(
+        Compose::V2,
+        &format!("web: {{%, {web}}}, db: {{%, volumes: ['data:/data']}}"),
+    );
+    let lab = &app.lab;
+    wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
+    wait_for_text("2 running", || lab.arpanet2("node1", "status"));
+    assert_contains(
+        &lab.arpanet2("node1", "services"),
+        &["shop/db", "1/1", "shop-web-2"],
+    );
+    for name in ["shop/web", "web"] {
+        let logs = lab.arpanet2("node3", &format!("logs --service {name}"));
+        assert_eq!(
+            logs,
+            "0.2/shop-web-1 | listening\n0.2/shop-web-2 | listening"
+        );
+    }
+    assert_contains(
+        &lab.try_arpanet2("node1", "drain node2").err,
+        &["shop/db, shop/web"],
+    );
+    app.wait_for_problem("node3", "ingress has no healthy instance for 8080");
+    lab.arpanet2("node1", "undrain node2");
+
+    lab.shell(
+        "node3",
+        &format!("{BINARY} events --state >/run/events 2>&1 & {BINARY} logs -f --service web >/run/logs 2>&1 &"),
+    );
+    app.run("node1", "docker exec shop-web-1 rm /data/id");
+    app.wait_for_problem(
+        "node3",
+        "service shop/web runs 1 of 2 containers. shop-web-1 on node2 fails its health check",
+    );
+    lab.expect_findings("node3", 0, &["service shop/web runs 1 of 2"]);
+    wait_for_text("application shop/web: 1 of 2 running", || {
+        lab.run("node3", "cat /run/events")
+    });
+    let metrics = lab.run(
+        "node3",
+        "curl -s --unix-socket /run/arpanet2/agent.sock http://agent/metrics",
+    );
+    assert_contains(
+        &metrics,
+        &[
+            "arpanet2_degraded 1",
+            r#"arpanet2_containers_running{project="shop",service="web"} 1"#,
+        ],
+    );
+
+    app.run("node1", "docker compose up -d --force-recreate web");
+    wait_for_eq(4, || {
+        lab.run("node3", "cat /run/logs")
+            .matches("| listening")
+            .count()
+    });
+    app.run("node1", "docker compose stop");
+    wait_for_text("2 stopped", || lab.arpanet2("node3", "status"));
+    wait_for_success(|| lab.try_arpanet2("node3", "status --check"));
+}

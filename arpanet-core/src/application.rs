@@ -17,7 +17,7 @@ use crate::NodeAddr;
 pub struct Applications {
     /// The services, sorted by name.
     pub services: Vec<ApplicationService>,
-    /// The containers and volumes that exist on several nodes.
+    /// The containers, volumes and paths that exist on several nodes.
     pub duplicates: Vec<Duplicate>,
     /// The data that only one node has, such as "the volume db".
     pub data: BTreeMap<NodeAddr, Vec<String>>,
@@ -83,6 +83,16 @@ pub struct ServiceContainer {
     pub reason: Option<String>,
 }
 
+/// The [reasons](ServiceContainer::reason) of a container that is [failing](ServingState::Failing).
+pub mod reason {
+    /// It fails a check of its engine, or of the label `arpanet.check`.
+    pub const UNHEALTHY: &str = "fails its health check";
+    /// A client has paused it.
+    pub const PAUSED: &str = "is paused";
+    /// It runs without any network, although it was created in one.
+    pub const DISCONNECTED: &str = "has lost its networks";
+}
+
 /// Whether a container of a service serves, or else why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -96,7 +106,7 @@ pub enum ServingState {
     Starting,
     /// It was created less than a minute ago, and has not started yet.
     Created,
-    /// It fails its health check, or is paused.
+    /// It fails its health check, is paused, or has lost its networks.
     Failing,
     /// It has exited, and its restart policy starts it again.
     Restarting,
@@ -157,6 +167,8 @@ pub enum DuplicateKind {
     Data,
     /// Volumes.
     Volume,
+    /// Writable paths that one Compose service has used.
+    Path,
     /// Other containers, of which the cluster endpoint has created at least one.
     #[serde(other)]
     Name,

@@ -10,11 +10,11 @@ use arpanet_core::application::{
 use arpanet_core::discovery::MemberState;
 use arpanet_core::{Cluster, NodeAddr, Result};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::duplicates::{self, Contender};
-use crate::error::ApiResult;
+use crate::error::{ApiError, ApiResult};
 use crate::inventory::{self, ContainerSummary, Inventory};
 use crate::nodes::Node;
 use crate::removals::Removals;
@@ -25,8 +25,8 @@ use crate::response::{self, Response};
 pub(crate) const DATA_PATH: &str = "/arpanet2/data";
 /// Changes within this time are handled together on a node without an endpoint.
 const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for the inventories to arrive after a start.
-const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time in which a restored node gets the current cluster key, and reaches the endpoint of another node.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Containers by their node and name.
 pub(crate) type ContainerSet = BTreeSet<(NodeAddr, String)>;
@@ -156,7 +156,9 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
             .duplicates
             .extend((copies.len() > 1).then(|| Duplicate::new(DuplicateKind::Data, copies)));
     }
-    applications.duplicates.extend(duplicate_volumes(sources));
+    applications
+        .duplicates
+        .extend(duplicate_volumes(sources).chain(duplicate_paths(sources)));
     let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut names: BTreeMap<&String, (Vec<NodeAddr>, bool)> = BTreeMap::new();
     for (source, container) in remaining {
@@ -211,6 +213,22 @@ fn duplicate_volumes(sources: &[Source<'_>]) -> impl Iterator<Item = Duplicate> 
     })
 }
 
+fn duplicate_paths(sources: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
+    let mut by_use: BTreeMap<(&String, &String), Vec<_>> = BTreeMap::new();
+    for (node, _, inventory) in sources.iter().filter(|it| it.1 != Presence::Former) {
+        for (path, used) in &inventory.paths {
+            for service in used.services() {
+                by_use
+                    .entry((path, service))
+                    .or_default()
+                    .push((*node, path.clone()));
+            }
+        }
+    }
+    let conflicts = BTreeSet::from_iter(by_use.into_values().filter(|copies| copies.len() > 1));
+    (conflicts.into_iter()).map(|copies| Duplicate::new(DuplicateKind::Path, copies))
+}
+
 fn describe(
     (node, presence, inventory): Source<'_>,
     container: &ContainerSummary,
@@ -250,26 +268,40 @@ pub(crate) fn respond_with_data(context: &Context, request: &ApiRequest) -> ApiR
 
 /// Returns the data that other nodes know of this one, and that its host does not have.
 pub(crate) async fn missing_data(context: &Context) -> ApiResult<Vec<String>> {
-    let (local, mut changes) = (context.local.node, context.nodes.subscribe());
-    let arrived = changes.wait_for(|nodes| {
-        let is_known = |node: &Node| {
-            node.info().is_some() || (node.address != local && node.inventory.is_none())
-        };
-        nodes.iter().all(is_known)
-    });
-    let _ = timeout(INVENTORY_TIMEOUT, arrived).await.map(drop);
-    let nodes = context.nodes();
-    let answers = nodes
-        .ask_all(&ApiRequest::get(DATA_PATH).param("node", local))
-        .await?;
-    let known = answers
-        .typed::<Vec<String>>()
-        .into_iter()
-        .flat_map(|it| it.1);
-    let mut missing = BTreeSet::from_iter(known);
-    let present = nodes.0.get(&local).and_then(|node| node.inventory.as_ref());
-    for data in present.map(|it| it.local_data()).unwrap_or_default() {
-        missing.remove(&data);
+    let (local, deadline) = (context.local.node, Instant::now() + CONTACT_TIMEOUT);
+    let request = ApiRequest::get(DATA_PATH).param("node", local);
+    loop {
+        let nodes = context.nodes();
+        let answers = nodes.ask_all(&request).await?;
+        let has_answer = answers.found.iter().any(|it| it.0.node != local);
+        let is_late = Instant::now() >= deadline;
+        let present = nodes.0.get(&local).filter(|node| node.info().is_some());
+        match (
+            present.and_then(|node| node.inventory.as_ref()),
+            answers.unreachable.first(),
+        ) {
+            (Some(present), unreachable)
+                if has_answer || nodes.0.len() == 1 || (is_late && unreachable.is_none()) =>
+            {
+                let known = answers
+                    .typed::<Vec<String>>()
+                    .into_iter()
+                    .flat_map(|it| it.1);
+                let missing =
+                    &BTreeSet::from_iter(known) - &BTreeSet::from_iter(present.local_data());
+                return Ok(missing.into_iter().collect());
+            }
+            (None, _) if is_late => {
+                return Err(context.local.unreachable(&"it has not listed its volumes"));
+            }
+            (_, Some(node)) if is_late => {
+                return Err(ApiError::unavailable(format!(
+                    "{} {}",
+                    node.name,
+                    node.absence()
+                )));
+            }
+            _ => sleep(OBSERVER_INTERVAL).await,
+        }
     }
-    Ok(missing.into_iter().collect())
 }

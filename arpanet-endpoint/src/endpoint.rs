@@ -125,10 +125,10 @@ impl Endpoint {
 
     /// Returns the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.
     ///
-    /// Waits up to 5 s for the inventories of a node that has just started. Skips unreachable nodes.
+    /// Waits up to 15 s for the local engine, and for the endpoint of one other node.
     ///
     /// # Errors
-    /// If another node responds with an error.
+    /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if they do not respond.
     pub async fn missing_data(&self) -> Result<Vec<String>> {
         Ok(applications::missing_data(&self.context).await?)
     }

@@ -31,8 +31,9 @@ pub(crate) struct UsedPath {
 }
 
 impl UsedPath {
-    pub(crate) fn is_of_compose(&self) -> bool {
-        self.owners.iter().any(|owner| owner.contains('/'))
+    /// Iterates over the owners that are services of Compose.
+    pub(crate) fn services(&self) -> impl Iterator<Item = &String> {
+        self.owners.iter().filter(|owner| owner.contains('/'))
     }
 }
 

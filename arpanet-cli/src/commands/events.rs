@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use arpanet_core::application::ServingState;
 use arpanet_core::cluster::StateChange;
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
@@ -110,7 +111,10 @@ fn describe(change: &StateChange) -> String {
         StateChange::Application {
             service, removed, ..
         } => {
-            let failed = service.containers.iter().filter(|it| it.state.is_failure());
+            let failed = service
+                .containers
+                .iter()
+                .filter(|it| it.state.is_failure() || it.state == ServingState::Hidden);
             let failed = failed.map(|it| format!("; {} on {} is {}", it.name, it.node, it.state));
             let state = format!(
                 "{} of {} running{}",

@@ -108,7 +108,10 @@ fn confirm(count: usize, data: Option<&str>) -> Result<bool> {
     let message = match (answer.flatten(), effect) {
         (Some(true), _) => return Ok(true),
         (None, None) => return Ok(false),
-        (None, Some(effect)) => effect,
+        (None, Some(effect)) => {
+            data.inspect(|data| print_message(format!("note: with a reset, {data}")));
+            effect
+        }
         (Some(false), _) => "the reset was cancelled".to_owned(),
     };
     Err(usage_error(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{
-    ApplicationService, DuplicateKind, ServiceContainer, ServingState,
+    ApplicationService, Duplicate, DuplicateKind, ServiceContainer, ServingState, reason,
 };
 use arpanet_core::discovery::Health;
 use arpanet_core::ingress::{IngressStatus, InstanceState};
@@ -13,38 +13,56 @@ use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, nodes};
 use crate::{DRAINED_REASON, ListedInstance, ListedService};
 
 pub(super) fn of_duplicates(state: &ClusterState) -> Vec<Problem> {
-    let problems = state.applications.duplicates.iter().filter_map(|duplicate| {
-        let ((first, name), (last, last_name)) = (duplicate.copies.first()?, duplicate.copies.last()?);
-        let places = abbreviate(duplicate.copies.iter().map(|it| state.node_name(it.0)), " and ");
-        let (first, last) = (state.node_name(*first), state.node_name(*last));
-        let remove = format!("`arpanet2 docker {last} rm -f {last_name}`");
-        let (level, message, detail, hint) = match duplicate.kind {
-            DuplicateKind::Data => (
-                Failure,
-                format!("container {name} exists with different data on {places}"),
-                format!("Clients reach only the one on {first}."),
-                format!("remove the container that you do not need, which keeps its volumes, as in {remove}"),
-            ),
-            DuplicateKind::Volume => (
-                Failure,
-                format!("volume {name} exists with different data on {places}"),
-                "The cluster endpoint creates no container with it.".to_owned(),
-                format!("save what you need, and remove all copies but one, after their containers: `arpanet2 docker NODE volume rm {name}`"),
-            ),
-            _ => (
-                Warning,
-                format!("container {name} exists on {places}"),
-                "The cluster endpoint refuses this name.".to_owned(),
-                format!("remove or rename all but one, as in {remove}"),
-            ),
-        };
-        let subjects = duplicate.copies.iter().map(|(node, name)| match duplicate.kind {
-            DuplicateKind::Volume => Subject::new("node", node),
+    let duplicates = state.applications.duplicates.iter();
+    duplicates
+        .filter_map(|it| of_duplicate(state, it))
+        .collect()
+}
+
+/// The hints name no node, because only the operator knows which copy is needed.
+fn of_duplicate(state: &ClusterState, duplicate: &Duplicate) -> Option<Problem> {
+    let (first, name) = duplicate.copies.first()?;
+    let places = duplicate.copies.iter().map(|it| state.node_name(it.0));
+    let (places, first) = (abbreviate(places, " and "), state.node_name(*first));
+    let exists = |noun: &str| format!("{noun} {name} exists with different data on {places}");
+    let remove = format!("`arpanet2 docker NODE rm -f {name}`");
+    let refusal = "The cluster endpoint can refuse its containers.";
+    let (message, detail, hint) = match duplicate.kind {
+        DuplicateKind::Data => (
+            exists("container"),
+            format!("Clients reach only the one on {first}. After a rejoin, the other one has the earlier data."),
+            format!("compare their data, and remove the container that you do not need, which keeps its volumes: {remove}"),
+        ),
+        DuplicateKind::Volume => (
+            exists("volume"),
+            refusal.to_owned(),
+            format!("compare the copies, and delete all but one, after their containers: `arpanet2 docker NODE volume rm {name}`"),
+        ),
+        DuplicateKind::Path => (
+            exists("path"),
+            refusal.to_owned(),
+            "compare the copies, and rename all but one on their hosts, after removing their containers".to_owned(),
+        ),
+        _ => (
+            format!("container {name} exists on {places}"),
+            "The cluster endpoint refuses this name.".to_owned(),
+            format!("remove or rename all but one: {remove}"),
+        ),
+    };
+    let subjects = duplicate
+        .copies
+        .iter()
+        .map(|(node, name)| match duplicate.kind {
+            DuplicateKind::Volume | DuplicateKind::Path => Subject::new("node", node),
             _ => Subject::container(*node, name),
         });
-        Some(Problem::new(ProblemKind::Duplicate, level, message, hint).detail(detail).about(subjects))
-    });
-    problems.collect()
+    let level = if duplicate.kind == DuplicateKind::Name {
+        Warning
+    } else {
+        Failure
+    };
+    let problem = Problem::new(ProblemKind::Duplicate, level, message, hint);
+    Some(problem.detail(detail).about(subjects))
 }
 
 /// The services of discovery and those of the engines can have the same containers.
@@ -97,10 +115,13 @@ fn of_application(
     });
     let mut hints = Vec::new();
     if let Some(first) = failed.iter().find(|it| it.state != ServingState::Lost) {
-        hints.push(format!(
-            "read the log with `docker --context arpanet2 logs {}`, and correct the cause, or remove the container",
-            first.name
-        ));
+        let (docker, name) = ("docker --context arpanet2", &first.name);
+        hints.push(match first.reason.as_deref() {
+            Some(reason::PAUSED) => format!("resume it with `{docker} unpause {name}`"),
+            Some(reason::DISCONNECTED) => "create it again, as `docker compose up` does".to_owned(),
+            Some(reason::UNHEALTHY) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
+            _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
+        });
     }
     if has(ServingState::Lost) {
         hints.push("bring the node and its engine back, or replace containers without data by `docker compose up`".to_owned());

@@ -30,6 +30,11 @@ pub(crate) async fn create(
     if container.image.is_empty() {
         return context.local.json(head.json(&container.body)).await;
     }
+    for name in &container.networks {
+        if let Err(error) = networks::revive(&context, name).await {
+            tracing::warn!(%error, name, "could not return a removed network to all engines");
+        }
+    }
     let mut names = BTreeSet::from_iter(container.volumes().map(volumes::lock_name));
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;

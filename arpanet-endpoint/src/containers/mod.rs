@@ -22,9 +22,11 @@ use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
 pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
 use crate::context::Context;
+use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
-use crate::removals::Removals;
+use crate::removals::{Removals, is_running};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{duplicates, labels, locks, networks, proxy};
@@ -74,16 +76,7 @@ async fn call(
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
         }
-        "stop" => {
-            let (applications, name) = (context.cluster.applications(), inspected["Name"].text());
-            duplicates::check_unique(
-                &applications,
-                &context.nodes(),
-                engine.node,
-                name.trim_start_matches('/'),
-            )?;
-            proxy::forward(context, &engine, request).await
-        }
+        "stop" => stop(context, &engine, &inspected, request).await,
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
             let _lock = locks::lock(context, [lookup::lock_name(name)].into()).await;
@@ -94,6 +87,28 @@ async fn call(
         }
         _ => proxy::forward(context, &engine, request).await,
     }
+}
+
+async fn stop(
+    context: &Context,
+    engine: &Engine,
+    inspected: &Value,
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    let name = inspected["Name"].text().trim_start_matches('/');
+    duplicates::check_unique(
+        &context.cluster.applications(),
+        &context.nodes(),
+        engine.node,
+        name,
+    )?;
+    let response = proxy::forward(context, engine, request).await?;
+    // A crashed container is no longer expected, and its engine does not report that.
+    if !is_running(inspected) && labels::service(name, &inspected["Config"]["Labels"]).is_some() {
+        let refresh = ApiRequest::post(REFRESH_PATH).param("container", inspected["Id"].text());
+        let _ = engine.json(refresh.param("stopped", true)).await;
+    }
+    Ok(response)
 }
 
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {

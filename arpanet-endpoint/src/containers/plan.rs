@@ -303,6 +303,8 @@ fn remedy(
         Some(format!(
             "give the containers that it needs the label arpanet.node={name}"
         ))
+    } else if is_conflict {
+        None
     } else if let Some((PathLocation { path, .. }, _)) = paths.next() {
         Some(format!(
             "to move {path}, remove its containers, copy it to the other host, rename it on {name}, and run the command on that host"

@@ -25,7 +25,7 @@ const MAX_PATHS: usize = 1_000;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parts of the inventory that are outdated.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     /// Only after a new connection to the engine.
     pub(super) info: Option<EngineInfo>,
@@ -34,7 +34,10 @@ pub(super) struct Changes {
     pub(super) container_names: BTreeSet<String>,
     /// The containers whose event can have arrived before the engine's list has the change. An inspection waits for that.
     pub(super) unsettled: BTreeSet<String>,
+    /// See [`Observation::is_dismissed`], which applies to all `container_ids`.
+    pub(super) are_dismissed: bool,
     pub(super) volumes: bool,
+    pub(super) paths: bool,
     /// The times of stop commands by container, in nanoseconds since 1970.
     pub(super) stops: BTreeMap<String, i64>,
 }
@@ -72,6 +75,16 @@ impl LocalInventory {
         }
     }
 
+    /// Whether something can change without an event: a first start can fail, and an unused path can be deleted.
+    pub(super) fn needs_polling(&self) -> bool {
+        !self.unstarted.is_empty()
+            || !self
+                .inventory
+                .paths
+                .keys()
+                .all(|it| self.inventory.is_mounted(it))
+    }
+
     /// Returns the containers that wait for their first start, and have not been checked for this time.
     pub(super) fn due_for_start(&self, interval: Duration) -> Vec<String> {
         let due = self
@@ -97,6 +110,9 @@ impl LocalInventory {
         changes.all_containers |= changes.container_ids.len() > MAX_LISTED_IDS;
         if changes.all_containers || !changes.container_ids.is_empty() {
             self.update_containers(context, &changes).await?;
+        }
+        if changes.paths {
+            self.release_paths(context).await;
         }
         let private = BTreeSet::from_iter(self.private_volumes.values().flatten());
         for volume in self.inventory.volumes.values_mut() {
@@ -148,6 +164,7 @@ impl LocalInventory {
                 inspected,
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 stopped_at: self.stops.get(id).copied(),
+                is_dismissed: changes.are_dismissed,
                 is_overdue: now - unstarted >= START_TIMEOUT,
                 previous: self.inventory.containers.get(id),
                 is_first_list: changes.info.is_some(),
@@ -164,7 +181,7 @@ impl LocalInventory {
             }
             for path in data
                 .iter()
-                .filter(|it| it.kind == DataKind::Path && summary.is_published())
+                .filter(|it| it.kind == DataKind::Path && summary.is_in_cluster())
             {
                 let owner = paths::owner(name, &listed["Labels"]);
                 paths::record_use(&mut self.inventory.paths, &path.name, owner);
@@ -209,7 +226,8 @@ impl LocalInventory {
             .values()
             .filter(|it| !self.inventory.is_mounted(&it.path));
         for used in Vec::from_iter(unused.cloned()) {
-            let is_surplus = self.inventory.paths.len() > MAX_PATHS && !used.is_of_compose();
+            let is_surplus =
+                self.inventory.paths.len() > MAX_PATHS && used.services().next().is_none();
             if is_surplus || context.host.has_path(&used.path).await == Some(false) {
                 self.inventory.paths.remove(&used.path);
             }

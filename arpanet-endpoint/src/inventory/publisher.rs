@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use arpanet_core::application::DuplicateKind;
 use arpanet_core::cluster::ClusterEvent;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -26,13 +27,13 @@ use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
 use crate::{images, labels};
 
-/// The route that makes an endpoint publish its volumes at once, and the `container` with this id.
+/// The route that makes an endpoint publish its volumes at once, and the `container` with this id, which a client can have `stopped`.
 pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
-/// Interval for containers that have not started yet. Docker 28 sends no event if a first start fails.
-const START_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for changes without an event. Docker 28 sends none if a first start fails.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How far back stop commands are requested at a start. Docker keeps only its last 256 events, but Podman keeps all.
 const STOP_HISTORY: Duration = Duration::from_secs(24 * 60 * 60);
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
@@ -170,17 +171,27 @@ async fn apply_changes(context: &Context, queue: &Queue) -> ApiResult<()> {
         ..Changes::default()
     };
     loop {
-        let unstarted = refresh(context, changes).await?;
-        match unstarted.is_empty() {
-            true => queue.added.notified().await,
-            false => drop(timeout(START_INTERVAL, queue.added.notified()).await),
-        }
-        sleep(BATCH_TIME).await;
-        changes = std::mem::take(&mut queue.changes.lock());
-        let local = context.inventory.local.lock().await;
-        changes
-            .container_ids
-            .extend(local.due_for_start(START_INTERVAL));
+        let needs_polling = refresh(context, changes).await?;
+        changes = loop {
+            match needs_polling {
+                true => drop(timeout(POLL_INTERVAL, queue.added.notified()).await),
+                false => queue.added.notified().await,
+            }
+            sleep(BATCH_TIME).await;
+            let unstarted = context
+                .inventory
+                .local
+                .lock()
+                .await
+                .due_for_start(POLL_INTERVAL);
+            let mut changes = std::mem::take(&mut *queue.changes.lock());
+            changes.container_ids.extend(unstarted);
+            let duplicates = &context.cluster.applications().duplicates;
+            changes.paths = duplicates.iter().any(|it| it.kind == DuplicateKind::Path);
+            if changes != Changes::default() {
+                break changes;
+            }
+        };
         if !changes.stops.is_empty() {
             context.local.close_idle();
         }
@@ -204,18 +215,19 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
     })
 }
 
-/// Returns the containers that wait for their first start.
-async fn refresh(context: &Context, changes: Changes) -> ApiResult<Vec<String>> {
+/// Returns [`LocalInventory::needs_polling`].
+async fn refresh(context: &Context, changes: Changes) -> ApiResult<bool> {
     let local = &mut *context.inventory.local.lock().await;
     local.update(context, changes).await?;
     publish(context, local).await?;
-    Ok(local.due_for_start(Duration::ZERO))
+    Ok(local.needs_polling())
 }
 
 /// Returns when the other nodes have received the changes.
 pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let changes = Changes {
         volumes: true,
+        are_dismissed: request.query.is_true("stopped"),
         container_ids: request.query.all("container").map(str::to_owned).collect(),
         ..Changes::default()
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_core::application::ServingState;
+use arpanet_core::application::{ServingState, reason};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::label;
 use arpanet_core::runtime::NetRequest;
@@ -45,7 +45,7 @@ pub(crate) struct Details {
     pub(crate) state: ServingState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
-    /// The end of the run to which the state refers, as the engine reports it.
+    /// Identifies the end of the run to which the state refers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) finished: String,
     /// Of a very long list, only the start.
@@ -67,6 +67,8 @@ pub(super) struct Observation<'a> {
     pub(super) health: Option<&'a ContainerHealth>,
     /// The time of the last command that has stopped it, in nanoseconds since 1970.
     pub(super) stopped_at: Option<i64>,
+    /// Whether a client has just stopped it, although it was not running. Engines send no event for that.
+    pub(super) is_dismissed: bool,
     /// Whether it has had enough time for its first start.
     pub(super) is_overdue: bool,
     pub(super) previous: Option<&'a ContainerSummary>,
@@ -96,7 +98,6 @@ impl Observation<'_> {
         let networks = networks.chain(networks_of_labels(all_labels));
         let (state, reason) = self.state();
         let created = listed["Created"].as_i64().unwrap_or_default();
-        let finished = self.inspected["State"]["FinishedAt"].text();
         ContainerSummary {
             id: listed["Id"].text().to_owned(),
             name: labels::container_name(listed).to_owned(),
@@ -107,7 +108,7 @@ impl Observation<'_> {
             details: Some(Details {
                 state,
                 reason,
-                finished: finished.to_owned(),
+                finished: self.finished(),
                 networks: networks.filter(|_| first.is_some()).collect(),
                 data,
                 since: created.saturating_mul(1000),
@@ -116,22 +117,38 @@ impl Observation<'_> {
         }
     }
 
+    /// A failed start does not change the time of the last end.
+    fn finished(&self) -> String {
+        let end = &self.inspected["State"];
+        let failure = if end["Error"].text().is_empty() {
+            ""
+        } else {
+            " failed"
+        };
+        format!("{}{failure}", end["FinishedAt"].text())
+    }
+
     fn state(&self) -> (ServingState, Option<String>) {
         let (status, end) = (self.listed["Status"].text(), &self.inspected["State"]);
         let failure = |state, reason: &str| (state, Some(reason.to_owned()));
         let previous = self.previous.and_then(|it| it.details.as_ref());
+        let was_stopped = previous
+            .is_some_and(|it| it.state == ServingState::Stopped && it.finished == self.finished());
         match (self.listed["State"].text(), self.health) {
-            ("paused", _) => failure(ServingState::Failing, "is paused"),
+            ("paused", _) => failure(ServingState::Failing, reason::PAUSED),
             ("restarting", _) => failure(ServingState::Restarting, "restarts repeatedly"),
             ("running", health)
                 if status.ends_with("(unhealthy)")
                     || matches!(health, Some(ContainerHealth::Failing { .. })) =>
             {
-                failure(ServingState::Failing, "fails its health check")
+                failure(ServingState::Failing, reason::UNHEALTHY)
+            }
+            ("running", _) if is_disconnected(self.listed) => {
+                failure(ServingState::Failing, reason::DISCONNECTED)
             }
             ("running", _) if status.ends_with("starting)") => (ServingState::Starting, None),
             ("running", _) => (ServingState::Running, None),
-            _ if end.is_null() => (ServingState::Stopped, None),
+            _ if end.is_null() || was_stopped || self.is_dismissed => (ServingState::Stopped, None),
             // The text of the error can contain arguments, which can be secrets.
             ("created" | "exited", _)
                 if end["ExitCode"] != 0 && !end["Error"].text().is_empty() =>
@@ -162,22 +179,37 @@ impl Observation<'_> {
         let code = end["ExitCode"].as_i64().unwrap_or_default();
         let started = OffsetDateTime::parse(end["StartedAt"].text(), &Rfc3339);
         let started = started.map_or(0, OffsetDateTime::unix_timestamp_nanos);
-        let previous = self.previous.and_then(|it| it.details.as_ref());
-        let was_stopped = match previous {
-            Some(it) => it.state == ServingState::Stopped && end["FinishedAt"] == *it.finished,
-            None => {
-                self.is_first_list
-                    && self.previous.is_none_or(|it| !it.is_running)
-                    && SIGNAL_EXIT_CODES.contains(&code)
-                    && end["OOMKilled"] != true
-            }
-        };
+        // For a container that ended before any agent followed it, the exit code must do.
+        let is_unobserved = self.is_first_list
+            && self
+                .previous
+                .is_none_or(|it| it.details.is_none() && !it.is_running);
         code == 0
-            || was_stopped
+            || (is_unobserved && SIGNAL_EXIT_CODES.contains(&code) && end["OOMKilled"] != true)
             || self.stopped_at.is_some_and(|at| i128::from(at) >= started)
             // The engine would have started it again.
             || ["always", "unless-stopped"].contains(&settings["RestartPolicy"]["Name"].text())
     }
+}
+
+/// Whether a container was created in a network, and is now in none, as after `arpanet2 reset`.
+fn is_disconnected(listed: &Value) -> bool {
+    let mode = listed["HostConfig"]["NetworkMode"].text();
+    let is_built_in = [
+        "",
+        "default",
+        "bridge",
+        "host",
+        "none",
+        "pasta",
+        "slirp4netns",
+    ]
+    .contains(&mode)
+        || mode.contains(':');
+    !is_built_in
+        && listed["NetworkSettings"]["Networks"]
+            .as_object()
+            .is_some_and(|it| it.is_empty())
 }
 
 fn networks_of_labels(labels: &Value) -> impl Iterator<Item = String> {

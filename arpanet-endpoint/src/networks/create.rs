@@ -61,22 +61,65 @@ pub(super) async fn create(context: &Context, mut request: ApiRequest) -> ApiRes
         *created.field_mut("Warning") = text.into();
     }
     if is_cluster_network {
-        let added = async {
-            loop {
-                match context
-                    .cluster
-                    .engine_network(&name)
-                    .and(cluster_id(context, &name))
-                {
-                    Some(id) => return id,
-                    None => sleep(POLL_INTERVAL).await,
-                }
-            }
-        };
-        let id = timeout(SYNC_TIMEOUT, added).await;
-        *created.field_mut("Id") = id.map_err(|_| missing(&name, "the cluster"))?.into();
+        *created.field_mut("Id") = wait_for_id(context, &name).await?.into();
     }
     Ok(response::json(StatusCode::CREATED, &created))
+}
+
+/// Returns a removed network to all engines, if some of them retain it for their containers. Failures leave it on those.
+pub(crate) async fn revive(context: &Context, name: &str) -> ApiResult<()> {
+    let (cluster, nodes) = (&context.cluster, context.nodes());
+    if cluster.engine_network(name).is_some() || cluster.retained_subnet(name).is_none() {
+        return Ok(());
+    }
+    let _lock = locks::lock(context, [format!("network {name}")].into()).await;
+    let copies = nodes
+        .ask_all(&ApiRequest::get(format!("/networks/{name}")))
+        .await?
+        .found;
+    let mut lacking = nodes.iter().filter(|node| {
+        node.info().is_some_and(|info| !info.is_podman)
+            && copies.iter().all(|it| it.0.node != node.address)
+    });
+    let retained = copies.iter().find(|it| it.1["Driver"] == DRIVER);
+    let target = lacking.find_map(|node| node.engine.as_ref());
+    if let Some(((_, retained), target)) = retained.zip(target)
+        && cluster.engine_network(name).is_none()
+    {
+        let fields = [
+            "Name",
+            "Driver",
+            "IPAM",
+            "Internal",
+            "Attachable",
+            "Labels",
+            "Options",
+        ];
+        let body = Value::from_iter(fields.map(|field| (field, retained[field].clone())));
+        target
+            .json(ApiRequest::post("/networks/create").json(&body))
+            .await?;
+        wait_for_id(context, name).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the cluster has a network that an engine has created.
+async fn wait_for_id(context: &Context, name: &str) -> ApiResult<String> {
+    let added = async {
+        loop {
+            match context
+                .cluster
+                .engine_network(name)
+                .and(cluster_id(context, name))
+            {
+                Some(id) => return id,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let id = timeout(SYNC_TIMEOUT, added).await;
+    id.map_err(|_| missing(name, "the cluster"))
 }
 
 fn has_default_ipam(body: &Value) -> bool {

@@ -62,6 +62,10 @@ async fn a_container_is_expected_until_a_command_stops_it_or_it_succeeds() {
             .await
             .starts_with("service shop/web is down")
     );
+    docker.stop().await.unwrap();
+    cluster.stop_endpoint(0).await;
+    cluster.start_endpoint(0).await;
+    assert_eq!(counts(&cluster).await, "shop/web 0/0");
     docker.down(&[]).await.unwrap();
     assert_eq!(
         (counts(&cluster).await, cluster.status(2).await),

@@ -248,7 +248,10 @@ impl Run {
         if others
             .iter()
             .any(|it| it.state().content.contains_key("/srv/files"))
-            && state.find("shop-files-1").is_none()
+            && state
+                .containers
+                .values()
+                .all(|it| service_of(it) != "files")
         {
             state.content.remove("/srv/files");
         }
@@ -437,9 +440,8 @@ impl Run {
 
     async fn check_connected_cluster(&self) {
         let containers = self.containers();
-        if containers.iter().any(|it| it.1.state == "created") {
-            tokio::time::sleep(Duration::from_secs(70)).await;
-        }
+        let is_starting = containers.iter().any(|it| it.1.state == "created");
+        tokio::time::sleep(Duration::from_secs(if is_starting { 70 } else { 6 })).await;
         let is_down = |it: &Container| it.is_expected && (it.state != "running" || it.is_unhealthy);
         let is_twice = |(host, one): &(usize, Container)| {
             let is_placed = |it: &Container| it.body["Labels"]["arpanet.placement.id"].is_string();
@@ -448,15 +450,19 @@ impl Run {
                 .filter(|it| it.0 != *host && it.1.name == one.name);
             others.any(|it| has_data(one) || is_placed(one) || is_placed(&it.1))
         };
-        let has_volume = |host: &usize| {
-            self.cluster.hosts[*host]
-                .engine
-                .state()
-                .volumes
-                .contains_key("shop_db")
+        let exists_twice = |source: &str| {
+            let hosts = self.members().into_iter().filter(|host| {
+                let state = self.cluster.hosts[*host].engine.state();
+                let mut mounted = state.containers.values().flat_map(Container::sources);
+                state.volumes.contains_key(source)
+                    || state.content.contains_key(source)
+                    || mounted.any(|it| it == source)
+            });
+            hosts.count() > 1
         };
         let is_degraded = containers.iter().any(|it| is_down(&it.1) || is_twice(it))
-            || self.members().into_iter().filter(has_volume).count() > 1;
+            || exists_twice("shop_db")
+            || exists_twice("/srv/files");
         for host in self.members() {
             let status = self.cluster.status(host).await;
             let states = Vec::from_iter(

@@ -113,7 +113,11 @@ impl EngineState {
         let (id, is_running) = (&container.id.clone(), container.is_running());
         match action {
             "json" => return Ok((200, container.inspected())),
-            "start" | "stop" if is_running == (action == "start") => return Ok((304, Value::Null)),
+            "start" if is_running => return Ok((304, Value::Null)),
+            "stop" if !is_running => {
+                self.containers.get_mut(id).unwrap().is_expected = false;
+                return Ok((304, Value::Null));
+            }
             "start" => self.start(id),
             "stop" => {
                 self.kill(id, 15);

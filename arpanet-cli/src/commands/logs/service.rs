@@ -53,16 +53,18 @@ pub(super) async fn run(
             .map(|it| (it.node, it.listed.container.clone())),
     );
     // The label `arpanet.service` has precedence over the services of Compose.
+    let mut subject = "container";
     let mut compose_name = containers.is_empty().then(|| service.to_owned());
     if let Some(name) = &mut compose_name
         && let Some(found) =
             applications::find(&applications::fetch(&client).await?.services, service)?
     {
         name.clone_from(&found.name);
+        subject = "reachable container";
         containers = inspect(&client, found, only_on).await;
     }
     let place = only_on.map_or_else(String::new, |node| format!(" on {node}"));
-    let missing = format!("no container{place} provides the service {service}");
+    let missing = format!("no {subject}{place} provides the service {service}");
     if containers.is_empty() && !query.follow {
         return Err(not_found(&list, &missing));
     }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use super::project::{Compose, Project, lines};
-use super::wait_for_all_engines;
+use super::{HOSTS, wait_for_all_engines};
 use crate::test_lab::{BINARY, assert_contains};
 use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
@@ -103,6 +103,20 @@ fn keeps_paths_and_anonymous_volumes(compose: Compose) {
     wait_for_eq("", || app.lab.docker_networks("node1"));
     app.run("node1", "docker compose up -d");
     assert_eq!(containers(), before);
+    // The next container returns it to all engines.
+    app.run("node1", "docker compose up -d --scale web=3");
+    assert_eq!(
+        HOSTS.map(|host| app.containers_on(host, "web").len()),
+        [1; 3]
+    );
+    assert!(containers().is_superset(&before));
+    assert_eq!(app.answers("node3", "queue"), ids()[1]);
+
+    app.lab
+        .docker("node2", "network disconnect shop_default shop-queue-1");
+    app.wait_for_problem("node1", "shop-queue-1 on node2 has lost its networks");
+    app.run("node1", "docker compose up -d");
+    wait_for_success(|| app.lab.try_arpanet2("node1", "status --check"));
 }
 
 #[arpanet_live::needs(docker, current-docker, clients)]

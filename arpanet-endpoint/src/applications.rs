@@ -275,11 +275,9 @@ pub(crate) async fn missing_data(context: &Context) -> ApiResult<Vec<String>> {
         let answers = nodes.ask_all(&request).await?;
         let has_answer = answers.found.iter().any(|it| it.0.node != local);
         let is_late = Instant::now() >= deadline;
-        let present = nodes.0.get(&local).filter(|node| node.info().is_some());
-        match (
-            present.and_then(|node| node.inventory.as_ref()),
-            answers.unreachable.first(),
-        ) {
+        // Discovery can still return the records from before the restore.
+        let present = context.inventory.local_data().await;
+        match (present, answers.unreachable.first()) {
             (Some(present), unreachable)
                 if has_answer || nodes.0.len() == 1 || (is_late && unreachable.is_none()) =>
             {
@@ -287,8 +285,7 @@ pub(crate) async fn missing_data(context: &Context) -> ApiResult<Vec<String>> {
                     .typed::<Vec<String>>()
                     .into_iter()
                     .flat_map(|it| it.1);
-                let missing =
-                    &BTreeSet::from_iter(known) - &BTreeSet::from_iter(present.local_data());
+                let missing = &BTreeSet::from_iter(known) - &BTreeSet::from_iter(present);
                 return Ok(missing.into_iter().collect());
             }
             (None, _) if is_late => {

@@ -181,6 +181,12 @@ impl InventoryState {
         })
     }
 
+    /// Returns [the data](Inventory::local_data) of this host, or `None` before its engine has responded.
+    pub(crate) async fn local_data(&self) -> Option<Vec<String>> {
+        let inventory = &self.local.lock().await.inventory;
+        inventory.info.as_ref().map(|_| inventory.local_data())
+    }
+
     pub(crate) fn former(&self) -> BTreeMap<NodeAddr, Arc<Inventory>> {
         self.former.lock().clone()
     }

@@ -50,7 +50,7 @@ struct Run {
     project: Vec<Service>,
     cut: Option<usize>,
     forgotten: Option<usize>,
-    /// The containers for which a client was told that they are removed.
+    /// The containers whose removal an endpoint or engine has acknowledged.
     removed: BTreeSet<String>,
     /// The containers that one engine would have removed, although they were running.
     killed: BTreeSet<String>,
@@ -360,7 +360,7 @@ impl Run {
             let Some(source) = new.sources().next().filter(|it| *it != "shop_archive") else {
                 continue;
             };
-            // The user has already been told about a volume or path that exists.
+            // Only the creation of a volume or path needs a warning.
             let is_old = content[host].contains_key(source)
                 || before
                     .iter()

@@ -11,7 +11,7 @@
 //! | `arpanet.check.interval`, `arpanet.check.timeout` | interval and time limit of the check; defaults: 10 s and 3 s | `500ms`, `5s`, `1m30s` |
 //! | `arpanet.check.rise`, `arpanet.check.fall` | consecutive passes or failures that change the status; defaults: 1 and 3 | `2` |
 //! | `arpanet.check.start` | time after the start in which failures are ignored; default: 30 s | `2m` |
-//! | `arpanet.ingress` | ports that all nodes forward to the container: `[PUBLIC:]PORT[/udp]` | `8080:80,53/udp` |
+//! | `arpanet.ingress` | ports that all nodes forward to the container: `[PUBLIC:]PORT[/udp]`, or `ports` for the published ones | `8080:80,53/udp` |
 //! | `arpanet.ingress.prefer` | `local` keeps connections on a node that has a passing instance; default: `any` | `local` |
 //! | `arpanet.plugin` | makes the container a plugin with this node's address in that block | `241` |
 //!
@@ -31,6 +31,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::addr::PluginBlock;
+use crate::ingress::HomePorts;
 use crate::port::ingress::IngressPort;
 use crate::port::{self, PortParts};
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};
@@ -69,12 +70,18 @@ pub const INGRESS: &str = "arpanet.ingress";
 pub const INGRESS_PREFER: &str = "arpanet.ingress.prefer";
 /// The nodes on which the cluster endpoint may create the container.
 pub const NODE: &str = "arpanet.node";
+/// The node on which the cluster endpoint opens the container's published ports, instead of the home node of its project.
+pub const HOME: &str = "arpanet.home";
 /// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, or that of its `engine`.
 pub const SOCKET: &str = "arpanet.socket";
 /// Whether the container's anonymous volumes can be lost, as for a cache: `true` or `false`.
 pub const DISPOSABLE: &str = "arpanet.disposable";
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
+/// The [ports of a container on its home node](HomePorts).
+pub const PUBLISHED: &str = "arpanet.placement.published";
+/// The item of [`INGRESS`] that stands for the container's published ports.
+pub const ALL_PUBLISHED_PORTS: &str = "ports";
 /// Environment variable with Weave's network settings.
 pub const WEAVE_CIDR: &str = "WEAVE_CIDR";
 
@@ -111,7 +118,15 @@ pub fn is_parsed(name: &str) -> bool {
 /// Whether a label belongs to the cluster endpoint. It has no meaning for a runtime.
 #[must_use]
 pub fn is_for_endpoint(name: &str) -> bool {
-    [NODE, SOCKET, DISPOSABLE].contains(&name) || name.starts_with(PLACEMENT)
+    [NODE, HOME, SOCKET, DISPOSABLE].contains(&name)
+        || (name.starts_with(PLACEMENT) && name != PUBLISHED)
+}
+
+/// Whether `docker compose run` has created a container. It has the labels of its service, but is no instance of it.
+pub(crate) fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
+    labels
+        .get("com.docker.compose.oneoff")
+        .is_some_and(|it| it == "True")
 }
 
 /// The network configuration of a container.
@@ -130,6 +145,8 @@ pub struct LabelConfig {
     pub ingress: Vec<IngressPort>,
     /// See [`ContainerSpec::ingress_prefers_local`].
     pub ingress_prefers_local: bool,
+    /// The ports that open on the container's home node.
+    pub published: Option<HomePorts>,
     /// A description of each invalid setting. The other settings remain valid.
     pub problems: Vec<String>,
     /// The problem that prevents a requested health check. Such a container counts as failing.
@@ -184,7 +201,9 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         let block = text.parse().ok().and_then(PluginBlock::new);
         block.ok_or_else(|| invalid("a plugin subnet is a number from 241 to 252"))
     });
-    let (ingress, ingress_prefers_local) = parser.ingress();
+    let published = parser.get(PUBLISHED).filter(|text| !text.is_empty());
+    let published = published.and_then(|_| parser.parse_one(PUBLISHED, str::parse));
+    let (ingress, ingress_prefers_local) = parser.ingress(published.as_ref());
     for label in labels.keys().filter_map(|name| unknown::find(name)) {
         if label.is_misspelling_of(CHECK) && check.is_none() {
             invalid_check.get_or_insert_with(|| label.to_string());
@@ -198,6 +217,7 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         plugin,
         ingress,
         ingress_prefers_local,
+        published,
         problems: parser.problems,
         invalid_check,
     }
@@ -309,8 +329,11 @@ impl<'a> LabelParser<'a> {
         Some(service)
     }
 
-    fn ingress(&mut self) -> (Vec<IngressPort>, bool) {
+    fn ingress(&mut self, published: Option<&HomePorts>) -> (Vec<IngressPort>, bool) {
         let mut ports = Vec::new();
+        if is_one_off(self.labels) {
+            return (ports, false);
+        }
         let text = self.get(INGRESS).unwrap_or_default();
         // Spaces separate ports, too, unless they are inside of one.
         let parts = text
@@ -322,10 +345,19 @@ impl<'a> LabelParser<'a> {
         let text = Vec::from_iter(parts).join(",");
         let known_problems = self.problems.len();
         self.parse_list(INGRESS, &text, ',', |part| {
-            let port: IngressPort = part.parse()?;
-            if !ports.contains(&port) {
-                port.check_after(&ports)?;
-                ports.push(port);
+            let listed = match published {
+                _ if !part.eq_ignore_ascii_case(ALL_PUBLISHED_PORTS) => vec![part.parse()?],
+                Some(published) => published.for_ingress().collect(),
+                None => {
+                    let message = "the cluster endpoint has not published a port of the container";
+                    return Err(invalid(message).with_hint("list the ports, as in 8080:80"));
+                }
+            };
+            for port in listed {
+                if !ports.contains(&port) {
+                    port.check_after(&ports)?;
+                    ports.push(port);
+                }
             }
             Ok(())
         });

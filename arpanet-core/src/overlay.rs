@@ -41,6 +41,9 @@ pub struct OverlayCapabilities {
     /// Whether the backend forwards public ports to containers ([`Overlay::set_ingress`]).
     #[serde(default)]
     pub ingress: bool,
+    /// Whether ingress includes [`IngressPlan::published`].
+    #[serde(default)]
+    pub published_ports: bool,
 }
 
 impl OverlayCapabilities {
@@ -54,6 +57,7 @@ impl OverlayCapabilities {
             encryption: true,
             container_endpoints: true,
             ingress: false,
+            published_ports: false,
         }
     }
 
@@ -62,6 +66,13 @@ impl OverlayCapabilities {
     pub const fn with_ingress(mut self) -> Self {
         self.ingress = true;
         self
+    }
+
+    /// Enables ingress, and the published ports of home nodes.
+    #[must_use]
+    pub const fn with_published_ports(mut self) -> Self {
+        self.published_ports = true;
+        self.with_ingress()
     }
 
     /// Disables announcements.

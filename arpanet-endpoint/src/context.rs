@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 use crate::containers::{Creations, StoppedContainers};
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::files::Copies;
 use crate::host::EngineHost;
 use crate::images::ImageState;
 use crate::inventory::InventoryState;
@@ -26,7 +27,9 @@ pub struct EndpointConfig {
     pub engine_socket: PathBuf,
     /// The socket at which the caller serves the endpoint. Containers get it in place of the engine's.
     pub socket: PathBuf,
-    /// An existing directory for the files `endpoint*.json`, and for images while they are copied.
+    /// An existing directory for the files `endpoint*.json`, the copies of mounted files, and images while they are copied.
+    ///
+    /// The engine must see it at the same path.
     pub state_dir: PathBuf,
 }
 
@@ -68,6 +71,7 @@ pub(crate) struct Context {
     pub(crate) nodes: watch::Sender<Arc<Nodes>>,
     pub(crate) inventory: InventoryState,
     pub(crate) images: ImageState,
+    pub(crate) copies: Copies,
     pub(crate) locks: LockTable,
     pub(crate) creations: Creations,
     pub(crate) stopped_containers: StoppedContainers,

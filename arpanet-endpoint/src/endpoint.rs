@@ -21,7 +21,7 @@ use crate::images::ImageState;
 use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
 use crate::request::ApiRequest;
-use crate::{applications, containers, removals, router};
+use crate::{applications, containers, files, removals, router};
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
 ///
@@ -77,6 +77,7 @@ impl Endpoint {
             inventory: InventoryState::open(&config.state_dir, address, key).await?,
             images: ImageState::open(&config.state_dir).await?,
             nodes: watch::Sender::default(),
+            copies: Default::default(),
             locks: Default::default(),
             creations: Default::default(),
             stopped_containers: Default::default(),
@@ -94,6 +95,7 @@ impl Endpoint {
             _stop_on_drop: stopped.drop_guard(),
         };
         inventory::start(&context, peers).await?;
+        context.spawn(files::follow(Arc::clone(&context)));
         context.spawn(removals::apply_removals(Arc::clone(&context)));
         context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {

@@ -1,11 +1,13 @@
-//! The host of an endpoint: its Docker engine and its files.
+//! The host of an endpoint: its Docker engine, its files and its ports.
 
 use std::fmt::Debug;
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use arpanet_core::cluster::CallStream;
+use arpanet_core::runtime::PublishedPort;
 use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
@@ -22,6 +24,12 @@ pub trait EngineHost: Debug + Send + Sync {
 
     /// Whether the engine would find a file or directory at an absolute path. `None` if that is unknown.
     fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>>;
+
+    /// Returns the directory in which this process finds the files that the engine has at `/`. `None` if that is unknown.
+    fn root(&self) -> BoxFuture<'_, Option<PathBuf>>;
+
+    /// Whether the engine could bind the port of the host.
+    fn is_port_free(&self, port: PublishedPort) -> bool;
 }
 
 /// This host, with the socket of its engine.
@@ -47,16 +55,34 @@ impl EngineHost for LocalHost {
     }
 
     fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>> {
-        // This process can have other mounts than the engine, such as a private /tmp.
         let look_up = async move {
-            let pid = self.open().await.ok()?.peer_cred().ok()?.pid()?;
-            let root = format!("/proc/{pid}/root/");
-            tokio::fs::metadata(&root).await.ok()?;
-            match tokio::fs::symlink_metadata(root + path).await {
+            let root = self.root().await?;
+            match tokio::fs::symlink_metadata(root.join(path.trim_start_matches('/'))).await {
                 Ok(_) => Some(true),
                 Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(false),
             }
         };
         Box::pin(async { timeout(PATH_TIMEOUT, look_up).await.ok()? })
+    }
+
+    /// This process can have other mounts than the engine, such as a private /tmp.
+    fn root(&self) -> BoxFuture<'_, Option<PathBuf>> {
+        Box::pin(async {
+            let engine = timeout(PATH_TIMEOUT, self.open()).await.ok()?.ok()?;
+            let root = PathBuf::from(format!("/proc/{}/root/", engine.peer_cred().ok()?.pid()?));
+            tokio::fs::metadata(&root).await.ok().map(|_| root)
+        })
+    }
+
+    fn is_port_free(&self, port: PublishedPort) -> bool {
+        let everywhere = vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let addresses = port.host_ip().map_or(everywhere, |ip| vec![ip]);
+        addresses.into_iter().all(|ip| {
+            let error = match port.is_udp() {
+                true => UdpSocket::bind((ip, port.host_port())).err(),
+                false => TcpListener::bind((ip, port.host_port())).err(),
+            };
+            error.is_none_or(|error| error.kind() != io::ErrorKind::AddrInUse)
+        })
     }
 }

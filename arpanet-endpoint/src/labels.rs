@@ -1,18 +1,28 @@
 //! The labels that the endpoint writes, and those of Compose that it reads.
 
+use std::time::SystemTime;
+
 use arpanet_core::label;
 use serde_json::Value;
 
 use crate::json::Json;
 
-/// A random value for each creation.
+/// A value that differs for each creation; see [`new_id`].
 pub(crate) const ID: &str = "arpanet.placement.id";
 /// The name of the container's node.
 pub(crate) const NODE: &str = "arpanet.placement.node";
 /// Containers with the same value are spread over the nodes.
 pub(crate) const GROUP: &str = "arpanet.placement.group";
-/// The fixed ports of the host. Engines list only those of running containers.
+/// The fixed ports that the engine binds. Engines list only those of running containers.
 pub(crate) const PORTS: &str = "arpanet.placement.ports";
+/// The address of the home node of the container's project.
+pub(crate) const HOME: &str = "arpanet.placement.home";
+/// The larger one of the container's memory limit and reservation, in bytes.
+pub(crate) const MEMORY: &str = "arpanet.placement.memory";
+/// The [originals](crate::files::CopiedFiles) of the files that the container mounts as copies.
+pub(crate) const FILES: &str = "arpanet.placement.files";
+/// The parts of the client's request that the engine has not received.
+pub(crate) const REQUEST: &str = "arpanet.placement.request";
 
 /// The settings of a container of `arpanet2 run`, as JSON.
 pub(crate) const SPEC: &str = "arpanet.spec";
@@ -20,10 +30,38 @@ pub(crate) const SPEC: &str = "arpanet.spec";
 pub(crate) const PROJECT: &str = "com.docker.compose.project";
 pub(crate) const SERVICE: &str = "com.docker.compose.service";
 pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
+/// The project's directory on the host of the client.
+pub(crate) const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
+/// The paths of the project's compose files, separated by commas.
+pub(crate) const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 /// `True` for a container of `compose run`.
-const ONE_OFF: &str = "com.docker.compose.oneoff";
+pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Compose recreates a container whose value differs from that of its file.
 pub(crate) const CONFIG_HASH: &str = "com.docker.compose.config-hash";
+
+/// Returns a value for [`ID`]: the nanoseconds since 1970 and a random number, in hexadecimal digits.
+pub(crate) fn new_id() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    format!("{:016x}{:08x}", now.as_nanos(), rand::random::<u32>())
+}
+
+/// Returns `None` for an id of the release bc144eeb, which has 16 random digits.
+pub(crate) fn time_of_id(id: &str) -> Option<u64> {
+    u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
+}
+
+pub(crate) fn is_one_off(labels: &Value) -> bool {
+    labels[ONE_OFF] == "True"
+}
+
+/// Whether the `Labels` or the `Env` of a container give it an address in the cluster, without a network of Docker.
+pub(crate) fn requests_address(settings: &Value) -> bool {
+    let mut variables = settings.field("Env").items().iter();
+    [label::NET, label::IP]
+        .iter()
+        .any(|it| settings.field("Labels")[it].is_string())
+        || variables.any(|it| it.text().starts_with(label::WEAVE_CIDR))
+}
 
 /// Returns the name of a listed container. Its other names are those of links.
 pub(crate) fn container_name(container: &Value) -> &str {

@@ -10,6 +10,7 @@ mod endpoint;
 mod engine;
 mod error;
 mod events;
+mod files;
 mod host;
 mod images;
 mod inventory;

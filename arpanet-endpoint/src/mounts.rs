@@ -1,5 +1,6 @@
 //! The volumes and bind mounts of a container.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
@@ -64,7 +65,7 @@ impl Mount {
 }
 
 /// Resolves dots and repeated slashes in an absolute path, as engines do.
-fn clean(path: &str) -> String {
+pub(crate) fn clean(path: &str) -> String {
     if !path.starts_with('/') {
         return path.to_owned();
     }
@@ -144,20 +145,33 @@ pub(crate) fn renew_volume(host_config: &mut Value, volume: &str) {
     }
 }
 
-/// Replaces the source of all mounts of the `old` paths.
-pub(crate) fn replace_source(host_config: &mut Value, old: &[&Path], new: &Path) {
-    let (is_old, new) = (|path: &str| old.contains(&Path::new(path)), new.display());
+/// Replaces the sources of bind mounts, given their clean source and target. Returns the old sources by these targets.
+pub(crate) fn replace_sources(
+    host_config: &mut Value,
+    replacement: impl Fn(&str, &str) -> Option<String>,
+) -> BTreeMap<String, String> {
+    let mut replaced = BTreeMap::new();
+    let mut replace = |source: &str, target: &str| {
+        let new = replacement(&clean(source), &clean(target));
+        let new = new.filter(|new| source.starts_with('/') && new != source)?;
+        replaced.insert(clean(target), source.to_owned());
+        Some(new)
+    };
     for (name, list) in host_config.object_mut() {
         for item in list.as_array_mut().into_iter().flatten() {
             if name.eq_ignore_ascii_case("Binds")
-                && let Some((_, rest)) = item.text().split_once(':').filter(|it| is_old(it.0))
+                && let Some((source, rest)) = item.text().split_once(':')
+                && let Some(new) = replace(source, rest.split(':').next().unwrap_or(rest))
             {
                 *item = format!("{new}:{rest}").into();
-            } else if name.eq_ignore_ascii_case("Mounts") && is_old(item.field("Source").text()) {
-                *item.field_mut("Source") = new.to_string().into();
+            } else if name.eq_ignore_ascii_case("Mounts")
+                && let Some(new) = replace(item.field("Source").text(), item.field("Target").text())
+            {
+                *item.field_mut("Source") = new.into();
             }
         }
     }
+    replaced
 }
 
 #[cfg(test)]
@@ -176,11 +190,9 @@ mod tests {
                 {"type": "bind", "source": "/run/docker.sock"},
             ],
         });
-        replace_source(
-            &mut config,
-            &[Path::new("/run/docker.sock")],
-            Path::new("/new"),
-        );
+        let new = |source: &str, _: &str| is_docker_socket(source).then(|| "/new".to_owned());
+        let old = replace_sources(&mut config, new);
+        assert_eq!(old["/var/run/docker.sock"], "/run/docker.sock");
         assert_eq!(config["Binds"][2], "/new:/var/run/docker.sock:ro");
         let sources = |config: &Value| {
             Vec::from_iter(

@@ -2,7 +2,8 @@
 //!
 //! 1. A node is excluded by its own [obstacle](Candidate::obstacle), by a [`Constraint`], or by a [`Tie`] to other nodes.
 //! 2. The first [`Preference`] for a remaining node decides.
-//! 3. Otherwise, the node with the fewest containers of the service wins, then that with the most free memory, then the lowest address.
+//! 3. Otherwise, a node with enough free memory wins, or else the one with the most.
+//! 4. Among those, the fewest containers of the service decide, then the fewest containers, the most free memory, and the lowest address.
 //!
 //! ```
 //! use arpanet_endpoint::placement::{Candidate, Needs, place};
@@ -44,12 +45,14 @@ pub struct Candidate {
     pub obstacle: Option<String>,
     /// The number of its containers that belong to the same service.
     pub instances: usize,
+    /// The number of all its containers.
+    pub containers: usize,
     /// Its available memory, in bytes.
     pub free_memory: u64,
 }
 
 impl Candidate {
-    /// Creates a node without labels, obstacle, instances and free memory.
+    /// Creates a node without labels, obstacle, containers and free memory.
     #[must_use]
     pub fn new(address: NodeAddr, name: impl Into<String>) -> Self {
         Self {
@@ -58,6 +61,7 @@ impl Candidate {
             labels: NodeLabels::new(),
             obstacle: None,
             instances: 0,
+            containers: 0,
             free_memory: 0,
         }
     }
@@ -93,6 +97,8 @@ pub struct Needs {
     pub ties: Vec<Tie>,
     /// The most important one is first.
     pub preferences: Vec<Preference>,
+    /// The free memory that its node should have, in bytes.
+    pub memory: u64,
 }
 
 /// The chosen node.
@@ -123,7 +129,11 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
         let others = excluded.drain(MAX_NAMED_NODES..).count();
         excluded.push(format!("{others} more nodes are excluded"));
     }
-    remaining.sort_by_key(|node| (node.instances, Reverse(node.free_memory), node.address));
+    let lack = |node: &Candidate| needs.memory.saturating_sub(node.free_memory);
+    remaining.sort_by_key(|node| {
+        let load = (lack(node), node.instances, node.containers);
+        (load, Reverse(node.free_memory), node.address)
+    });
     let preferred = needs.preferences.iter().find_map(|preference| {
         let node = remaining.iter().find(|it| it.address == preference.node)?;
         Some((*node, preference.reason.clone()))
@@ -133,10 +143,16 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
         ([node], Some(tie), _) => (*node, format!("has {}", tie.object)),
         ([node], ..) => (*node, "is the only node that fits".to_owned()),
         (_, _, Some(preferred)) => preferred,
+        ([node, next, ..], ..) if lack(node) < lack(next) => {
+            (*node, "had the most free memory".to_owned())
+        }
         ([node, next, ..], ..) if node.instances < next.instances => (
             *node,
             "had the fewest containers of this service".to_owned(),
         ),
+        ([node, next, ..], ..) if node.containers < next.containers => {
+            (*node, "had the fewest containers".to_owned())
+        }
         ([node, ..], ..) => {
             let reason =
                 "had the most free memory of the nodes with the fewest containers of this service";

@@ -11,7 +11,7 @@ use crate::paths::{self, PATH_ROUTE};
 use crate::pool::TUNNEL_PATH;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{containers, events, images, networks, proxy, system, volumes};
+use crate::{containers, events, files, images, networks, proxy, system, volumes};
 
 pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
     let (method, path) = (request.method.clone(), request.path.clone());
@@ -40,6 +40,9 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         ("POST", TUNNEL_PATH, _) => proxy::tunnel(context, request).await,
         ("POST", LOCK_PATH, _) => locks::grant(context, request).await,
         ("POST", REFRESH_PATH, _) => inventory::refresh_now(context, &request).await,
+        ("POST", containers::START_PATH, _) => containers::start::respond(context, request).await,
+        ("POST", files::READ_PATH, _) => files::respond_with_original(context, request).await,
+        ("POST", files::COPY_PATH, _) => files::respond_with_copy(context, request).await,
         ("GET", PATH_ROUTE, _) => paths::respond(context, &request).await,
         ("GET", DATA_PATH, _) => applications::respond_with_data(context, &request),
         (_, _, "arpanet2") => images::route_peer(context, request).await,

@@ -273,7 +273,7 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     }
 
     fn capabilities(&self) -> OverlayCapabilities {
-        self.transport.capabilities().with_ingress()
+        self.transport.capabilities().with_published_ports()
     }
 
     async fn preflight(&self, node: NodeAddr) -> Result<()> {

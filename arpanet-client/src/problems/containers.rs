@@ -115,10 +115,11 @@ pub(super) fn of_conflicts(state: &ClusterState) -> Vec<Problem> {
     for ((node, hint), (detail, mut ports)) in conflicts {
         ports.dedup_by_key(|port| port.port);
         let names = abbreviate(ports.iter().map(|port| port.port.to_string()), ", ");
-        let message = format!(
-            "ingress for {names} has a conflict on {}",
-            state.node_name(node)
-        );
+        let kind = match ports.iter().all(|port| port.home.is_some()) {
+            true => "the published port",
+            false => "ingress for",
+        };
+        let message = format!("{kind} {names} has a conflict on {}", state.node_name(node));
         let instances = ports.iter().flat_map(|port| &port.instances);
         let containers = BTreeSet::from_iter(
             instances.map(|it| Subject::container(it.node, it.container.as_str())),

@@ -222,7 +222,11 @@ pub(super) fn of_ingress(state: &ClusterState) -> Option<Problem> {
         let mut states = port.instances.iter().map(|instance| instance.state);
         states.any(|it| matches!(it, InstanceState::Passing | InstanceState::Starting))
     };
-    let ports = state.ingress.iter().filter(|port| !is_served(port));
+    // A published port has the problems of its service.
+    let ports = state
+        .ingress
+        .iter()
+        .filter(|port| port.home.is_none() && !is_served(port));
     let ports = Vec::from_iter(ports.map(|port| port.port.to_string()));
     let message = format!(
         "ingress has no healthy instance for {}",

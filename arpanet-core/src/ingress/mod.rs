@@ -2,7 +2,10 @@
 //!
 //! A container requests ports with [`ContainerSpec::ingress`](crate::runtime::ContainerSpec::ingress).
 //! [`Cluster::ingress`](crate::Cluster::ingress) lists them, and the overlay applies an [`IngressPlan`].
+//!
+//! The same forwarding opens the [published ports](HomePorts) of a container on its home node.
 
+mod home;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +15,8 @@ use derive_more::{Constructor, Display};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::record::{ContainerRecord, LocalRecords, ServiceKey};
+pub use self::home::{HomePorts, HostBinding, PortHolder};
+pub(crate) use self::record::{ContainerRecord, LocalRecords, PublishedRecord, ServiceKey};
 pub use crate::port::ingress::{IngressPort, PublicPort};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
 
@@ -72,6 +76,9 @@ pub struct IngressProblem {
 pub struct IngressStatus {
     /// The port.
     pub port: PublicPort,
+    /// The only node that accepts a published port. `None` for a port of ingress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<NodeAddr>,
     /// The service, or else `PROJECT/SERVICE` of Compose, or else the name of the container.
     pub service: String,
     /// Whether a node with a passing instance sends connections to no other node.
@@ -90,6 +97,10 @@ pub struct IngressPlan {
     pub addresses: Vec<Ipv4Net>,
     /// The ports that this node accepts.
     pub ports: BTreeMap<PublicPort, PortTargets>,
+    /// The `ports` whose home is this node. `addresses` does not apply to them.
+    ///
+    /// Empty unless the overlay has [this capability](crate::overlay::OverlayCapabilities::published_ports).
+    pub published: BTreeMap<PublicPort, HostBinding>,
     /// The containers of this node to which any node can forward connections, by address.
     pub local_instances: BTreeMap<Ipv4Addr, BTreeSet<IngressPort>>,
 }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{IngressPort, InstanceState};
+use super::{HomePorts, IngressPort, InstanceState};
 use crate::{AppNet, ContainerName};
 
 /// The records of one node.
@@ -34,4 +34,15 @@ pub(crate) struct ContainerRecord {
     pub(crate) ports: BTreeMap<IngressPort, u64>,
     pub(crate) state: InstanceState,
     pub(crate) prefers_local: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) published: Option<PublishedRecord>,
+}
+
+/// The ports that a container has on its home node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PublishedRecord {
+    #[serde(flatten)]
+    pub(crate) ports: HomePorts,
+    /// See [`ContainerRecord::ports`].
+    pub(crate) time: u64,
 }

@@ -2,14 +2,17 @@
 
 use std::fmt;
 
-use super::{CHECK, DISPOSABLE, NODE, SOCKET, is_for_endpoint, is_parsed, parsed_labels, shorten};
+use super::{
+    CHECK, DISPOSABLE, HOME, NODE, SOCKET, is_for_endpoint, is_parsed, parsed_labels, shorten,
+};
 
 const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 5] = [
+const INTERNAL: [&str; 6] = [
     "addresses",
     "logical-time",
     "original-name",
+    "placement.published",
     "sidecar",
     "spec",
 ];
@@ -62,7 +65,7 @@ pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let lower = shorten(name.trim()).to_ascii_lowercase();
     let rest = lower.strip_prefix("arpanet")?;
     let rest = rest.trim_start_matches(['2', '.', '_', '-', '/']);
-    let known = parsed_labels().chain([NODE, SOCKET, DISPOSABLE]);
+    let known = parsed_labels().chain([NODE, HOME, SOCKET, DISPOSABLE]);
     let (edits, nearest) = known
         .map(|label| (label.trim_start_matches(PREFIX), label))
         .chain(SYNONYMS)

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::published::PublishedPort;
 use super::{PortParts, is_udp, parse_number};
 use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, Result};
@@ -100,6 +101,16 @@ impl IngressPort {
             return Err(invalid(message).with_hint("divide them among several containers"));
         }
         Ok(())
+    }
+}
+
+impl From<PublishedPort> for IngressPort {
+    /// Drops the address.
+    fn from(port: PublishedPort) -> Self {
+        Self {
+            public: port.public(),
+            container_port: port.container_port(),
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::ingress::PublicPort;
 use super::{PortParts, is_udp, parse_number};
 use crate::{Error, ErrorKind, Result};
 
@@ -52,6 +53,15 @@ impl PublishedPort {
     #[must_use]
     pub const fn is_udp(&self) -> bool {
         self.is_udp
+    }
+
+    /// Returns the port of the host with its protocol.
+    #[must_use]
+    pub const fn public(&self) -> PublicPort {
+        match self.is_udp {
+            true => PublicPort::udp(self.host_port),
+            false => PublicPort::tcp(self.host_port),
+        }
     }
 
     /// Whether both need the same port of a host.

@@ -8,6 +8,7 @@ use hyper::StatusCode;
 use serde_json::Value;
 
 use super::lookup;
+use super::occupants::Creation;
 use super::plan::{Operation, Plan, plan};
 use super::request::ContainerRequest;
 use super::survey::Survey;
@@ -17,7 +18,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
 use crate::request::ApiRequest;
-use crate::{images, locks, networks, volumes};
+use crate::{files, images, labels, locks, networks, volumes};
 
 /// Returns the response of the engine, with the id and the warnings. `head` has the client's version and parameters.
 pub(crate) async fn create(
@@ -39,15 +40,26 @@ pub(crate) async fn create(
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;
     let survey = Survey::take(&context, &container).await?;
-    let id = format!("{:016x}", rand::random::<u64>());
+    let id = labels::new_id();
     let plan = {
         let mut creations = context.creations.lock();
         let plan = plan(&container, &survey, &creations, &id)?;
-        creations.push(container.creation_on(plan.node, &id));
+        let (occupant, completed) = (plan.occupant.clone(), None);
+        creations.push(Creation {
+            occupant,
+            completed,
+        });
         plan
     };
-    let created = apply(&context, &plan, &survey, &id, head).await;
+    let target = survey.nodes.engine(plan.occupant.node);
+    let target = target.ok_or_else(|| ApiError::internal("the chosen node has no engine"))?;
+    let created = apply(&context, &plan, &survey, target, head).await;
     context.creations.finish(&id, created.is_ok());
+    for operation in &plan.operations {
+        if let Operation::CopyFiles(copies) = operation {
+            files::settle(target, copies).await;
+        }
+    }
     let mut created = created?;
     if !plan.warnings.is_empty() {
         let mut warnings = created.field_mut("Warnings").take().into_items();
@@ -62,11 +74,10 @@ async fn apply(
     context: &Context,
     plan: &Plan,
     survey: &Survey,
-    id: &str,
+    target: &Engine,
     head: ApiRequest,
 ) -> ApiResult<Value> {
-    let target = survey.nodes.engine(plan.node);
-    let target = target.ok_or_else(|| ApiError::internal("the chosen node has no engine"))?;
+    let id = &plan.occupant.id;
     let (mut created, mut new_volumes) = (Value::Null, Vec::new());
     for operation in &plan.operations {
         let applied = match operation {
@@ -77,6 +88,7 @@ async fn apply(
                 let image = images::provide(context, &survey.image, target);
                 tokio::try_join!(image, try_join_all(Vec::from_iter(copies))).map(drop)
             }
+            Operation::CopyFiles(copies) => files::provide(target, copies).await,
             Operation::CreateVolume(volume) => {
                 let result = target
                     .json(ApiRequest::post("/volumes/create").json(volume))

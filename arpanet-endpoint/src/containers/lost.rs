@@ -103,6 +103,7 @@ impl LostContainer {
     /// A stateless container gets another configuration hash, so that `compose up` replaces it.
     fn shown_labels(&self) -> Value {
         let mut shown = self.summary.labels.clone();
+        super::take_labels(&mut shown);
         if self.summary.data.is_none()
             && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
         {

@@ -2,34 +2,39 @@
 
 mod candidates;
 mod create;
-mod creations;
-mod ingress;
+mod list;
 mod lookup;
 mod lost;
+mod occupants;
+mod original;
 mod plan;
+mod ports;
 mod request;
 mod survey;
+mod ties;
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
 pub(crate) use self::create::create;
-pub(crate) use self::creations::Creations;
 use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
 pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
+pub(crate) use self::occupants::Creations;
+pub(crate) use self::original::take_labels;
+use self::ports::display::PortDisplay;
+pub(crate) use self::ports::start::{self, START_PATH};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
-use crate::removals::{Removals, is_running};
+use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{duplicates, labels, locks, networks, proxy};
+use crate::{duplicates, files, labels, locks, networks, proxy};
 
 /// Handles `/containers/PATH`.
 pub(crate) async fn route(
@@ -41,7 +46,7 @@ pub(crate) async fn route(
     let named = path.strip_suffix("/attach/ws").map(|it| (it, "attach/ws"));
     let named = named.or_else(|| path.rsplit_once('/'));
     match (method.as_str(), path, named.filter(|it| !it.1.is_empty())) {
-        ("GET", "json", _) => list(context, request).await,
+        ("GET", "json", _) => list::list(context, request).await,
         ("POST", "create", _) => {
             let body = request.take_json().await?;
             let created = context
@@ -70,12 +75,18 @@ async fn call(
         Found::Live(engine, inspected) => (engine, inspected),
         Found::Lost(lost) => return lost.respond(context, action, &request).await,
     };
+    if ["start", "restart", "exec", "kill"].contains(&action) {
+        files::refresh_before(context, action, &engine, &inspected).await?;
+    }
     match action {
         "json" => {
+            PortDisplay::new(context).add_to_inspected(engine.node, &mut inspected);
+            original::restore_inspected(&engine, &mut inspected).await;
             networks::translate_container(context, &mut inspected);
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
         }
+        "start" | "restart" => start::start(context, action, (&engine, &inspected), request).await,
         "stop" => stop(context, &engine, &inspected, request).await,
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
@@ -109,37 +120,6 @@ async fn stop(
         let _ = engine.json(refresh.param("stopped", true)).await;
     }
     Ok(response)
-}
-
-async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
-    networks::translate_filter(context, &mut request.query, "network");
-    let answers = context.nodes().ask_all(&request).await?;
-    let (removed, mut containers) = (Removals::of(context), Vec::new());
-    for (engine, list) in answers.found {
-        for mut container in list.into_items() {
-            if removed.covers_live(&container) {
-                continue;
-            }
-            networks::translate_container(context, &mut container);
-            ingress::show_ports(&mut container);
-            *container.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
-            let status = format!("{} on {}", container["Status"].text(), engine.name);
-            container["Status"] = status.into();
-            containers.push(container);
-        }
-    }
-    let filters = request.query.filters();
-    let limit = request.query.get("limit").parse().ok().filter(|it| *it > 0);
-    if request.query.is_true("all") || limit.is_some() || !filters.get("status").is_empty() {
-        for node in &answers.unreachable {
-            let lost = lost_on(context, node);
-            let listed = lost.iter().filter(|it| it.is_listed(&filters));
-            containers.extend(listed.map(|it| it.listed()));
-        }
-    }
-    containers.sort_by_key(|container| Reverse(container["Created"].as_i64()));
-    containers.truncate(limit.unwrap_or(usize::MAX));
-    Ok(response::ok(&Value::Array(containers)))
 }
 
 /// Handles `/exec/PATH`.

@@ -1,31 +1,34 @@
 //! Decides on which node a container is created, and by which operations. Without I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use arpanet_core::{ErrorKind, NodeAddr, label};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::candidates::candidates;
-use super::creations::Creation;
+use super::candidates::{ASSUMED_MEMORY_BYTES, candidates};
 use super::lookup::Found;
+use super::occupants::{self, Creation, Occupant};
+use super::original::OriginalRequest;
+use super::ports::publication::Publication;
 use super::request::ContainerRequest;
 use super::survey::Survey;
-use crate::data::{DISPOSABLE_HINT, DataKind, data_of};
-use crate::error::{ApiError, ApiResult};
+use super::ties::Ties;
+use crate::data::{DataKind, data_of};
+use crate::error::ApiResult;
+use crate::files::CopiedFiles;
 use crate::json::Json;
-use crate::mounts::{self, is_anonymous};
 use crate::nodes::Node;
-use crate::paths::PathLocation;
-use crate::placement::{Constraint, Needs, Placement, Preference, Tie, place};
+use crate::placement::{Candidate, Needs, place};
 use crate::volumes::VolumeLocation;
-use crate::{duplicates, labels};
+use crate::{duplicates, labels, mounts};
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 #[derive(Debug)]
 pub(super) struct Plan {
-    pub(super) node: NodeAddr,
+    /// The new container, with its node.
+    pub(super) occupant: Occupant,
     pub(super) operations: Vec<Operation>,
     /// Compose and `docker run` print them.
     pub(super) warnings: Vec<String>,
@@ -38,6 +41,7 @@ pub(super) enum Operation {
     Provide {
         networks: BTreeSet<String>,
     },
+    CopyFiles(CopiedFiles),
     CreateVolume(Value),
     CreateContainer(Value),
     /// Waits until all nodes know where the new data is, so that a power failure of its host cannot hide it.
@@ -58,64 +62,125 @@ pub(super) fn plan(
     creations: &[Creation],
     id: &str,
 ) -> ApiResult<Plan> {
-    let mut operations = Vec::new();
     let lost_predecessor = check_predecessor(container, survey)?;
     check_no_second_writer(container, survey)?;
-    // The inherited volumes of a cache stay behind if their node does not fit.
-    let is_optional = |it: &VolumeLocation| {
-        container.is_disposable && survey.predecessor.is_some() && is_anonymous(&it.name)
-    };
-    let volumes = Vec::from_iter(survey.volumes.iter().filter(|it| !is_optional(it)));
-    let homes = survey
-        .paths
-        .iter()
-        .map(|path| path_home(container, survey, path));
-    let homes = homes.collect::<ApiResult<Vec<_>>>()?;
+    let occupants =
+        occupants::with_creations(&survey.occupants, creations, (container, survey.started));
+    let candidates = candidates(container, survey, &occupants, creations);
+    let publication = Publication::new(container, survey, &occupants)?;
+    let ties = Ties::find(container, survey, &publication, &candidates)?;
     let needs = Needs {
         constraint: container.constraint.clone(),
-        ties: ties(container, survey, &volumes, &homes),
-        preferences: preferences(container, survey),
+        ties: ties.all.clone(),
+        preferences: ties.preferences(publication.home, &candidates, &occupants),
+        memory: container.memory.max(ASSUMED_MEMORY_BYTES),
     };
-    let placement = place(&needs, &candidates(container, survey, creations)).map_err(|error| {
-        match remedy(container, survey, &needs.ties, &volumes, &homes) {
-            Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
-            _ => error,
-        }
+    let placement = place(&needs, &candidates).map_err(|error| match ties.remedy() {
+        Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
+        _ => error,
     })?;
     let target = &survey.nodes.0[&placement.node];
+    let ports = publication.plan(survey, target.address, id)?;
+    let files = (target.address != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
+        id: id.to_owned(),
+        source: survey.entry,
+        originals: ties.copies.clone(),
+    });
 
     let mut body = container.body.clone();
-    add_labels(&mut body, container, &placement, &target.name, id);
-    // Only the creator of a container can give up its data.
-    if survey.image.has_label(label::DISPOSABLE) && !container.is_disposable {
-        *body.field_mut("Labels").field_mut(label::DISPOSABLE) = "false".into();
-    }
-    replace_socket(&mut body, container, survey, target);
-    for volume in survey
-        .volumes
-        .iter()
-        .filter(|it| is_optional(it) && it.node() != Some(target.address))
+    let mut original = OriginalRequest {
+        id: id.to_owned(),
+        ..OriginalRequest::default()
+    };
+    if let Some(host) = body
+        .field("HostConfig")
+        .is_object()
+        .then(|| body.field_mut("HostConfig"))
     {
-        mounts::renew_volume(body.field_mut("HostConfig"), &volume.name);
+        original.sources = replace_sources(host, container, survey, target, files.as_ref());
+        if let Some(bindings) = ports.bindings {
+            original.ports = std::mem::replace(host.field_mut("PortBindings"), bindings);
+        }
+        let is_required =
+            |it: &&VolumeLocation| ties.volumes.iter().any(|other| other.name == it.name);
+        for volume in survey
+            .volumes
+            .iter()
+            .filter(|it| !is_required(it) && it.node() != Some(target.address))
+        {
+            mounts::renew_volume(host, &volume.name);
+        }
     }
+    let text = |is_set: bool, text: String| if is_set { text } else { String::new() };
+    let mut added = vec![
+        (label::PLACEMENT, placement.reason),
+        (labels::ID, id.to_owned()),
+        (labels::NODE, target.name.clone()),
+        (labels::GROUP, container.group.clone()),
+        (
+            labels::HOME,
+            text(
+                !container.project.is_empty(),
+                publication.project_home.to_string(),
+            ),
+        ),
+        (
+            labels::MEMORY,
+            text(container.memory > 0, container.memory.to_string()),
+        ),
+        (
+            labels::FILES,
+            text(files.is_some(), json!(files).to_string()),
+        ),
+        (
+            labels::REQUEST,
+            text(!original.is_empty(), json!(original).to_string()),
+        ),
+    ];
+    added.extend(ports.labels);
+    set_labels(&mut body, container, survey, added);
+    let occupant = Occupant {
+        has_volume: ties
+            .volumes
+            .iter()
+            .any(|it| !mounts::is_anonymous(&it.name)),
+        ..Occupant::new(
+            target.address,
+            id,
+            container.shown_name(),
+            body.field("Labels"),
+        )
+    };
+
     let networks = container.networks.clone();
-    operations.push(Operation::Provide { networks });
-    let missing = volumes
+    let mut operations = vec![Operation::Provide { networks }];
+    operations.extend(files.map(Operation::CopyFiles));
+    let missing = ties
+        .volumes
         .iter()
         .filter_map(|it| it.missing_on(target.address));
     operations.extend(missing.map(Operation::CreateVolume));
     operations.push(Operation::CreateContainer(body));
-    let has_new_volume = volumes.iter().any(|it| it.is_new());
+    let has_new_volume = ties.volumes.iter().any(|it| it.is_new());
     let has_path = survey.paths.iter().any(|it| it.is_writable);
     operations.extend((has_new_volume || has_path).then_some(Operation::Announce));
     operations.extend(has_new_volume.then_some(Operation::RemovePlaceholders));
     operations.extend(lost_predecessor.map(Operation::MarkStopped));
+
+    // Compose shows only one warning for each container.
+    let (name, node, causes) = (container.shown_name(), &target.name, &ties.causes);
+    let has_choice = survey.nodes.engines().count() > 1 && !causes.is_empty();
+    let mut clauses = Vec::from_iter(
+        has_choice.then(|| format!("runs on {node}, because it {}", causes.join(", and it "))),
+    );
+    clauses.extend(ports.warnings);
+    clauses.extend(warn_about_memory(container, &candidates, target));
     let warnings = [
-        explain_node(container, survey, target),
-        warn_about_new_data(container, survey, &homes),
+        (!clauses.is_empty()).then(|| format!("{name} {}", clauses.join(". It "))),
+        warn_about_new_data(container, survey, &ties.path_homes),
     ];
     Ok(Plan {
-        node: target.address,
+        occupant,
         operations,
         warnings: warnings.into_iter().flatten().collect(),
     })
@@ -160,222 +225,84 @@ fn check_no_second_writer(container: &ContainerRequest, survey: &Survey) -> ApiR
     Ok(())
 }
 
-/// Returns the node that has the data of a path, or `None` for a new path and for files of the entry node.
-fn path_home(
-    container: &ContainerRequest,
-    survey: &Survey,
-    location: &PathLocation,
-) -> ApiResult<Option<NodeAddr>> {
-    let path = &location.path;
-    if let Some(Found::Live(engine, inspected)) = &survey.predecessor
-        && mounts::listed(inspected)
-            .iter()
-            .any(|it| it.source == *path && it.is_writable)
-    {
-        return Ok(Some(engine.node));
-    }
-    let homes = location.homes(
-        &container.owner,
-        container.constraint != Constraint::default(),
-    );
-    let subject = format!("the path {path}");
-    let Some(home) = homes.first().filter(|_| homes.len() == 1) else {
-        if homes.len() > 1 {
-            let names = Vec::from_iter(homes.iter().map(|it| survey.nodes.name(*it)));
-            let message = format!("{} have different data in {subject}", names.join(" and "));
-            return Err(
-                ApiError::conflict(message).with_hint("rename it on all of these hosts except one")
-            );
-        }
-        let mut unknown = survey
-            .unreachable_nodes()
-            .filter(|it| it.inventory.is_none());
-        return match unknown.next().filter(|_| location.is_writable) {
-            Some(node) => Err(node.unreachable(&format!("{subject} can be"))),
-            None => Ok(None),
-        };
-    };
-    match survey.unreachable_nodes().find(|it| it.address == *home) {
-        Some(node) => Err(node.unreachable(&format!("{subject} is"))),
-        None => Ok(Some(*home)),
-    }
-}
-
-fn ties(
-    container: &ContainerRequest,
-    survey: &Survey,
-    volumes: &[&VolumeLocation],
-    homes: &[Option<NodeAddr>],
-) -> Vec<Tie> {
-    let mut ties = survey.ties.clone();
-    for volume in volumes {
-        let mount = container.mounts.iter().find(|it| it.source == volume.name);
-        let object = match mount.filter(|mount| mount.is_anonymous()) {
-            Some(mount) => format!("the anonymous volume at {}", mount.target),
-            None => format!("the volume {}", volume.name),
-        };
-        ties.extend(volume.node().map(|node| Tie::new(object, [node].into())));
-    }
-    for (PathLocation { path, .. }, home) in survey.paths.iter().zip(homes) {
-        ties.push(match home {
-            Some(home) => Tie::new(format!("the data in the path {path}"), [*home].into()),
-            None => Tie::new(
-                format!("the entry node's path {path}"),
-                [survey.entry].into(),
-            ),
-        });
-    }
-    if !survey.image.is_portable() {
-        let object = format!("the image {}", container.image);
-        ties.push(Tie::new(object, survey.image.holders()));
-    }
-    ties
-}
-
-fn preferences(container: &ContainerRequest, survey: &Survey) -> Vec<Preference> {
-    let mut preferences = Vec::new();
-    let mut prefer = |node: Option<NodeAddr>, reason: &str| {
-        preferences.extend(node.map(|node| Preference::new(node, reason.to_owned())));
-    };
-    if let Some(feature) = container.host_feature {
-        let reason = format!("is the client's host, and the container uses {feature}");
-        prefer(Some(survey.entry), &reason);
-    }
-    if let Some(Found::Live(engine, _)) = &survey.predecessor {
-        prefer(
-            Some(engine.node),
-            "had the container that this one has replaced",
-        );
-    }
-    // A later container can need this one's volume together with another one, or with a path of the entry node.
-    if !container.ports.is_empty() || survey.volumes.iter().any(VolumeLocation::is_new) {
-        let home = survey.nodes.iter().find(|node| {
-            let mut volumes = node.inventory.iter().flat_map(|it| it.volumes.values());
-            volumes.any(|it| !it.is_shared && it.labels[labels::PROJECT] == *container.project)
-        });
-        prefer(
-            home.map(|node| node.address),
-            "has the other volumes of the project",
-        );
-        let requested = survey.volumes.iter().find_map(VolumeLocation::requested_on);
-        prefer(
-            requested,
-            "has received the request for the container's new volume",
-        );
-        prefer(
-            Some(survey.entry),
-            "is the client's host, which gets new volumes and fixed ports",
-        );
-    }
-    preferences
-}
-
-/// Returns the hint for a container that no node fits, if its ties are the cause.
-fn remedy(
-    container: &ContainerRequest,
-    survey: &Survey,
-    ties: &[Tie],
-    volumes: &[&VolumeLocation],
-    path_homes: &[Option<NodeAddr>],
-) -> Option<String> {
-    let has_all = |node: &Node| ties.iter().all(|tie| tie.nodes.contains(&node.address));
-    let homes = volumes
-        .iter()
-        .map(|it| it.node())
-        .chain(path_homes.iter().copied());
-    let homes = BTreeSet::from_iter(homes.flatten());
-    let name = survey.nodes.name(*homes.first().unwrap_or(&survey.entry));
-    let is_conflict = !survey.nodes.iter().any(has_all);
-    let mut paths = survey
-        .paths
-        .iter()
-        .zip(path_homes)
-        .filter(|it| it.1.is_some());
-    if is_conflict && homes.len() > 1 {
-        Some("copy the data of the volumes and paths to one node".to_owned())
-    } else if is_conflict
-        && !homes.contains(&survey.entry)
-        && !homes.is_empty()
-        && path_homes.contains(&None)
-    {
-        Some(format!("run the command on {name}"))
-    } else if is_conflict && !(container.containers.is_empty() && container.links.is_empty()) {
-        Some(format!(
-            "give the containers that it needs the label arpanet.node={name}"
-        ))
-    } else if is_conflict {
-        None
-    } else if let Some((PathLocation { path, .. }, _)) = paths.next() {
-        Some(format!(
-            "to move {path}, remove its containers, copy it to the other host, rename it on {name}, and run the command on that host"
-        ))
-    } else {
-        (volumes.iter().any(|it| is_anonymous(&it.name))).then(|| DISPOSABLE_HINT.to_owned())
-    }
-}
-
-fn add_labels(
+/// Sets the labels with a value, and removes all other ones of the placement.
+fn set_labels(
     body: &mut Value,
     container: &ContainerRequest,
-    placement: &Placement,
-    node: &str,
-    id: &str,
+    survey: &Survey,
+    added: Vec<(&str, String)>,
 ) {
-    let ports = Vec::from_iter(container.ports.iter().map(String::as_str)).join(",");
     let all = body.field_mut("Labels").object_mut();
-    // Tools copy the labels of a container to its replacement.
+    // Tools copy the labels of a container to its replacement, and `docker commit` to an image.
     all.retain(|name, _| !name.starts_with(label::PLACEMENT));
-    for (name, value) in [
-        (label::PLACEMENT, placement.reason.as_str()),
-        (labels::ID, id),
-        (labels::NODE, node),
-        (labels::GROUP, &container.group),
-        (labels::PORTS, &ports),
-    ] {
-        all.extend((!value.is_empty()).then(|| (name.to_owned(), value.into())));
+    let inherited = [
+        labels::HOME,
+        labels::MEMORY,
+        labels::PORTS,
+        labels::FILES,
+        labels::REQUEST,
+        label::PUBLISHED,
+    ];
+    for name in inherited
+        .into_iter()
+        .filter(|name| survey.image.has_label(name))
+    {
+        all.insert(name.to_owned(), "".into());
+    }
+    for (name, value) in added.into_iter().filter(|it| !it.1.is_empty()) {
+        all.insert(name.to_owned(), value.into());
+    }
+    // Only the creator of a container can give up its data.
+    if survey.image.has_label(label::DISPOSABLE) && !container.is_disposable {
+        all.insert(label::DISPOSABLE.to_owned(), "false".into());
     }
 }
 
-/// Gives the container the endpoint of its node in place of a Docker socket, unless its label keeps that of the engine.
-fn replace_socket(body: &mut Value, container: &ContainerRequest, survey: &Survey, target: &Node) {
-    let socket = target.info().map_or(&survey.socket, |info| &info.socket);
-    let mut old = vec![survey.socket.as_path()];
+/// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.
+fn replace_sources(
+    host_config: &mut Value,
+    container: &ContainerRequest,
+    survey: &Survey,
+    target: &Node,
+    files: Option<&CopiedFiles>,
+) -> BTreeMap<String, String> {
+    let mut sockets = vec![survey.socket.as_path()];
     if !container.keeps_engine_socket {
-        old.extend(ENGINE_SOCKETS.map(Path::new));
+        sockets.extend(ENGINE_SOCKETS.map(Path::new));
     }
-    if body.field("HostConfig").is_object() {
-        mounts::replace_source(body.field_mut("HostConfig"), &old, socket);
-    }
+    let copy_of = |source: &Path| {
+        let index = files?.originals.iter().position(|it| it.path == source)?;
+        Some(files?.path(target.info()?.files.as_ref()?, index))
+    };
+    mounts::replace_sources(host_config, |source, _| {
+        let new = match sockets.contains(&Path::new(source)) {
+            true => target
+                .info()
+                .map_or(&survey.socket, |info| &info.socket)
+                .clone(),
+            false => copy_of(Path::new(source))?,
+        };
+        Some(new.to_string_lossy().into_owned())
+    })
 }
 
-/// Explains a node that the user may not expect.
-fn explain_node(container: &ContainerRequest, survey: &Survey, target: &Node) -> Option<String> {
-    let (name, node, is_local) = (
-        container.shown_name(),
-        &target.name,
-        target.address == survey.entry,
-    );
-    match (survey.paths.first(), container.ports.first()) {
-        _ if survey.nodes.engines().count() < 2 => None,
-        (Some(PathLocation { path, uses, .. }), _) => {
-            let other = uses
-                .iter()
-                .find(|it| it.0 != target.address && it.1.path == *path);
-            let addition = match other {
-                Some(other) => format!(
-                    "; {} has other data in that path",
-                    survey.nodes.name(other.0)
-                ),
-                None if is_local => String::new(),
-                None => ", which was first used there".to_owned(),
-            };
-            Some(format!(
-                "{name} runs on {node}, because it mounts {path}{addition}"
-            ))
-        }
-        (_, Some(port)) if !is_local => Some(format!("{name} publishes the port {port} on {node}")),
-        _ => None,
-    }
+fn warn_about_memory(
+    container: &ContainerRequest,
+    candidates: &[Candidate],
+    target: &Node,
+) -> Option<String> {
+    let free = candidates
+        .iter()
+        .find(|it| it.address == target.address)?
+        .free_memory;
+    let (needed, node) = (container.memory, &target.name);
+    (free < needed && candidates.iter().any(|it| it.free_memory > 0)).then(|| {
+        format!(
+            "can use {} MiB of memory, and {node} has only {} MiB left",
+            needed >> 20,
+            free >> 20
+        )
+    })
 }
 
 /// Both sides of a partition accept commands, so an unreachable node can have created the same data.

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::{NodeAddr, label};
+use arpanet_core::label;
 use serde_json::Value;
 
-use super::creations::{Creation, Occupant};
-use super::ingress;
+use super::ports::RequestedPorts;
 use crate::data::is_disposable;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
@@ -17,11 +16,8 @@ use crate::{labels, paths};
 
 const SUBPATH_VERSION: ApiVersion = ApiVersion(1, 45);
 
-/// A range with more ports is not checked for conflicts.
-const MAX_PORTS: usize = 64;
-
 #[derive(Debug, Default)]
-pub(super) struct ContainerRequest {
+pub(crate) struct ContainerRequest {
     /// The JSON for the engine, with the fields that the endpoint does not know.
     pub(super) body: Value,
     pub(super) version: Option<ApiVersion>,
@@ -36,6 +32,8 @@ pub(super) struct ContainerRequest {
     pub(super) group: String,
     /// Empty without Compose.
     pub(super) project: String,
+    /// Empty without Compose.
+    pub(super) project_directory: String,
     pub(super) mounts: Vec<Mount>,
     pub(super) is_disposable: bool,
     pub(super) networks: BTreeSet<String>,
@@ -43,8 +41,16 @@ pub(super) struct ContainerRequest {
     pub(super) containers: BTreeSet<String>,
     /// The containers that it links to, and their names in it.
     pub(super) links: BTreeMap<String, BTreeSet<String>>,
-    /// The fixed ports of the host, such as `80/tcp`.
-    pub(super) ports: BTreeSet<String>,
+    pub(super) ports: RequestedPorts,
+    /// The value of its label `arpanet.home`.
+    pub(super) home: String,
+    /// Whether a label or a variable gives it an address in the cluster.
+    pub(super) has_address_label: bool,
+    pub(super) uses_host_gateway: bool,
+    /// The larger one of its limit and its reservation, in bytes.
+    pub(super) memory: u64,
+    /// Its limit, rounded up. An engine with fewer CPUs refuses it.
+    pub(super) cpus: u64,
     /// Something for which the client expects the container on the entry node.
     pub(super) host_feature: Option<&'static str>,
     pub(super) keeps_engine_socket: bool,
@@ -53,12 +59,7 @@ pub(super) struct ContainerRequest {
 impl ContainerRequest {
     /// # Errors
     /// 400 for an invalid label.
-    pub(super) fn parse(
-        name: &str,
-        version: Option<ApiVersion>,
-        mut body: Value,
-    ) -> ApiResult<Self> {
-        ingress::remove_bindings(&mut body)?;
+    pub(super) fn parse(name: &str, version: Option<ApiVersion>, body: Value) -> ApiResult<Self> {
         let name = name.trim_start_matches('/');
         let (host, image) = (body.field("HostConfig"), body.field("Image").text());
         let label = |name: &str| body.field("Labels")[name].text().trim();
@@ -82,7 +83,16 @@ impl ContainerRequest {
         let mut subpaths = host.field("Mounts").items().iter();
         let has_subpath =
             subpaths.any(|it| !it.field("VolumeOptions").field("Subpath").text().is_empty());
+        let number = |name: &str| host.field(name).as_u64().unwrap_or_default();
+        let mut extra_hosts = host.field("ExtraHosts").items().iter();
         let mut request = Self {
+            ports: RequestedPorts::parse(&body)?,
+            home: label(label::HOME).trim_matches(['"', '\'']).to_owned(),
+            has_address_label: labels::requests_address(&body),
+            uses_host_gateway: extra_hosts.any(|it| it.text().ends_with("host-gateway")),
+            memory: number("Memory").max(number("MemoryReservation")),
+            cpus: number("NanoCpus").div_ceil(1_000_000_000),
+            project_directory: label(labels::WORKING_DIR).to_owned(),
             version,
             min_version: has_subpath.then_some(SUBPATH_VERSION),
             name: name.to_owned(),
@@ -97,7 +107,6 @@ impl ContainerRequest {
             ..Self::default()
         };
         request.add_namespaces(&body);
-        request.add_ports(host);
         Ok(Self { body, ..request })
     }
 
@@ -118,19 +127,6 @@ impl ContainerRequest {
             .filter(|it| it.is_bind() && !mounts::is_on_every_host(&it.source));
         let writable = paths.clone().filter(|it| it.is_writable);
         writable.chain(paths.filter(|it| !it.is_writable))
-    }
-
-    pub(super) fn creation_on(&self, node: NodeAddr, id: &str) -> Creation {
-        Creation {
-            occupant: Occupant {
-                id: id.to_owned(),
-                node,
-                group: self.group.clone(),
-                project: self.project.clone(),
-                ports: self.ports.clone(),
-            },
-            completed: None,
-        }
     }
 
     fn add_namespaces(&mut self, body: &Value) {
@@ -184,28 +180,6 @@ impl ContainerRequest {
         !self.networks.is_empty() && !self.containers.contains(target) && aliases.all(is_known)
     }
 
-    fn add_ports(&mut self, host: &Value) {
-        let mut has_random_port = host.field("PublishAllPorts") == true;
-        for (port, bindings) in host.field("PortBindings").entries() {
-            let protocol = port.split_once('/').map_or("tcp", |(_, protocol)| protocol);
-            for binding in bindings.items() {
-                match binding.field("HostPort").text().parse::<u16>() {
-                    Ok(port @ 1..) if self.ports.len() < MAX_PORTS => {
-                        self.ports.insert(format!("{port}/{protocol}"));
-                    }
-                    _ => has_random_port = true,
-                }
-                if !["", "0.0.0.0", "::"].contains(&binding.field("HostIp").text()) {
-                    self.host_feature = Some("an address of the host");
-                }
-            }
-        }
-        // Testcontainers connects to such ports at the host of the endpoint. Compose users choose them to scale a service.
-        if has_random_port && self.project.is_empty() {
-            self.host_feature.get_or_insert("a random port");
-        }
-    }
-
     /// Returns the start of the id of the container that Compose is replacing.
     pub(super) fn predecessor(&self) -> Option<&str> {
         labels::predecessor(&self.name).filter(|_| !self.project.is_empty())
@@ -237,7 +211,6 @@ mod tests {
                 "NetworkMode": "shop_front",
                 "PidMode": "container:a",
                 "VolumesFrom": ["b:ro"],
-                "PortBindings": {"80/tcp": [{"HostPort": "8080"}], "53/udp": [{"HostPort": ""}]},
             },
             "NetworkingConfig": {"EndpointsConfig": {"shop_back": {"Links": ["c:alias", "d:db", "d:db-2", "d:shop-db-2", "shop-e-1:e", "shop-e-1:e-1"]}}},
         });
@@ -257,13 +230,5 @@ mod tests {
         assert_eq!(Vec::from_iter(found.volumes()), ["data"]);
         assert_eq!(Vec::from_iter(found.containers), ["a", "b"]);
         assert_eq!(Vec::from_iter(found.networks), ["shop_back", "shop_front"]);
-        assert_eq!(Vec::from_iter(found.ports), ["8080/tcp"]);
-    }
-
-    #[test]
-    fn keeps_a_random_port_on_the_entry_node_without_compose() {
-        let body = json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": ""}]}}});
-        let found = ContainerRequest::parse("", None, body).unwrap();
-        assert_eq!(found.host_feature, Some("a random port"));
     }
 }

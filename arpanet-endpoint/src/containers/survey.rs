@@ -1,21 +1,22 @@
 //! Asks all engines for the facts that the placement of a container needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::Applications;
 use arpanet_core::cluster::NodeStatus;
+use arpanet_core::network::Network;
 use futures_util::future::{join_all, try_join_all};
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::creations::Occupant;
 use super::lookup::{self, Found};
+use super::occupants::{self, Occupant};
 use super::request::ContainerRequest;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
+use crate::files::ProjectFiles;
 use crate::images::{self, ClusterImage};
 use crate::json::Json;
 use crate::nodes::{Node, Nodes};
@@ -27,7 +28,7 @@ use crate::volumes::VolumeLocation;
 use crate::{labels, networks};
 
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(crate) struct Survey {
     pub(super) entry: NodeAddr,
     /// The socket of the entry node's endpoint.
     pub(super) socket: PathBuf,
@@ -36,12 +37,15 @@ pub(super) struct Survey {
     pub(super) statuses: Vec<NodeStatus>,
     pub(super) applications: Arc<Applications>,
     pub(super) removals: Removals,
-    pub(super) occupants: Vec<Occupant>,
+    pub(super) occupants: BTreeMap<String, Occupant>,
     pub(super) image: ClusterImage,
     pub(super) volumes: Vec<VolumeLocation>,
     pub(super) paths: Vec<PathLocation>,
-    /// The ties to networks and containers.
-    pub(super) ties: Vec<Tie>,
+    pub(super) files: ProjectFiles,
+    /// The container's networks that all engines have.
+    pub(super) cluster_networks: Vec<Network>,
+    /// The ties to networks and containers, each with its [cause](super::ties::Ties::causes).
+    pub(super) ties: Vec<(Tie, Option<String>)>,
     /// The container that Compose replaces.
     pub(super) predecessor: Option<Found>,
 }
@@ -60,7 +64,7 @@ impl Survey {
         let (image, (), occupants, volumes, paths, ties, predecessor, statuses) = tokio::try_join!(
             images::resolve(context, &container.image),
             lookup::check_name_is_free(context, &container.name),
-            occupants(context, container),
+            occupants::find(context, container),
             try_join_all(volumes),
             async { Ok(join_all(paths).await) },
             other_ties(context, container),
@@ -69,8 +73,18 @@ impl Survey {
         )?;
         // Clients pull the image after this error.
         let missing = || ApiError::not_found(format!("No such image: {}", container.image));
+        let image = image.ok_or_else(missing)?;
+        let (all_labels, binds) = (container.body.field("Labels"), container.paths().cloned());
+        let has_new_volume = volumes.iter().any(VolumeLocation::is_new);
+        let files =
+            ProjectFiles::survey(context, all_labels, binds.collect(), has_new_volume).await;
+        let networks = container.networks.iter();
         Ok(Self {
-            image: image.ok_or_else(missing)?,
+            image,
+            files,
+            cluster_networks: networks
+                .filter_map(|it| context.cluster.engine_network(it))
+                .collect(),
             entry: context.local.node,
             socket: context.config.socket.clone(),
             applications: context.cluster.applications(),
@@ -86,57 +100,30 @@ impl Survey {
         })
     }
 
+    /// Returns the nodes whose version forwards published ports, and receives them.
+    pub(super) fn forwarding_nodes(&self) -> BTreeSet<NodeAddr> {
+        let forwards = |node: &&Node| node.info().is_some_and(|it| it.forwards_ports);
+        self.nodes
+            .iter()
+            .filter(forwards)
+            .map(|it| it.address)
+            .collect()
+    }
+
     /// Iterates over the nodes that can have containers, and have not responded.
     pub(super) fn unreachable_nodes(&self) -> impl Iterator<Item = &Node> {
         (self.nodes.iter()).filter(|node| self.image.unreachable.contains(&node.address))
     }
 }
 
-/// Returns the containers that affect the choice, without the one that Compose is replacing.
-///
-/// Engines are slow to list many containers, so only ports need their current state. The inventories are enough to spread a service.
-async fn occupants(context: &Context, container: &ContainerRequest) -> ApiResult<Vec<Occupant>> {
-    let (nodes, mut occupants) = (context.nodes(), Vec::new());
-    let counts = |id: &str| (container.predecessor()).is_none_or(|old| !id.starts_with(old));
-    if container.ports.is_empty() {
-        for node in nodes.iter() {
-            for known in node.inventory.iter().flat_map(|it| it.containers.values()) {
-                if known.labels[labels::GROUP] == *container.group && counts(&known.id) {
-                    occupants.push(occupant(node.address, &json!({"Labels": known.labels})));
-                }
-            }
-        }
-    } else {
-        let list = ApiRequest::get("/containers/json").param("all", true);
-        for (engine, list) in nodes.ask_all(&list).await?.found {
-            let listed = list.items().iter().filter(|it| counts(it["Id"].text()));
-            occupants.extend(listed.map(|it| occupant(engine.node, it)));
-        }
-    }
-    Ok(occupants)
-}
-
-fn occupant(node: NodeAddr, listed: &Value) -> Occupant {
-    let label = |name: &str| listed["Labels"][name].text();
-    let published = listed["Ports"].items().iter();
-    let published = published.map(|port| format!("{}/{}", port["PublicPort"], port["Type"].text()));
-    // Compose creates all containers before it starts the first one.
-    let planned = label(labels::PORTS).split(',').map(str::to_owned);
-    let planned = planned.filter(|_| listed["State"] == "created");
-    let id = listed["Labels"].get(labels::ID).unwrap_or(&listed["Id"]);
-    Occupant {
-        id: id.text().to_owned(),
-        node,
-        group: label(labels::GROUP).to_owned(),
-        project: label(labels::PROJECT).to_owned(),
-        ports: published.chain(planned).collect(),
-    }
-}
-
 /// Returns the ties to networks and containers. Missing ones are left to the engine, which has the usual error.
-async fn other_ties(context: &Context, container: &ContainerRequest) -> ApiResult<Vec<Tie>> {
+async fn other_ties(
+    context: &Context,
+    container: &ContainerRequest,
+) -> ApiResult<Vec<(Tie, Option<String>)>> {
     let (nodes, mut ties) = (context.nodes(), Vec::new());
     for name in &container.networks {
+        let mut cause = None;
         let holders: BTreeSet<NodeAddr> = if context.cluster.engine_network(name).is_some() {
             // Podman cannot use the network driver.
             let dockers = nodes
@@ -151,10 +138,19 @@ async fn other_ties(context: &Context, container: &ContainerRequest) -> ApiResul
             let copies = found
                 .iter()
                 .filter(|it| !is_retained || it.1["Driver"] == networks::DRIVER);
+            cause = copies
+                .clone()
+                .next()
+                .map(|(_, copy)| match networks::bridge_feature(copy) {
+                    Some(feature) if copy["Driver"] == "bridge" => {
+                        format!("uses the network {name}, a bridge of that node with {feature}")
+                    }
+                    _ => format!("uses the network {name}, which not all nodes have"),
+                });
             copies.map(|it| it.0.node).collect()
         };
         if !holders.is_empty() && holders.len() < nodes.0.len() {
-            ties.push(Tie::new(format!("the network {name}"), holders));
+            ties.push((Tie::new(format!("the network {name}"), holders), cause));
         }
     }
     for reference in container.containers.iter().chain(container.links.keys()) {
@@ -166,7 +162,8 @@ async fn other_ties(context: &Context, container: &ContainerRequest) -> ApiResul
         if !container.reaches_from_any_node(reference, name, found.labels()[labels::SERVICE].text())
         {
             let object = format!("the container {name}");
-            ties.push(Tie::new(object, [found.into_engine()?.node].into()));
+            let cause = Some(format!("needs {object}"));
+            ties.push((Tie::new(object, [found.into_engine()?.node].into()), cause));
         }
     }
     Ok(ties)

@@ -96,6 +96,12 @@ pub(crate) struct EngineInfo {
     /// Whether the node rejects the requests of others, after `arpanet2 hide docker`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_hidden: bool,
+    /// Whether the node forwards published ports, and its containers can receive them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) forwards_ports: bool,
+    /// The directory for the copies of mounted files on that host. `None` from a node of the release bc144eeb.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) files: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,7 @@ use crate::mounts::is_anonymous;
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
-use crate::{images, labels};
+use crate::{files, images, labels};
 
 /// The route that makes an endpoint publish its volumes at once, and the `container` with this id, which a client can have `stopped`.
 pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
@@ -212,6 +212,8 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
         joined: context.inventory.joined,
         is_stopped: false,
         is_hidden: false,
+        forwards_ports: context.cluster.overlay().capabilities().published_ports,
+        files: Some(context.config.state_dir.join(files::DIRECTORY)),
     })
 }
 

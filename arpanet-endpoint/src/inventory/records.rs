@@ -155,6 +155,8 @@ mod tests {
                 joined: 1,
                 is_stopped: false,
                 is_hidden: false,
+                forwards_ports: true,
+                files: None,
             }),
             volumes: (0..volumes)
                 .map(volume)

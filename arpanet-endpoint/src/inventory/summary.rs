@@ -17,7 +17,7 @@ use crate::removals::is_running;
 use crate::{labels, mounts};
 
 /// The limits of a summary, so that it fits into a record.
-const MAX_LABELS: usize = 20;
+const MAX_LABELS: usize = 23;
 const MAX_LABEL_BYTES: usize = 600;
 const MAX_DATA_BYTES: usize = 2_000;
 /// The exit codes after SIGINT, SIGKILL and SIGTERM.
@@ -226,13 +226,20 @@ fn networks_of_labels(labels: &Value) -> impl Iterator<Item = String> {
 pub(super) fn summary_labels(labels: &Value) -> Value {
     let selected = labels.entries().filter(|(name, value)| {
         (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
-            && ![label::PLACEMENT, label::CHECK, labels::SPEC].contains(&name.as_str())
+            && ![
+                label::PLACEMENT,
+                label::CHECK,
+                labels::SPEC,
+                labels::FILES,
+                labels::REQUEST,
+            ]
+            .contains(&name.as_str())
             && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
     });
     let mut selected: Vec<_> = selected.collect();
     selected.sort_by_key(|(name, _)| {
         let is_needed = name.starts_with(label::PLACEMENT)
-            || [label::SERVICE, label::INGRESS].contains(&name.as_str());
+            || [label::SERVICE, label::INGRESS, label::HOME].contains(&name.as_str());
         (!is_needed, name.starts_with('a'))
     });
     let selected = selected.into_iter().take(MAX_LABELS);

@@ -127,7 +127,7 @@ fn has_default_ipam(body: &Value) -> bool {
 }
 
 /// Returns a setting that only a bridge network can have.
-fn bridge_feature(body: &Value) -> Option<String> {
+pub(crate) fn bridge_feature(body: &Value) -> Option<String> {
     let ipam = body.field("IPAM");
     let subnets = ipam.field("Config").items().iter();
     let subnets: Vec<&str> = subnets.map(|it| it.field("Subnet").text()).collect();

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-pub(crate) use self::create::{revive, wait_on};
+pub(crate) use self::create::{bridge_feature, revive, wait_on};
 pub(crate) use self::ids::{
     cluster_id, name_of, translate_container, translate_creation, translate_filter,
 };

@@ -92,7 +92,7 @@ impl Constraint {
     }
 
     /// Returns the end of a sentence about a node that does not satisfy this constraint.
-    pub(super) fn violation(&self, node: &Candidate) -> Option<String> {
+    pub(crate) fn violation(&self, node: &Candidate) -> Option<String> {
         let (alternatives, required): (Vec<&Term>, Vec<&Term>) =
             self.0.iter().partition(|term| term.is_alternative());
         if !alternatives.is_empty() && !alternatives.iter().any(|term| term.matches(node)) {

@@ -8,6 +8,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
+use crate::labels;
 use crate::mounts::is_anonymous;
 use crate::request::ApiRequest;
 
@@ -86,6 +87,11 @@ impl VolumeLocation {
     /// Whether the next container decides the node.
     pub(crate) fn is_new(&self) -> bool {
         self.copies.is_empty()
+    }
+
+    /// Whether Compose has requested a new volume. Other volumes can also serve containers that need the node of their request.
+    pub(crate) fn is_requested_by_compose(&self) -> bool {
+        (self.requests.iter()).any(|it| it.1["Labels"][labels::PROJECT].is_string())
     }
 
     /// Returns the node through which a new volume was requested.

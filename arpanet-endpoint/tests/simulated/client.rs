@@ -81,6 +81,19 @@ impl Service {
         self.label("arpanet.node", &format!("0.{}", host + 1))
     }
 
+    pub(crate) fn scale(self, scale: usize) -> Self {
+        Self { scale, ..self }
+    }
+
+    /// Publishes the port 80 at `[IP:][PORT]`.
+    pub(crate) fn publish(self, address: &str) -> Self {
+        let (ip, port) = address.rsplit_once(':').unwrap_or(("", address));
+        self.set(
+            "PortBindings",
+            json!({"80/tcp": [{"HostIp": ip, "HostPort": port}]}),
+        )
+    }
+
     pub(crate) fn restarting(self) -> Self {
         self.set("RestartPolicy", json!({"Name": "unless-stopped"}))
     }
@@ -94,7 +107,7 @@ impl Service {
             .to_string()
     }
 
-    fn container(&self, number: usize) -> Value {
+    pub(crate) fn container(&self, number: usize) -> Value {
         let (mut body, hash, number) = (self.body.clone(), self.hash(), number.to_string());
         let labels = [
             ("project", "shop"),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use arpanet_core::admission::{Password, Seed};
 use arpanet_core::cluster::CallStream;
 use arpanet_core::discovery::Health;
 use arpanet_core::roster::Role;
-use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::{Cluster, ContainerName, NodeAddr};
+use arpanet_core::runtime::{ContainerSpec, PublishedPort};
+use arpanet_core::{Cluster, ContainerName, NodeAddr, label};
 use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions, EngineHost};
 use arpanet_test_support::engine::{Container, FakeEngine};
 use arpanet_testkit::simulation::World;
@@ -25,10 +26,12 @@ use tokio::sync::watch;
 use crate::client::Docker;
 
 pub(crate) const NETWORK: &str = "shop_default";
+/// A program of each host listens on this port.
+pub(crate) const PROGRAM_PORT: u16 = 25;
 const SUBNET: &str = "10.1.0.0/24";
 
 #[derive(Debug)]
-struct FakeHost(FakeEngine);
+struct FakeHost(FakeEngine, PathBuf);
 
 impl EngineHost for FakeHost {
     fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>> {
@@ -36,7 +39,16 @@ impl EngineHost for FakeHost {
     }
 
     fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>> {
-        Box::pin(async move { Some(self.0.state().content.contains_key(path)) })
+        let has_file = self.1.join(&path[1..]).exists();
+        Box::pin(async move { Some(has_file || self.0.state().content.contains_key(path)) })
+    }
+
+    fn root(&self) -> BoxFuture<'_, Option<PathBuf>> {
+        Box::pin(async { Some(self.1.clone()) })
+    }
+
+    fn is_port_free(&self, port: PublishedPort) -> bool {
+        port.host_port() != PROGRAM_PORT
     }
 }
 
@@ -47,6 +59,19 @@ pub(crate) struct Host {
     pub(crate) node: Option<Cluster>,
     pub(crate) is_hidden: watch::Sender<bool>,
     pub(crate) state_dir: TempDir,
+}
+
+impl Host {
+    /// Returns the file that stands for a path of this host.
+    pub(crate) fn path(&self, path: &str) -> PathBuf {
+        self.state_dir.path().join("root").join(&path[1..])
+    }
+
+    pub(crate) fn write(&self, path: &str, content: impl AsRef<[u8]>) {
+        let path = self.path(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
 }
 
 pub(crate) struct SimulatedCluster {
@@ -124,7 +149,7 @@ impl SimulatedCluster {
             host.state_dir.path(),
         );
         let mut options = EndpointOptions::default();
-        options.host = Some(Arc::new(FakeHost(host.engine.clone())));
+        options.host = Some(Arc::new(FakeHost(host.engine.clone(), host.path("/"))));
         options.is_hidden = Some(host.is_hidden.subscribe());
         let endpoint =
             Endpoint::start_with(self.node(number).clone(), Arc::new(peers), config, options);
@@ -307,18 +332,15 @@ impl SimulatedCluster {
 }
 
 fn spec(container: &Container) -> ContainerSpec {
-    let (labels, mut spec) = (&container.body["Labels"], ContainerSpec::image("image"));
+    let mut spec = ContainerSpec::image("image");
+    spec.labels = serde_json::from_value(container.body["Labels"].clone()).unwrap_or_default();
+    let config = label::parse(&spec.labels, None);
+    spec.ingress = config.ingress;
     if container.body["HostConfig"]["NetworkMode"] == NETWORK {
         spec = spec.net(SUBNET.parse().unwrap());
     }
-    if let Some(service) = labels["com.docker.compose.service"].as_str() {
-        spec = spec
-            .alias(service.parse().unwrap())
-            .label("com.docker.compose.service", service);
-        spec = spec.label("com.docker.compose.project", "shop");
-    }
-    match labels["arpanet.ingress"].as_str() {
-        Some(port) => spec.ingress(port.parse().unwrap()),
+    match spec.labels.get("com.docker.compose.service").cloned() {
+        Some(service) => spec.alias(service.parse().unwrap()),
         None => spec,
     }
 }

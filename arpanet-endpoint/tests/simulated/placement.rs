@@ -34,7 +34,7 @@ async fn spreads_containers_that_are_created_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follows_constraints_ties_and_ports() {
+async fn follows_constraints_and_ties() {
     let cluster = SimulatedCluster::start().await;
     let labels = [("disk".to_owned(), Some("ssd".to_owned()))].into();
     cluster
@@ -43,10 +43,8 @@ async fn follows_constraints_ties_and_ports() {
         .await
         .unwrap();
     cluster.settle().await;
-    let (plain, port) = (
-        |name| Service::stateless(name, 1),
-        json!({"80/tcp": [{"HostPort": "8080"}]}),
-    );
+    let plain = |name| Service::stateless(name, 1);
+    cluster.hosts[2].write("/etc/hostname", "host");
     for (entry, service, expected) in [
         (0, plain("ssd").label("arpanet.node", "disk=ssd"), 1),
         (
@@ -59,12 +57,10 @@ async fn follows_constraints_ties_and_ports() {
             plain("path").set("Binds", json!(["/etc/hostname:/name:ro"])),
             2,
         ),
-        (2, plain("port1").set("PortBindings", port.clone()), 2),
+        (2, plain("port").publish("8080"), 2),
         (
-            2,
-            plain("port2")
-                .set("PortBindings", port)
-                .label("arpanet.node", "!disk"),
+            0,
+            plain("gateway").set("ExtraHosts", json!(["host:host-gateway"])),
             0,
         ),
     ] {

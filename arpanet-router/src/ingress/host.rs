@@ -10,7 +10,7 @@ use arpanet_netlink::nftables::Table;
 use arpanet_netlink::{HostSnapshot, Namespace, TrackedConnection, container_bridges};
 
 use super::forward_chain::Variant;
-use super::host_ports::{HostPorts, Problem};
+use super::host_ports::{HostPorts, Problem, accepts};
 use super::keys::{self, TABLE_NAME};
 use super::table_cache::TableCache;
 use super::{INGRESS_ADDRESS, host_table};
@@ -25,6 +25,8 @@ pub(super) struct HostIngress {
     addresses: BTreeSet<Ipv4Addr>,
     /// The addresses that other hosts do not use.
     private_addresses: BTreeSet<Ipv4Addr>,
+    /// The published ports whose sockets belong to their service.
+    pub(super) reserved: BTreeSet<PublicPort>,
     used: HostPorts,
     /// The inputs are the plan, the used ports and the bridges.
     table_cache: TableCache<(Arc<IngressPlan>, HostPorts, BTreeSet<u32>)>,
@@ -66,8 +68,8 @@ impl HostIngress {
     ) {
         let verify = verify || self.is_new() || (self.problem.is_some() && !plan.ports.is_empty());
         let mut apply = || {
-            self.used =
-                host.run(|| HostPorts::find(config, plan, &self.private_addresses, &self.used))?;
+            let private = (&self.private_addresses, &self.reserved);
+            self.used = host.run(|| HostPorts::find(config, plan, private, &self.used))?;
             let inputs = (Arc::clone(plan), self.used.clone(), self.bridges.clone());
             let build = || host_table::table(node, plan, &self.used, &self.bridges);
             let table = self.table_cache.get(inputs, build);
@@ -88,12 +90,7 @@ impl HostIngress {
             host.sysctl("net.ipv4.ip_forward")
         };
         let result = apply();
-        let is_accepting = |ip| plan.addresses.iter().any(|prefix| prefix.contains(ip));
         self.problem = match result {
-            Ok(_) if !self.addresses.iter().any(is_accepting) => Some((
-                "its label arpanet.ingress has no address of its host".to_owned(),
-                "use an address that ip address shows there; behind NAT, that is the private one",
-            )),
             Ok(forwards) if forwards != "0" => None,
             Ok(_) => Some((
                 "the host forwards no packets".to_owned(),
@@ -108,11 +105,10 @@ impl HostIngress {
 
     /// A UDP flow or a repeated SYN keeps the destination of its first packet for as long as the client sends.
     fn move_flows(&mut self, host: &Namespace, plan: &IngressPlan) -> Result<()> {
-        let mut addresses = self.addresses.clone();
-        addresses.retain(|ip| plan.addresses.iter().any(|prefix| prefix.contains(ip)));
         let ports = plan.ports.keys();
         let ports = ports.filter(|port| !self.used.blocked.contains(port));
-        let all = ports.flat_map(|port| addresses.iter().map(|ip| (*ip, *port)));
+        let all = ports.flat_map(|port| self.addresses.iter().map(|ip| (*ip, *port)));
+        let all = all.filter(|(ip, port)| accepts(plan, *ip, *port));
         let current: BTreeSet<_> = all.filter(|it| !self.used.excluded.contains(it)).collect();
         if self.destinations.as_ref() != Some(&current) {
             delete_misdirected_flows(host, &current)?;
@@ -122,10 +118,20 @@ impl HostIngress {
     }
 
     pub(super) fn problems(&self, plan: &IngressPlan) -> BTreeMap<PublicPort, Problem> {
-        let problem_of = |port| self.used.problems.get(port).or(self.problem.as_ref());
+        let problem_of = |port: PublicPort| {
+            let has_address = self.addresses.iter().any(|ip| accepts(plan, *ip, port));
+            let without_address = (!has_address && self.table.is_some()).then(|| {
+                (
+                    "its label arpanet.ingress has no address of its host".to_owned(),
+                    "use an address that ip address shows there; behind NAT, that is the private one",
+                )
+            });
+            let problem = self.used.problems.get(&port).cloned();
+            problem.or(without_address).or_else(|| self.problem.clone())
+        };
         let ports = plan.ports.keys();
         ports
-            .filter_map(|port| Some((*port, problem_of(port)?.clone())))
+            .filter_map(|port| Some((*port, problem_of(*port)?)))
             .collect()
     }
 }

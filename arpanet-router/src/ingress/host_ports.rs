@@ -30,35 +30,28 @@ pub(super) struct HostPorts {
 
 impl HostPorts {
     /// Reads the ports of the calling thread's namespace. Programs at the `private` addresses keep them without a conflict.
+    ///
+    /// The sockets of the `reserved` ports are no conflict either.
     pub(super) fn find(
         config: &RouterConfig,
         plan: &IngressPlan,
-        private: &BTreeSet<Ipv4Addr>,
+        (private, reserved): (&BTreeSet<Ipv4Addr>, &BTreeSet<PublicPort>),
         previous: &Self,
     ) -> Self {
         let mut ports = Self::default();
         if plan.ports.is_empty() {
             return ports;
         }
-        // These ports stay free while their programs restart.
-        let ssh = ssh_ports(Path::new(SSH_DIRECTORY)).into_iter();
-        let ssh = ssh.map(|port| (PublicPort::tcp(port), "it is reserved for SSH"));
-        let own = [PublicPort::tcp(config.port), PublicPort::udp(config.port)];
-        let own = own
-            .into_iter()
-            .chain(config.tunnel_port.map(PublicPort::udp));
-        for (port, reason) in ssh.chain(own.map(|it| (it, "the nodes use it for each other"))) {
-            if plan.ports.contains_key(&port) {
-                ports.blocked.insert(port);
-                let problem = (reason.to_owned(), "choose another public port");
-                ports.problems.insert(port, problem);
-            }
+        for (port, reason) in protected_ports(config, plan) {
+            ports.blocked.insert(port);
+            let problem = (reason.to_owned(), "choose another public port");
+            ports.problems.insert(port, problem);
         }
         for protocol in [Tcp, Udp] {
             if plan.ports.keys().any(|it| keys::protocol(*it) == protocol) {
                 for socket in listening_sockets(protocol) {
                     let port = keys::port(protocol, socket.port());
-                    if plan.ports.contains_key(&port) {
+                    if plan.ports.contains_key(&port) && !reserved.contains(&port) {
                         ports.add_socket(socket, port, plan, private, previous);
                     }
                 }
@@ -81,8 +74,8 @@ impl HostPorts {
             previous.blocked.contains(&port)
         } else {
             self.excluded.insert((ip, port));
-            let accepts = plan.addresses.iter().any(|prefix| prefix.contains(&ip));
-            if !accepts || ip.is_loopback() || private.contains(&ip) {
+            let is_private = ip.is_loopback() || private.contains(&ip);
+            if !accepts(plan, ip, port) || (is_private && !is_on_loopback(plan, port)) {
                 return;
             }
             previous.excluded.contains(&(ip, port))
@@ -98,6 +91,39 @@ impl HostPorts {
             })
         });
     }
+}
+
+/// Whether a port opens only at 127.0.0.1.
+pub(super) fn is_on_loopback(plan: &IngressPlan, port: PublicPort) -> bool {
+    let ip = plan.published.get(&port).and_then(|it| it.host_ip);
+    ip.is_some_and(|ip| ip.is_loopback())
+}
+
+/// Whether a port of the plan opens at an address of the host.
+pub(super) fn accepts(plan: &IngressPlan, ip: Ipv4Addr, port: PublicPort) -> bool {
+    match plan.published.contains_key(&port) {
+        true => ip == Ipv4Addr::LOCALHOST || !is_on_loopback(plan, port),
+        false => plan.addresses.iter().any(|prefix| prefix.contains(&ip)),
+    }
+}
+
+/// Returns the ports of a plan that stay free while their programs restart, with the reasons.
+pub(super) fn protected_ports(
+    config: &RouterConfig,
+    plan: &IngressPlan,
+) -> BTreeMap<PublicPort, &'static str> {
+    let directory = Path::new(SSH_DIRECTORY);
+    let ssh = ssh_ports(directory).into_iter().map(PublicPort::tcp);
+    // The start of a container has found its published port free, so only a known server can need it.
+    let has_server = directory.join("sshd_config").exists();
+    let ssh = ssh.filter(|port| has_server || !plan.published.contains_key(port));
+    let ssh = ssh.map(|port| (port, "it is reserved for SSH"));
+    let own = [PublicPort::tcp(config.port), PublicPort::udp(config.port)];
+    let own = own
+        .into_iter()
+        .chain(config.tunnel_port.map(PublicPort::udp));
+    let all = ssh.chain(own.map(|it| (it, "the nodes use it for each other")));
+    all.filter(|it| plan.ports.contains_key(&it.0)).collect()
 }
 
 /// Returns the ports in the configuration of OpenSSH, or its default.

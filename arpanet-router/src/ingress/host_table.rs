@@ -6,15 +6,16 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use arpanet_core::NodeAddr;
-use arpanet_core::ingress::IngressPlan;
+use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{
     Accept, Destination, Discard, Dnat, Equals, InSet, Refuse, Snat, SnatTo, Source,
 };
 use arpanet_netlink::nftables::{Field, Hook, Set, Statement, Table};
+use ipnet::Ipv4Net;
 
 use super::INGRESS_ADDRESS;
-use super::host_ports::HostPorts;
+use super::host_ports::{HostPorts, is_on_loopback};
 use super::keys::{DESTINATION, PORT, TABLE_NAME, destination_key, port_key, range};
 
 /// The address that an instance sees if a host connects to 127.0.0.1.
@@ -22,6 +23,8 @@ const LOOPBACK_CLIENT: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
 const LOOPBACK_END: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 255);
 /// After the redirects of Docker and other programs, which therefore keep their ports.
 const LATE_DSTNAT: i32 = -90;
+/// Before the redirect of Docker, which can have bound a published port for one of its instances.
+const EARLY_DSTNAT: i32 = -110;
 /// Before Docker's masquerading.
 const EARLY_SRCNAT: i32 = 90;
 /// Before firewalls, which would turn a refusal into a timeout.
@@ -51,13 +54,19 @@ pub(super) fn table(
         .map(|(ip, it)| destination_key(*ip, *it));
     let bridges = bridges.iter().map(|index| index.to_ne_bytes().to_vec());
 
-    let redirect = |exceptions: Vec<Vec<Statement>>| {
+    let port_set = |name, is_member: &dyn Fn(PublicPort) -> bool| {
+        let members = ports().filter(|it| is_member(*it.0));
+        Set::new(name, &PORT, members.map(|it| port_key(*it.0)))
+    };
+    let is_published = |port| plan.published.contains_key(&port);
+
+    let redirect = |exceptions: Vec<Vec<Statement>>, sets: &[(&'static str, Ipv4Net)]| {
         let mut rules = exceptions;
         rules.push(vec![Destination(range(node.overlay())), Accept]);
         rules.push(vec![InSet(DESTINATION.into(), "excluded"), Accept]);
-        rules.extend(plan.addresses.iter().map(|prefix| {
+        rules.extend(sets.iter().map(|(set, prefix)| {
             vec![
-                InSet(PORT.into(), "ports"),
+                InSet(PORT.into(), set),
                 Destination(range(*prefix)),
                 Equals(
                     Field::DestinationType.into(),
@@ -68,19 +77,20 @@ pub(super) fn table(
         }));
         rules
     };
+    let of_ingress = Vec::from_iter(plan.addresses.iter().map(|prefix| ("ports", *prefix)));
+    let published = [
+        ("published", Ipv4Net::default()),
+        ("loopback", Ipv4Addr::LOCALHOST.into()),
+    ];
+    let skip_from = |first| vec![Destination(first..=LOOPBACK_END), Accept];
+    let [skip_received, skip_sent] = [0, 2].map(|last| skip_from(Ipv4Addr::new(127, 0, 0, last)));
     let has_socket = Equals(Field::SocketIsTransparent.into(), vec![0]);
-    let received = redirect(vec![
-        // A program gets its port back at once, also while no agent runs.
-        vec![InSet(PORT.into(), "ports"), has_socket, Accept],
-        vec![
-            Destination(Ipv4Addr::new(127, 0, 0, 0)..=LOOPBACK_END),
-            Accept,
-        ],
-    ]);
-    let sent = redirect(vec![vec![
-        Destination(Ipv4Addr::new(127, 0, 0, 2)..=LOOPBACK_END),
-        Accept,
-    ]]);
+    // A program gets its port back at once, also while no agent runs.
+    let skip_used = vec![InSet(PORT.into(), "ports"), has_socket, Accept];
+    let received = redirect(vec![skip_used, skip_received.clone()], &of_ingress);
+    let sent = redirect(vec![skip_sent.clone()], &of_ingress);
+    let received_first = redirect(vec![skip_received], &published[..1]);
+    let sent_first = redirect(vec![skip_sent], &published);
 
     let to_router = || Destination(range(INGRESS_ADDRESS));
     let status = |mask: u32, bits: u32| {
@@ -122,11 +132,11 @@ pub(super) fn table(
         ],
     ];
     Table::new(TABLE_NAME)
-        .set(Set::new(
-            "ports",
-            &PORT,
-            ports().map(|(it, _)| port_key(*it)),
-        ))
+        .set(port_set("ports", &|port| !is_published(port)))
+        .set(port_set("published", &|port| {
+            is_published(port) && !is_on_loopback(plan, port)
+        }))
+        .set(port_set("loopback", &|port| is_on_loopback(plan, port)))
         .set(Set::new(
             "closed",
             &PORT,
@@ -140,4 +150,6 @@ pub(super) fn table(
         .forward_filter(EARLY_FILTER, forward)
         .chain(Hook::FilterOutput, EARLY_FILTER, refusals)
         .chain(Hook::NatPostrouting, EARLY_SRCNAT, hide_source)
+        .chain(Hook::NatPrerouting, EARLY_DSTNAT, received_first)
+        .chain(Hook::NatOutput, EARLY_DSTNAT, sent_first)
 }

@@ -10,6 +10,8 @@ mod inline_form;
 mod instance;
 mod keys;
 mod marks;
+mod relay;
+mod reservations;
 mod router_policy;
 mod table_cache;
 #[cfg(test)]
@@ -31,6 +33,7 @@ use self::host::HostIngress;
 pub(crate) use self::host::remove as remove_from_host;
 pub use self::inline_form::client_prefix;
 use self::keys::{TABLE_NAME, port_key};
+use self::reservations::Reservations;
 use self::router_policy::{CONNECTIONS, OverlayPath, TUNNEL_OVERHEAD, TUNNEL_REMOTE};
 use self::table_cache::TableCache;
 use crate::router::Router;
@@ -58,6 +61,7 @@ pub(crate) struct IngressState {
     tracked: Option<Arc<IngressPlan>>,
     instances: BTreeMap<Ipv4Addr, BTreeSet<IngressPort>>,
     host: HostIngress,
+    reservations: Reservations,
     unused_since: Option<Instant>,
     /// The last error in the router.
     error: Option<String>,
@@ -221,12 +225,14 @@ impl Router {
             self.config.clone(),
             self.node,
         );
+        let reserved = ingress.reservations.apply(&host, &config, &plan).await?;
         if !is_needed {
             ingress.host = HostIngress::default();
             self.table_updates.run(move || host::remove(&host)).await?;
             return self.set_ingress_rule(false).await;
         }
         let mut applied = ingress.host.clone();
+        applied.reserved = reserved;
         if verify || applied.is_new() {
             applied.observe(&self.host_net.snapshot().await?);
         }

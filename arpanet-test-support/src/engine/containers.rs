@@ -74,10 +74,11 @@ impl Container {
     }
 
     fn inspected(&self) -> Value {
-        let [started, finished] =
-            [self.started, self.finished].map(|it| humantime::format_rfc3339_nanos(it).to_string());
+        let [created, started, finished] = [self.created, self.started, self.finished]
+            .map(|it| humantime::format_rfc3339_nanos(it).to_string());
         json!({
-            "Id": self.id, "Name": format!("/{}", self.name), "Config": self.body, "HostConfig": self.body["HostConfig"],
+            "Id": self.id, "Name": format!("/{}", self.name), "Created": created,
+            "Config": self.body, "HostConfig": self.body["HostConfig"],
             "State": {
                 "Status": self.state, "Running": self.is_running(), "ExitCode": self.exit_code, "Error": "", "OOMKilled": false,
                 "StartedAt": started, "FinishedAt": finished,
@@ -166,7 +167,9 @@ impl EngineState {
                 && request.allows("volume", |name| it.sources().any(|source| source == name))
                 && request.allows_labels(&it.body["Labels"])
         });
-        listed.map(Container::listed).collect()
+        let mut listed = Vec::from_iter(listed);
+        listed.sort_by_key(|it| std::cmp::Reverse(it.created));
+        listed.into_iter().map(Container::listed).collect()
     }
 
     fn create(&mut self, request: &Request) -> Outcome {

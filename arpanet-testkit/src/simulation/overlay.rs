@@ -103,7 +103,7 @@ impl MemoryOverlay {
             handle,
             capabilities: OverlayCapabilities::all()
                 .without_container_endpoints()
-                .with_ingress(),
+                .with_published_ports(),
         }
     }
 

@@ -26,6 +26,8 @@ mod application;
 mod data;
 mod docker_py;
 mod failures;
+mod files;
+mod ports;
 mod project;
 mod shop;
 mod testcontainers;

@@ -213,3 +213,40 @@ fn the_data_of_existing_containers_is_protected() {
     let output = project.try_run("node1", "docker compose up -d queue");
     assert_contains(&output.err, &["the anonymous volume at /data"]);
 }
+
+#[arpanet_live::needs(docker, current-docker, previous)]
+#[test]
+fn published_ports_and_files_stay_on_their_nodes() {
+    let project = Project::with_cluster(Compose::V2, start_previous_cluster());
+    let (lab, outside) = (&project.lab, project.lab.namespace("node4"));
+    let web = "image: arpanet2-lab, init: true, command: httpd -f -h /www, volumes: ['./www:/www:ro'], ports: ['8080:80']";
+    let file = format!("name: shop\nservices: {{web: {{{web}}}}}");
+    std::fs::write(project.path("compose.yaml"), file).unwrap();
+    project.run(
+        "node2",
+        "mkdir www; echo apples > www/index.html; docker compose up -d",
+    );
+    let answers = || PORTS.map(|port| request(connect(&outside, port)) == "apples");
+    wait_for_eq([false, true, false], answers);
+    let before = project.containers_on("node2", "web");
+    for host in HOSTS {
+        lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
+        wait_for_all_engines(lab);
+        project.run(host, "docker compose up -d");
+        assert_eq!(project.containers("web"), before, "{host}");
+        assert_eq!(answers(), [false, true, false], "{host}");
+    }
+
+    let scaled = project.run("node1", "docker compose up -d --scale web=2 2>&1");
+    assert_contains(
+        &scaled,
+        &["which shop-web-1 does not share", "--force-recreate"],
+    );
+    project.run(
+        "node1",
+        "docker compose up -d --scale web=2 --force-recreate",
+    );
+    wait_for_eq([false, true, false], answers);
+    project.run("node1", "docker stop shop-web-1");
+    wait_for_eq([false, true, false], answers);
+}

@@ -4,7 +4,7 @@ mod conflicts;
 mod failures;
 mod forwarding;
 mod overlays;
-mod server;
+pub(crate) mod server;
 
 use std::collections::BTreeSet;
 

@@ -14,10 +14,10 @@ use crate::waiting::TIMEOUT;
 /// Listens at 0.0.0.0 on TCP port 80 and UDP port 53. Responds with the line `NAME CLIENT-IP`, followed by what it receives.
 ///
 /// Dropping it closes the TCP port.
-pub(super) struct Server(Arc<(TcpListener, UdpSocket)>);
+pub(crate) struct Server(Arc<(TcpListener, UdpSocket)>);
 
 impl Server {
-    pub(super) fn start(namespace: &Namespace, name: &str) -> Self {
+    pub(crate) fn start(namespace: &Namespace, name: &str) -> Self {
         let bind = || {
             (
                 TcpListener::bind("0.0.0.0:80").unwrap(),
@@ -56,7 +56,7 @@ impl Drop for Server {
 }
 
 /// Returns a connection and the server's first line.
-pub(super) fn connect(client: &Namespace, to: &str) -> io::Result<(TcpStream, String)> {
+pub(crate) fn connect(client: &Namespace, to: &str) -> io::Result<(TcpStream, String)> {
     let to: SocketAddr = to.parse().unwrap();
     let stream = client
         .run(|| TcpStream::connect_timeout(&to, TIMEOUT))
@@ -65,7 +65,7 @@ pub(super) fn connect(client: &Namespace, to: &str) -> io::Result<(TcpStream, St
     Ok((stream, line))
 }
 
-pub(super) fn read_greeting(stream: &TcpStream) -> io::Result<String> {
+pub(crate) fn read_greeting(stream: &TcpStream) -> io::Result<String> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
@@ -74,7 +74,7 @@ pub(super) fn read_greeting(stream: &TcpStream) -> io::Result<String> {
 
 /// Returns the server's first line, or the kind of the error. A timeout fails the test.
 #[track_caller]
-pub(super) fn greeting(client: &Namespace, to: &str) -> String {
+pub(crate) fn greeting(client: &Namespace, to: &str) -> String {
     match connect(client, to) {
         Ok((_, line)) => line,
         Err(error) if error.kind() == io::ErrorKind::TimedOut => panic!("{to} does not respond"),
@@ -84,7 +84,7 @@ pub(super) fn greeting(client: &Namespace, to: &str) -> String {
 
 /// Sends bytes on a connection, and checks that the same return.
 #[track_caller]
-pub(super) fn echo(mut stream: &TcpStream, bytes: usize) {
+pub(crate) fn echo(mut stream: &TcpStream, bytes: usize) {
     let data: Vec<u8> = (0..=250).cycle().take(bytes).collect();
     let (mut sender, mut received) = (stream, vec![0; bytes]);
     stream.set_write_timeout(Some(TIMEOUT)).unwrap();
@@ -97,14 +97,16 @@ pub(super) fn echo(mut stream: &TcpStream, bytes: usize) {
 }
 
 /// A UDP socket that accepts only datagrams from the address to which it sends.
-pub(super) struct Flow(UdpSocket);
+pub(crate) struct Flow(UdpSocket);
 
 impl Flow {
-    pub(super) fn new(client: &Namespace, to: &str) -> Self {
-        let socket = client
-            .run(|| UdpSocket::bind("0.0.0.0:0"))
-            .unwrap()
-            .unwrap();
+    pub(crate) fn new(client: &Namespace, to: &str) -> Self {
+        let local = if to.starts_with('[') {
+            "[::]:0"
+        } else {
+            "0.0.0.0:0"
+        };
+        let socket = client.run(|| UdpSocket::bind(local)).unwrap().unwrap();
         socket.connect(to).unwrap();
         socket
             .set_read_timeout(Some(Duration::from_secs(1)))
@@ -113,7 +115,7 @@ impl Flow {
     }
 
     /// Sends a datagram of this size. Returns the first line of a complete response, or the kind of the error.
-    pub(super) fn ask(&self, bytes: usize) -> String {
+    pub(crate) fn ask(&self, bytes: usize) -> String {
         let mut buffer = [0; 9000];
         let sent = self.0.send(&vec![b'.'; bytes]);
         match sent.and_then(|_| self.0.recv(&mut buffer)) {

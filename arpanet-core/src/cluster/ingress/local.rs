@@ -10,18 +10,27 @@ use crate::ingress::{
     ContainerRecord, IngressPort, InstanceState, LocalRecords, PublicPort, ServiceKey,
 };
 use crate::runtime::{Container, ContainerSpec, ContainerState, EngineHealth};
-use crate::{AppAddr, ContainerName, NodeAddr};
+use crate::{AppAddr, ContainerName, NodeAddr, label};
 
 const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 const MAX_SERVICE_CHARACTERS: usize = 200;
 
 pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> String {
     let name = match (&spec.service, COMPOSE_LABELS.map(|it| spec.labels.get(it))) {
+        _ if label::is_one_off(&spec.labels) => container.to_string(),
         (Some(service), _) => service.name.to_string(),
         (None, [Some(project), Some(service)]) => format!("{project}/{service}"),
         (None, _) => container.to_string(),
     };
     name.chars().take(MAX_SERVICE_CHARACTERS).collect()
+}
+
+pub(super) fn has_public_ports(spec: &ContainerSpec) -> bool {
+    !spec.ingress.is_empty()
+        || spec
+            .labels
+            .get(label::PUBLISHED)
+            .is_some_and(|it| !it.is_empty())
 }
 
 impl NodeView {
@@ -46,7 +55,7 @@ impl NodeView {
     ) -> LocalRecords {
         let containers = self.containers.values();
         let mut containers: Vec<&Container> = containers
-            .filter(|it| !it.spec.ingress.is_empty() && it.state == ContainerState::Running)
+            .filter(|it| has_public_ports(&it.spec) && it.state == ContainerState::Running)
             .filter(|it| !self.is_hidden(node, &it.name))
             .collect();
         // A container without a stored time comes after those that have one.
@@ -69,6 +78,7 @@ impl NodeView {
             let times = self.port_times(node, container, &service, &records);
             let ports = container.spec.ingress.iter().copied().zip(times);
             let record = ContainerRecord {
+                published: self.published_record(node, container, &service, &records),
                 service,
                 ip,
                 ports: ports.collect(),
@@ -128,6 +138,9 @@ impl NodeView {
     ///
     /// A container loses its copy when it stops. One that has not run since the start of this process keeps it, for a power cut.
     pub(crate) fn set_local_ingress(&mut self, records: LocalRecords) {
+        let engine_ports = self.engine_ports();
+        self.records.ingress.has_changed |= self.ingress.engine_ports != engine_ports;
+        self.ingress.engine_ports = engine_ports;
         let (state, containers) = (&mut self.ingress, &self.containers);
         let are_known = self.containers_known;
         let has_changed = state.local != records;

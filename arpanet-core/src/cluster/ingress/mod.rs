@@ -4,9 +4,13 @@
 
 mod local;
 mod monitor;
+mod published;
 mod records;
 mod table;
 
+use std::collections::BTreeSet;
+
+use self::published::PublishedTable;
 pub(super) use self::records::IngressRecords;
 use self::table::PortTable;
 use super::ipam::effective_addresses;
@@ -14,8 +18,8 @@ use super::networks::requested_net;
 use super::node_view::NodeView;
 use super::{Cluster, NodeInner, NodeLabels};
 use crate::ingress::{
-    IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, ServiceKey,
-    accepting_addresses,
+    HomePorts, IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, PublicPort,
+    ServiceKey, accepting_addresses,
 };
 use crate::runtime::{Container, ContainerSpec, ContainerState};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
@@ -33,6 +37,9 @@ pub(super) struct IngressState {
     /// The labels of this node. Its record with them arrives after the first reconciliation.
     pub(super) labels: NodeLabels,
     table: PortTable,
+    published: PublishedTable,
+    /// The published ports that the engine binds for its containers. `None` while these are unknown.
+    engine_ports: Option<BTreeSet<PublicPort>>,
     /// Problems of the host are not reported before this time.
     quiet_until: Option<tokio::time::Instant>,
 }
@@ -49,7 +56,9 @@ impl IngressState {
 
     /// Describes the problems of this node's host and containers.
     pub(super) fn warnings(&self, node: NodeAddr) -> impl Iterator<Item = String> {
-        let all = self.table.values().flat_map(|it| &it.status.problems);
+        let published = self.published.values().map(|it| &it.entry);
+        let all = self.table.values().chain(published);
+        let all = all.flat_map(|it| &it.status.problems);
         let own = all.filter(move |problem| problem.node == node);
         own.map(|problem| match &problem.container {
             Some(name) => format!("container {name}: {}", describe(problem)),
@@ -64,23 +73,32 @@ fn describe(problem: &IngressProblem) -> String {
 
 impl NodeView {
     /// Rebuilds the table of ports, and returns the plan for this node's overlay.
-    pub(super) fn plan_ingress(&mut self, node: NodeAddr) -> IngressPlan {
-        let requests = self.ingress_requests(node, &self.ingress.local);
-        self.ingress.table = table::build(requests, &self.records.ingress);
+    pub(super) fn plan_ingress(&mut self, node: NodeAddr, can_publish: bool) -> IngressPlan {
+        let requests = Vec::from_iter(self.ingress_requests(node, &self.ingress.local));
+        let tables = table::build(&requests, &self.records.ingress);
+        (self.ingress.table, self.ingress.published) = tables;
         let mut plan = IngressPlan::default();
-        for record in self.ingress.local.values() {
+        let local = self.ingress.local.values();
+        for record in local.filter(|it| !it.ports.is_empty()) {
             let ports = record.ports.keys().copied().collect();
             plan.local_instances.insert(record.ip, ports);
         }
         let addresses = accepting_addresses(&self.ingress.labels).unwrap_or_default();
         if !addresses.is_empty() && !self.ingress.table.is_empty() {
-            let is_connected = |node| self.is_alive(node) && self.members[&node].reachable;
+            let is_connected = |node| self.is_connected(node);
             for (port, entry) in &self.ingress.table {
                 plan.ports.insert(*port, entry.targets(node, is_connected));
             }
             plan.addresses = addresses;
         }
+        if can_publish {
+            self.plan_published(node, &mut plan);
+        }
         plan
+    }
+
+    fn is_connected(&self, node: NodeAddr) -> bool {
+        self.is_alive(node) && self.members[&node].reachable
     }
 }
 
@@ -123,13 +141,14 @@ impl NodeInner {
 
     /// Describes why a running container does not receive all connections to its public ports.
     pub(super) fn ingress_problems(&self, container: &Container) -> Vec<String> {
-        if container.spec.ingress.is_empty() || container.state != ContainerState::Running {
+        if !local::has_public_ports(&container.spec) || container.state != ContainerState::Running {
             return Vec::new();
         }
+        let published = HomePorts::from_labels(&container.spec.labels);
         if let Err(error) = self.require_ingress() {
             return vec![format!("{} has no effect: {error}", label::INGRESS)];
         }
-        if effective_addresses(&container.spec).is_empty() {
+        if effective_addresses(&container.spec).is_empty() && !container.spec.ingress.is_empty() {
             return vec![format!(
                 "{} has no effect without an address in the cluster (start the container with --network NAME, or set {})",
                 label::INGRESS,
@@ -139,11 +158,15 @@ impl NodeInner {
         let view = self.view();
         let ports = container.spec.ingress.iter();
         let entries = ports.filter_map(|port| view.ingress.table.get(&port.public()));
+        let on_home = published.iter().flat_map(|all| {
+            let keys = all.ports.iter().map(|port| (all.home, port.public()));
+            keys.filter_map(|key| Some(&view.ingress.published.get(&key)?.entry))
+        });
         let is_own = |problem: &&IngressProblem| {
             problem.node == self.addr && problem.container.as_ref() == Some(&container.name)
         };
         // A problem of the hosts can repeat on each node.
-        let problems = entries.filter_map(|entry| {
+        let problems = entries.chain(on_home).filter_map(|entry| {
             let mut all = entry.status.problems.iter();
             all.clone()
                 .find(is_own)
@@ -165,5 +188,18 @@ impl Cluster {
         let view = self.node.view();
         let entries = view.ingress.table.values();
         entries.map(|entry| entry.status.clone()).collect()
+    }
+
+    /// Returns the [published ports](HomePorts) of the running containers of the whole cluster, sorted by home node and number.
+    #[must_use]
+    pub fn published_ports(&self) -> Vec<IngressStatus> {
+        let view = self.node.view();
+        let entries = view.ingress.published.values();
+        entries.map(|it| it.entry.status.clone()).collect()
+    }
+
+    /// Waits until the overlay has the ports that [`ingress`](Self::ingress) and [`published_ports`](Self::published_ports) have returned.
+    pub async fn wait_for_ports(&self) {
+        drop(self.node.applied.lock().await);
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 
+use super::published::{self, PublishedTable};
 use super::records::IngressRecords;
-use crate::ingress::InstanceState::{Drained, Passing, Starting};
+use crate::ingress::InstanceState::{Drained, Failing, Passing, Starting};
 use crate::ingress::{
     ContainerRecord, IngressInstance, IngressProblem, IngressStatus, PortTargets, PublicPort,
     ServiceKey,
@@ -37,19 +38,21 @@ pub(super) fn by_port<'a>(
     ports
 }
 
-pub(super) fn build<'a>(
-    requests: impl Iterator<Item = Request<'a>>,
+pub(super) fn build(
+    requests: &[Request<'_>],
     records: &IngressRecords,
-) -> PortTable {
-    let entries = by_port(requests).into_iter();
-    let entries = entries.filter_map(|(port, all)| Some((port, PortEntry::new(port, all)?)));
+) -> (PortTable, PublishedTable) {
+    let entries = by_port(requests.iter().copied()).into_iter();
+    let entries = entries.filter_map(|(port, all)| Some((port, PortEntry::new(port, None, all)?)));
     let mut table: PortTable = entries.collect();
+    let mut published = published::build(requests.iter().copied());
     for (node, problems) in &records.problems {
         let ports = problems
             .iter()
             .flat_map(|problem| problem.ports.iter().map(move |port| (port, problem)));
         for (port, problem) in ports {
-            if let Some(entry) = table.get_mut(port) {
+            let on_home = published.get_mut(&(*node, *port));
+            if let Some(entry) = table.get_mut(port).or(on_home.map(|it| &mut it.entry)) {
                 let reason = Error::sanitize(&problem.reason);
                 entry.status.problems.push(IngressProblem {
                     node: *node,
@@ -60,16 +63,37 @@ pub(super) fn build<'a>(
             }
         }
     }
-    table
+    for ((home, port), published) in &published {
+        let (ingress, other) = (table.get_mut(port), &published.entry);
+        if let Some(ingress) = ingress.filter(|it| !it.service.matches(&other.service))
+            && ingress.status.problems.iter().all(|it| it.node != *home)
+        {
+            let service = &other.status.service;
+            ingress.status.problems.push(IngressProblem {
+                node: *home,
+                container: None,
+                message: format!(
+                    "node {home} does not forward the port {port}: {service} publishes it there"
+                ),
+                hint: "choose another public port".to_owned(),
+            });
+        }
+    }
+    (table, published)
 }
 
 impl PortEntry {
-    fn new(port: PublicPort, mut requests: Vec<(u64, u16, Request<'_>)>) -> Option<Self> {
+    pub(super) fn new(
+        port: PublicPort,
+        home: Option<NodeAddr>,
+        mut requests: Vec<(u64, u16, Request<'_>)>,
+    ) -> Option<Self> {
         requests.sort_by_key(|(_, _, (node, name, _))| (*node, *name));
         let precedence = requests.iter().map(|(time, _, it)| (*time, &it.2.service));
         let service = precedence.min()?.1.clone();
         let status = IngressStatus {
             port,
+            home,
             service: Error::sanitize(&service.name),
             prefers_local: false,
             instances: Vec::new(),
@@ -104,7 +128,10 @@ impl PortEntry {
     /// Describes why another service does not get the port.
     pub(super) fn conflict(&self, other: &ServiceKey) -> Error {
         let (port, service) = (self.status.port, &self.status.service);
-        let mut message = format!("the ingress port {port} belongs to {service}");
+        let mut message = match self.status.home {
+            Some(home) => format!("the port {port} of node {home} belongs to {service}"),
+            None => format!("the ingress port {port} belongs to {service}"),
+        };
         if other.name == self.service.name {
             message.push_str(" in another network");
         }
@@ -117,11 +144,17 @@ impl PortEntry {
     }
 
     /// Selects the best instances for a node. `is_connected` is false for nodes that are suspected, or have no direct connection.
+    ///
+    /// As on one engine, a published port also leads to a drained or failing instance, if there is no better one.
     pub(super) fn targets(
         &self,
         local_node: NodeAddr,
         is_connected: impl Fn(NodeAddr) -> bool,
     ) -> PortTargets {
+        let usable: &[_] = match self.status.home {
+            Some(_) => &[Passing, Starting, Drained, Failing],
+            None => &[Passing, Starting],
+        };
         let in_states = |states: &'static [_]| {
             let instances = self.status.instances.iter();
             instances.filter(move |instance| states.contains(&instance.state))
@@ -129,14 +162,14 @@ impl PortEntry {
         let rank = |instance: &IngressInstance| {
             let is_local = instance.node == local_node;
             (
-                instance.state != Passing,
+                usable.iter().position(|it| *it == instance.state),
                 !is_local && !is_connected(instance.node),
                 !is_local && self.status.prefers_local,
             )
         };
-        let best = in_states(&[Passing, Starting]).map(rank).min();
-        let targets = in_states(&[Passing, Starting]).filter(|it| Some(rank(it)) == best);
-        let live = in_states(&[Passing, Starting, Drained]);
+        let best = in_states(usable).map(rank).min();
+        let targets = in_states(usable).filter(|it| Some(rank(it)) == best);
+        let live = in_states(&[Passing, Starting, Drained]).chain(targets.clone());
         PortTargets::new(
             targets.map(|it| (it.address, it.node)).collect(),
             live.map(|it| it.address).collect(),

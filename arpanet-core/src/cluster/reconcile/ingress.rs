@@ -59,7 +59,7 @@ impl NodeInner {
             if !take(&mut view.records.ingress.has_changed) && applied.ingress.is_current {
                 return;
             }
-            view.plan_ingress(self.addr)
+            view.plan_ingress(self.addr, self.overlay.capabilities().published_ports)
         };
         let applied = &mut applied.ingress;
         applied.is_current = false;

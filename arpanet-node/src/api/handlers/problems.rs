@@ -91,7 +91,7 @@ pub(crate) async fn read_state(node: &NodeParts) -> Result<ClusterState> {
         .map(NodeDetails::from)
         .collect();
     state.networks = cluster.network_list().into_iter().map(Into::into).collect();
-    state.ingress = cluster.ingress();
+    state.ingress = [cluster.ingress(), cluster.published_ports()].concat();
     state.applications = cluster.applications();
     Ok(state)
 }

@@ -55,8 +55,10 @@ pub(super) async fn diagnose(
         Port::Tcp(number) => PublicPort::tcp(number),
         Port::Udp(number) => PublicPort::udp(number),
     };
-    let mut ports = state.cluster.ingress().into_iter();
-    let mut steps = match ports.find(|status| status.port == public) {
+    let ports = [state.cluster.ingress(), state.cluster.published_ports()].concat();
+    let ports = ports.into_iter().filter(|status| status.port == public);
+    let rank = |it: &IngressStatus| it.home.map(|home| home != entry.node.address);
+    let mut steps = match ports.min_by_key(rank) {
         Some(status) => trace(&entry, &status)?,
         None => vec![TraceStep::stops(
             TraceStage::Name,
@@ -119,7 +121,10 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
     let (address, port, service) = (node.address, status.port, &status.service);
     let mut steps = vec![TraceStep::passes(
         TraceStage::Name,
-        format!("the ingress port {port} belongs to {service}"),
+        match status.home {
+            Some(home) => format!("{service} publishes the port {port} on node {home}"),
+            None => format!("the ingress port {port} belongs to {service}"),
+        },
     )];
     let mut problems = status.problems.iter();
     let problem = problems.find(|it| it.node == address && it.container.is_none());
@@ -130,11 +135,18 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
             format!("node {address} is down"),
             "clients must use another node until it returns",
         ),
-        _ if !accepts.iter().any(|prefix| prefix.contains(ip)) => TraceStep::stops(
+        _ if status.home.is_some_and(|home| home != address) => TraceStep::stops(
             TraceStage::Rule,
-            format!("the label arpanet.ingress of node {address} excludes {ip}"),
-            format!("arpanet2 label {address} arpanet.ingress- removes that limit"),
+            format!("node {address} is not the home node of that port"),
+            "connect to the home node, or give the service the label arpanet.ingress=ports",
         ),
+        _ if status.home.is_none() && !accepts.iter().any(|prefix| prefix.contains(ip)) => {
+            TraceStep::stops(
+                TraceStage::Rule,
+                format!("the label arpanet.ingress of node {address} excludes {ip}"),
+                format!("arpanet2 label {address} arpanet.ingress- removes that limit"),
+            )
+        }
         Some(problem) => TraceStep::stops(TraceStage::Rule, &problem.message, &problem.hint),
         None => TraceStep::passes(
             TraceStage::Rule,
@@ -168,6 +180,7 @@ fn trace_instances(entry: NodeAddr, status: &IngressStatus) -> TraceStep {
     };
     let is_usable = |it: &&IngressInstance| {
         matches!(it.state, InstanceState::Passing | InstanceState::Starting)
+            || (status.home.is_some() && it.state != InstanceState::Unreachable)
     };
     match &all.iter().copied().filter(is_usable).min_set_by_key(rank)[..] {
         [] => TraceStep::stops(

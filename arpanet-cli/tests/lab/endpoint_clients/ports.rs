@@ -1,0 +1,141 @@
+//! The kernel of the home node forwards published ports, and nothing that an engine offers is lost.
+
+use std::collections::BTreeSet;
+use std::net::{TcpListener, UdpSocket};
+
+use super::project::{Compose, Project};
+use super::wait_for_all_engines;
+use crate::ingress::server::{Flow, Server, connect, echo, greeting};
+use crate::test_lab::assert_contains;
+use crate::waiting::wait_for_eq;
+
+const HOME: &str = "192.168.8.120:8080";
+const REFUSED: &str = "connection refused";
+
+fn project(settings: &str) -> Project {
+    let project = Project::new(Compose::V2);
+    let web = format!("image: arpanet2-lab, init: true, command: sleep 600, {settings}");
+    let file = format!("name: shop\nservices: {{web: {{{web}}}}}");
+    std::fs::write(project.path("compose.yaml"), file).unwrap();
+    project
+}
+
+fn serve(project: &Project, name: &str) -> Server {
+    let host = project.run(
+        "node1",
+        &format!("docker inspect -f {{{{.Node.Name}}}} shop-{name}"),
+    );
+    let namespace = project
+        .lab
+        .container_namespace(&host, &format!("shop-{name}"));
+    Server::start(&namespace, name)
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
+    let ports = "['8080:80', '5353:53/udp', '127.0.0.1:8081:80', '80']";
+    let project = project(&format!("ports: {ports}, labels: {{arpanet.node: node2}}"));
+    let lab = &project.lab;
+    let (home, client) = (lab.namespace("node1"), lab.namespace("node3"));
+    for (host, ip) in [
+        ("node1", "fd00::1"),
+        ("node1", "fd00::2"),
+        ("node3", "fd00::3"),
+    ] {
+        lab.run(host, "sysctl -w net.ipv6.conf.eth0.disable_ipv6=0");
+        lab.run(host, &format!("ip address add {ip}/64 dev eth0 nodad"));
+    }
+    project.run("node1", "docker compose up -d");
+    project.run("node3", "docker compose up -d --force-recreate");
+    let _server = serve(&project, "web-1");
+
+    assert_eq!(greeting(&client, HOME), "web-1 192.168.8.122");
+    assert_eq!(
+        Flow::new(&client, "192.168.8.120:5353").ask(10),
+        "web-1 192.168.8.122"
+    );
+    assert_eq!(greeting(&client, "192.168.8.121:8080"), REFUSED);
+    assert_eq!(greeting(&client, "192.168.8.120:8081"), REFUSED);
+    assert_eq!(greeting(&client, "127.0.0.1:8081"), REFUSED);
+    for address in [
+        "127.0.0.1:8081",
+        "127.0.0.1:8080",
+        "[::1]:8080",
+        "10.255.0.1:8080",
+    ] {
+        assert_eq!(greeting(&home, address), "web-1 169.254.1.2", "{address}");
+    }
+    for ip in ["[fd00::1]", "[fd00::2]"] {
+        echo(&connect(&client, &format!("{ip}:8080")).unwrap().0, 1 << 20);
+        assert_eq!(
+            Flow::new(&client, &format!("{ip}:5353")).ask(1000),
+            "web-1 169.254.1.2"
+        );
+    }
+    let listed = project.run("node2", "docker port shop-web-1 80");
+    let random = listed
+        .lines()
+        .find(|it| it.starts_with("0.0.0.0:3"))
+        .expect(&listed);
+    assert_eq!(greeting(&home, random), "web-1 169.254.1.2");
+    let shown = project.run("node2", "docker ps --filter publish=5353/udp");
+    assert_contains(&shown, &["0.0.0.0:8080->80/tcp", "127.0.0.1:8081->80/tcp"]);
+    let why = lab.arpanet2("node3", "why outside node1:8080");
+    assert_contains(&why, &["shop/web publishes the port 8080/tcp on node 0.1"]);
+
+    let is_free = || {
+        let bind = || {
+            (
+                TcpListener::bind("0.0.0.0:8080").is_ok(),
+                UdpSocket::bind("0.0.0.0:5353").is_ok(),
+            )
+        };
+        home.run(bind).unwrap()
+    };
+    assert_eq!(is_free(), (false, false));
+    let (open, _) = connect(&client, HOME).unwrap();
+    lab.restart_agent("node1");
+    echo(&open, 1000);
+    wait_for_eq("web-1 169.254.1.2", || greeting(&client, "[fd00::1]:8080"));
+    wait_for_all_engines(lab);
+
+    project.run("node2", "docker compose stop");
+    wait_for_eq((true, true), is_free);
+    let _program = home
+        .run(|| TcpListener::bind("127.0.0.1:8081"))
+        .unwrap()
+        .unwrap();
+    let refused = project.try_run("node2", "docker compose up -d");
+    assert_contains(
+        &refused.err,
+        &["node1:8081/tcp failed: port is already allocated"],
+    );
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn replicas_share_a_port_that_the_engine_has_bound() {
+    let project = project("ports: ['8080:80'], restart: always, labels: {arpanet.node: node1}");
+    let (lab, client) = (&project.lab, project.lab.namespace("node3"));
+    let wait_for_servers = |names: &[&str]| {
+        let expected = BTreeSet::from_iter(names.iter().map(|it| format!("{it} 192.168.8.122")));
+        wait_for_eq(expected, || {
+            BTreeSet::from_iter((0..24).map(|_| greeting(&client, HOME)))
+        });
+    };
+    project.run("node1", "docker compose up -d");
+    assert_contains(&lab.docker("node1", "port shop-web-1"), &["0.0.0.0:8080"]);
+    project.run("node2", "docker compose up -d --scale web=2");
+    let _servers = ["web-1", "web-2"].map(|name| serve(&project, name));
+    wait_for_servers(&["web-1", "web-2"]);
+    project.run("node2", "docker stop shop-web-1");
+    wait_for_servers(&["web-2"]);
+
+    // The engine binds the port again, without the endpoint.
+    lab.docker("node1", "start shop-web-1");
+    let _server = serve(&project, "web-1");
+    wait_for_servers(&["web-1", "web-2"]);
+    project.run("node2", "docker rm -f shop-web-2");
+    wait_for_servers(&["web-1"]);
+}

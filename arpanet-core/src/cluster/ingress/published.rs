@@ -1,0 +1,148 @@
+//! Decides which service has each published port of a home node, and what the local node forwards. Without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+use ipnet::Ipv4Net;
+
+use super::table::{PortEntry, Request};
+use crate::cluster::node_view::NodeView;
+use crate::ingress::{
+    HomePorts, HostBinding, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort,
+    PublishedRecord, ServiceKey,
+};
+use crate::runtime::Container;
+use crate::{ContainerName, NodeAddr};
+
+/// A published port with the service that has it.
+#[derive(Debug)]
+pub(super) struct PublishedEntry {
+    pub(super) entry: PortEntry,
+    host_ip: Option<IpAddr>,
+    /// The instances whose engines bind the port.
+    bound: BTreeSet<(NodeAddr, ContainerName)>,
+}
+
+/// The ports by their home nodes.
+pub(super) type PublishedTable = BTreeMap<(NodeAddr, PublicPort), PublishedEntry>;
+
+pub(super) fn build<'a>(requests: impl Iterator<Item = Request<'a>>) -> PublishedTable {
+    let mut ports = BTreeMap::<_, Vec<_>>::new();
+    for request in requests {
+        let Some(PublishedRecord { ports: all, time }) = &request.2.published else {
+            continue;
+        };
+        for port in &all.ports {
+            // The engine has given the port to a bound container, whatever the records claim.
+            let time = (!all.bound.contains(&port.public())).then_some(*time);
+            let rivals = ports.entry((all.home, port.public())).or_default();
+            rivals.push((time, *port, request));
+        }
+    }
+    let entries = ports.into_iter().filter_map(|((home, port), all)| {
+        let ranked = all.iter();
+        let ranked = ranked.map(|it| (it.0.unwrap_or_default(), it.1.container_port(), it.2));
+        let entry = PortEntry::new(port, Some(home), ranked.collect())?;
+        let instances = all
+            .iter()
+            .filter(|it| it.2.2.service.matches(&entry.service));
+        let bound = instances.clone().filter(|it| it.0.is_none());
+        let published = PublishedEntry {
+            bound: bound.map(|it| (it.2.0, it.2.1.clone())).collect(),
+            // During a change, the narrowest address applies.
+            host_ip: instances.map(|it| it.1.host_ip()).max()?,
+            entry,
+        };
+        Some(((home, port), published))
+    });
+    entries.collect()
+}
+
+impl PublishedEntry {
+    fn is_left_to_engine(&self) -> bool {
+        self.bound.len() == self.entry.status.instances.len()
+    }
+}
+
+impl NodeView {
+    /// Returns the published ports of a container, with a time that follows the rules of ingress.
+    pub(super) fn published_record(
+        &self,
+        node: NodeAddr,
+        container: &Container,
+        service: &ServiceKey,
+        local: &LocalRecords,
+    ) -> Option<PublishedRecord> {
+        let ports = HomePorts::from_labels(&container.spec.labels)?;
+        let stored = self.ingress.stored.get(&container.name);
+        let stored = stored.and_then(|it| it.published.clone());
+        if let Some(stored) = stored.filter(|it| it.ports == ports) {
+            return Some(stored);
+        }
+        let own = BTreeSet::from_iter(ports.ports.iter().map(|it| it.public()));
+        let created = container.created.duration_since(SystemTime::UNIX_EPOCH);
+        let (mut later, mut inherited) = (created.unwrap_or_default().as_secs(), None::<u64>);
+        for (_, _, other) in self.ingress_requests(node, local) {
+            if let Some(PublishedRecord { ports: all, time }) = &other.published
+                && all.home == ports.home
+                && all.ports.iter().any(|it| own.contains(&it.public()))
+            {
+                later = later.max(time.saturating_add(1));
+                if other.service.matches(service) {
+                    inherited = Some(inherited.map_or(*time, |it| it.min(*time)));
+                }
+            }
+        }
+        let time = inherited.unwrap_or(later);
+        Some(PublishedRecord { ports, time })
+    }
+
+    /// Returns the ports that the engine binds for this node's containers, also for those that are stopped.
+    pub(super) fn engine_ports(&self) -> Option<BTreeSet<PublicPort>> {
+        let labels = self.containers.values().map(|it| &it.spec.labels);
+        let bound = labels.filter_map(HomePorts::from_labels);
+        (self.containers_known).then(|| bound.flat_map(|it| it.bound).collect())
+    }
+
+    /// Adds the published ports to the plan of ingress.
+    pub(super) fn plan_published(&self, node: NodeAddr, plan: &mut IngressPlan) {
+        let state = &self.ingress;
+        for record in state.local.values() {
+            let Some(PublishedRecord { ports: all, .. }) = &record.published else {
+                continue;
+            };
+            for port in &all.ports {
+                let entry = state.published.get(&(all.home, port.public()));
+                if entry.is_some_and(|it| !it.is_left_to_engine()) {
+                    let ports = plan.local_instances.entry(record.ip).or_default();
+                    ports.insert(IngressPort::from(*port));
+                }
+            }
+        }
+        let is_connected = |node| self.is_connected(node);
+        for ((home, port), published) in &state.published {
+            if *home != node || published.is_left_to_engine() {
+                continue;
+            }
+            let (ingress, mut host_ip) = (state.table.get(port), published.host_ip);
+            if ingress.is_some_and(|it| it.service.matches(&published.entry.service)) {
+                // Ingress selects the instances, and its label of the node still applies.
+                if !plan.addresses.contains(&Ipv4Net::default()) {
+                    continue;
+                }
+                host_ip.take_if(|ip| ip.is_loopback());
+            } else {
+                let targets = published.entry.targets(node, is_connected);
+                plan.ports.insert(*port, targets);
+            }
+            let holder = match &state.engine_ports {
+                _ if !published.bound.is_empty() => PortHolder::Engine,
+                Some(bound) if !bound.contains(port) => PortHolder::Overlay,
+                _ => PortHolder::Nobody,
+            };
+            let binding = HostBinding::new(host_ip, holder);
+            plan.published.insert(*port, binding);
+        }
+    }
+}

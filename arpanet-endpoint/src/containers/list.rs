@@ -1,0 +1,140 @@
+//! Merges the containers of all engines, in the order and with the filters of one engine.
+
+use std::cmp::Reverse;
+
+use serde_json::Value;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::lookup::{self, Found};
+use super::ports::display::{PortDisplay, PortFilter};
+use super::{lost_on, original};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::ApiResult;
+use crate::json::Json;
+use crate::query::Filters;
+use crate::removals::Removals;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+use crate::{labels, networks};
+
+const NANOSECONDS: i128 = 1_000_000_000;
+
+/// The filters that no engine can apply, because they concern other engines, or what the endpoint has changed.
+#[derive(Debug)]
+struct ClusterFilters {
+    /// The creation times of the containers in `since` and `before`, in nanoseconds since 1970.
+    since: Option<i128>,
+    before: Option<i128>,
+    ports: Option<PortFilter>,
+    /// The values of `volume`, if one of them is a path.
+    volumes: Vec<String>,
+}
+
+impl ClusterFilters {
+    /// Removes them from the filters.
+    async fn take(context: &Context, filters: &mut Filters) -> ApiResult<Self> {
+        let mut times = [None; 2];
+        for (name, time) in ["since", "before"].iter().zip(&mut times) {
+            for reference in filters.0.remove(*name).unwrap_or_default() {
+                *time = match lookup::find(context, &reference, ApiRequest::get("")).await? {
+                    Found::Live(_, inspected) => creation_time(&inspected),
+                    Found::Lost(lost) => Some(i128::from(lost.summary.created) * NANOSECONDS),
+                };
+            }
+        }
+        let has_path = filters.get("volume").iter().any(|it| it.starts_with('/'));
+        let volumes = has_path.then(|| filters.0.remove("volume")).flatten();
+        Ok(Self {
+            since: times[0],
+            before: times[1],
+            ports: PortFilter::take(filters),
+            volumes: volumes.unwrap_or_default(),
+        })
+    }
+
+    /// `engine` is `None` for a lost container.
+    async fn allow(&self, engine: Option<&Engine>, listed: &Value) -> bool {
+        let seconds = i128::from(listed["Created"].as_i64().unwrap_or_default());
+        let mut created = seconds * NANOSECONDS;
+        let mut limits = self.since.iter().chain(&self.before);
+        if let Some(engine) = engine.filter(|_| limits.any(|it| it / NANOSECONDS == seconds)) {
+            let request = ApiRequest::get(format!("/containers/{}/json", listed["Id"].text()));
+            let inspected = engine.json(request).await.unwrap_or_default();
+            created = creation_time(&inspected).unwrap_or(created);
+        }
+        let is_mounted = |name: &String| {
+            listed["Mounts"].items().iter().any(|mount| {
+                let source = mount.get("Name").unwrap_or(&mount["Source"]);
+                source == name || mount["Destination"] == **name
+            })
+        };
+        self.since.is_none_or(|since| created > since)
+            && self.before.is_none_or(|before| created < before)
+            && self.ports.as_ref().is_none_or(|it| it.allows(listed))
+            && (self.volumes.is_empty() || self.volumes.iter().any(is_mounted))
+    }
+}
+
+fn creation_time(inspected: &Value) -> Option<i128> {
+    let time = OffsetDateTime::parse(inspected["Created"].text(), &Rfc3339);
+    time.ok().map(OffsetDateTime::unix_timestamp_nanos)
+}
+
+/// Engines list whole seconds. Within one, the time of the placement decides.
+fn rank(listed: &Value) -> (Option<i64>, Option<u64>) {
+    let placed = labels::time_of_id(listed["Labels"][labels::ID].text());
+    (listed["Created"].as_i64(), placed)
+}
+
+pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
+    networks::translate_filter(context, &mut request.query, "network");
+    let limit = request.query.get("limit").parse().ok().filter(|it| *it > 0);
+    let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
+    let count = filters.0.len();
+    let cluster_filters = ClusterFilters::take(context, &mut filters).await?;
+    if filters.0.len() < count {
+        request.query.set_filters(&filters);
+        request.query.set("all", has_all || limit.is_some());
+        request.query.set("limit", 0);
+    }
+    let answers = context.nodes().ask_all(&request).await?;
+    let (removed, ports) = (Removals::of(context), PortDisplay::new(context));
+    let mut containers = Vec::new();
+    for (engine, list) in answers.found {
+        let (mut latest, first) = ((None, None), containers.len());
+        // The ranks of an engine's containers keep its order.
+        for mut container in list.into_items().into_iter().rev() {
+            latest = rank(&container).max(latest);
+            if removed.covers_live(&container) {
+                continue;
+            }
+            networks::translate_container(context, &mut container);
+            ports.add_to_listed(engine.node, &mut container);
+            original::restore_listed(&mut container);
+            *container.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
+            let status = format!("{} on {}", container["Status"].text(), engine.name);
+            container["Status"] = status.into();
+            if cluster_filters.allow(Some(&engine), &container).await {
+                containers.push((latest, container));
+            }
+        }
+        containers[first..].reverse();
+    }
+    if has_all || limit.is_some() || !filters.get("status").is_empty() {
+        let lost = answers
+            .unreachable
+            .iter()
+            .flat_map(|it| lost_on(context, it));
+        let lost = lost.filter(|it| it.is_listed(&filters));
+        for container in Vec::from_iter(lost.map(|it| it.listed())) {
+            if cluster_filters.allow(None, &container).await {
+                containers.push((rank(&container), container));
+            }
+        }
+    }
+    containers.sort_by_key(|it| Reverse(it.0));
+    let containers = containers.into_iter().take(limit.unwrap_or(usize::MAX));
+    Ok(response::ok(&containers.map(|it| it.1).collect()))
+}

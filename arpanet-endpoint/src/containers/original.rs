@@ -1,0 +1,82 @@
+//! Lets lists and inspections return the ports and mounts that a client has requested, and not those that its engine has received.
+
+use std::collections::BTreeMap;
+
+use arpanet_core::label;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::engine::Engine;
+use crate::json::Json;
+use crate::request::ApiRequest;
+use crate::{labels, mounts};
+
+/// The labels that only repeat the request.
+const HIDDEN_LABELS: [&str; 3] = [labels::REQUEST, labels::FILES, label::PUBLISHED];
+
+/// The value of the label [`labels::REQUEST`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct OriginalRequest {
+    /// Makes the value differ from one that an image has inherited.
+    pub(super) id: String,
+    /// The value of `PortBindings`.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub(super) ports: Value,
+    /// The sources of bind mounts, by their targets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) sources: BTreeMap<String, String>,
+}
+
+impl OriginalRequest {
+    pub(super) fn is_empty(&self) -> bool {
+        self.ports.is_null() && self.sources.is_empty()
+    }
+
+    fn restore_mounts(&self, container: &mut Value) {
+        let all = container.get_mut("Mounts").and_then(Value::as_array_mut);
+        for mount in all.into_iter().flatten() {
+            if let Some(source) = self
+                .sources
+                .get(&mounts::clean(mount["Destination"].text()))
+            {
+                mount["Source"] = mounts::clean(source).into();
+            }
+        }
+    }
+}
+
+/// Removes the hidden labels from those of a container or an event, and returns the request.
+pub(crate) fn take_labels(all: &mut Value) -> Value {
+    let request = all[labels::REQUEST].clone();
+    if let Some(all) = all.as_object_mut() {
+        all.retain(|name, _| !HIDDEN_LABELS.contains(&name.as_str()));
+    }
+    request
+}
+
+pub(super) fn restore_listed(container: &mut Value) {
+    let text = take_labels(container.field_mut("Labels"));
+    if let Ok(request) = serde_json::from_str::<OriginalRequest>(text.text()) {
+        request.restore_mounts(container);
+    }
+}
+
+pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value) {
+    let text = take_labels(container.field_mut("Config").field_mut("Labels"));
+    let Ok(request) = serde_json::from_str::<OriginalRequest>(text.text()) else {
+        return;
+    };
+    // Tools create containers from inspections, so an image must not be able to choose their ports and mounts.
+    let image = ApiRequest::get(format!("/images/{}/json", container["Image"].text()));
+    let image = engine.json(image).await.unwrap_or_default();
+    if image["Config"]["Labels"][labels::REQUEST] == text {
+        return;
+    }
+    request.restore_mounts(container);
+    let host = container.field_mut("HostConfig");
+    mounts::replace_sources(host, |_, target| request.sources.get(target).cloned());
+    if !request.ports.is_null() {
+        *host.field_mut("PortBindings") = request.ports;
+    }
+}

@@ -1,0 +1,138 @@
+//! Adds the ports that nodes forward to the lists and inspections of engines.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::ingress::{IngressPort, PublicPort};
+use serde_json::{Value, json};
+
+use super::{has_address, parse_labels};
+use crate::context::Context;
+use crate::json::Json;
+use crate::labels;
+use crate::query::Filters;
+
+/// Shows the ports of containers.
+#[derive(Debug)]
+pub(crate) struct PortDisplay<'a> {
+    context: &'a Context,
+    /// The ports that a container requests, and another service has.
+    lost: BTreeSet<(NodeAddr, String, PublicPort)>,
+}
+
+const fn protocol(port: IngressPort) -> &'static str {
+    if port.public().is_udp() { "udp" } else { "tcp" }
+}
+
+impl<'a> PortDisplay<'a> {
+    pub(crate) fn new(context: &'a Context) -> Self {
+        let mut lost = BTreeSet::new();
+        for status in [context.cluster.ingress(), context.cluster.published_ports()].concat() {
+            let problems = status.problems.into_iter();
+            lost.extend(
+                problems.filter_map(|it| Some((it.node, it.container?.to_string(), status.port))),
+            );
+        }
+        Self { context, lost }
+    }
+
+    /// Returns each address of each forwarded port of a running container.
+    fn forwarded(
+        &self,
+        (node, name): (NodeAddr, &str),
+        container: &Value,
+        settings: &Value,
+    ) -> Vec<(String, IngressPort)> {
+        let (config, mut ports) = (parse_labels(&settings["Labels"]), Vec::new());
+        if let Some(all) = &config.published {
+            for port in all
+                .ports
+                .iter()
+                .filter(|it| !all.bound.contains(&it.public()))
+            {
+                match port.host_ip() {
+                    Some(ip) => ports.push((ip.to_string(), (*port).into())),
+                    None => {
+                        ports.extend(["0.0.0.0", "::"].map(|ip| (ip.to_owned(), (*port).into())))
+                    }
+                }
+            }
+        }
+        let has_address = has_address(self.context, container, settings);
+        for port in config.ingress.into_iter().filter(|_| has_address) {
+            let everywhere = ("0.0.0.0".to_owned(), port);
+            ports.extend((!ports.contains(&everywhere)).then_some(everywhere));
+        }
+        ports.retain(|it| !self.lost.contains(&(node, name.to_owned(), it.1.public())));
+        ports
+    }
+
+    pub(crate) fn add_to_listed(&self, node: NodeAddr, container: &mut Value) {
+        if !["running", "paused"].contains(&container["State"].text()) {
+            return;
+        }
+        let name = labels::container_name(container);
+        for (ip, port) in self.forwarded((node, name), container, container) {
+            let (public, private) = (port.public().number(), port.container_port());
+            let mut listed = container.field_mut("Ports").take().into_items();
+            listed.retain(|it| {
+                it["PrivatePort"] != private
+                    || it["Type"] != protocol(port)
+                    || !it["PublicPort"].is_null()
+            });
+            listed.push(json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": protocol(port)}));
+            container["Ports"] = listed.into();
+        }
+    }
+
+    pub(crate) fn add_to_inspected(&self, node: NodeAddr, container: &mut Value) {
+        if !["running", "paused"].contains(&container["State"]["Status"].text()) {
+            return;
+        }
+        let name = container["Name"].text().trim_start_matches('/');
+        for (ip, port) in self.forwarded((node, name), container, &container["Config"]) {
+            let key = format!("{}/{}", port.container_port(), protocol(port));
+            let all = container.field_mut("NetworkSettings").field_mut("Ports");
+            let mut bindings = all.field_mut(&key).take().into_items();
+            bindings.push(json!({"HostIp": ip, "HostPort": port.public().number().to_string()}));
+            all[key] = bindings.into();
+        }
+    }
+}
+
+/// The filters `publish` and `expose`. As on an engine, a container must match one of them.
+#[derive(Debug)]
+pub(crate) struct PortFilter(Vec<(&'static str, RangeInclusive<u64>, String)>);
+
+impl PortFilter {
+    /// Takes both from the filters, if these have `publish`. Invalid values stay, for the error of an engine.
+    pub(crate) fn take(filters: &mut Filters) -> Option<Self> {
+        filters.get("publish").first()?;
+        let mut terms = Vec::new();
+        for (name, field) in [("publish", "PublicPort"), ("expose", "PrivatePort")] {
+            for value in filters.get(name) {
+                let (range, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
+                let (first, last) = range.split_once('-').unwrap_or((range, range));
+                terms.push((
+                    field,
+                    first.parse().ok()?..=last.parse().ok()?,
+                    protocol.to_lowercase(),
+                ));
+            }
+        }
+        filters
+            .0
+            .retain(|name, _| name != "publish" && name != "expose");
+        Some(Self(terms))
+    }
+
+    pub(crate) fn allows(&self, listed: &Value) -> bool {
+        listed["Ports"].items().iter().any(|port| {
+            self.0.iter().any(|(field, range, protocol)| {
+                port["Type"] == **protocol
+                    && port[field].as_u64().is_some_and(|it| range.contains(&it))
+            })
+        })
+    }
+}

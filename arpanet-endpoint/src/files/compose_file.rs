@@ -1,0 +1,254 @@
+//! Looks ahead in the compose files of a project, because Compose requests one container at a time.
+//!
+//! The requests alone define the containers. The files only keep volumes and paths on the entry node, and in doubt they do.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use serde_json::{Map, Value};
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::tree::open_in_root;
+use crate::json::Json;
+use crate::mounts;
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Settings with which a service can need the node of another one, or which hide its mounts.
+const JOINING_KEYS: [&str; 5] = ["extends", "volumes_from", "network_mode", "pid", "ipc"];
+/// Settings with which a service expects the entry node.
+const HOST_KEYS: [&str; 3] = ["devices", "gpus", "uts"];
+/// The same for a part of any other setting.
+const HOST_WORDS: [&str; 3] = ["host-gateway", "arpanet.node", "\"devices\""];
+
+/// What the services of a project will request.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Outline {
+    /// Whether a service with a volume can need the entry node, for another reason than `read_beside_volumes`.
+    pub(super) ties_volumes: bool,
+    /// The sources of writable bind mounts.
+    pub(super) written: Vec<PathBuf>,
+    /// The sources of the read-only bind mounts of services with volumes.
+    pub(super) read_beside_volumes: Vec<PathBuf>,
+    /// The files of configs and secrets.
+    pub(super) files: Vec<PathBuf>,
+}
+
+/// A service, from all files that mention it.
+#[derive(Debug, Default)]
+struct Service {
+    has_volume: bool,
+    is_tied: bool,
+    has_ports: bool,
+    is_internal: bool,
+    read: Vec<PathBuf>,
+}
+
+impl Outline {
+    /// Blocks. `directory` is the base of relative paths.
+    pub(super) fn read(
+        root: &Path,
+        directory: &Path,
+        names: &[PathBuf],
+        is_cluster_network: &dyn Fn(&str) -> bool,
+    ) -> Self {
+        let read = |name: &PathBuf| {
+            let file = open_in_root(root, name, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
+            let (file, mut text) = (File::from(file), String::new());
+            let metadata = file.metadata().ok();
+            metadata.filter(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)?;
+            (&file).read_to_string(&mut text).ok().map(|_| text)
+        };
+        let texts = Option::<Vec<String>>::from_iter(names.iter().map(read));
+        Self::parse(&texts.unwrap_or_default(), directory, is_cluster_network)
+    }
+
+    fn parse(
+        texts: &[String],
+        directory: &Path,
+        is_cluster_network: &dyn Fn(&str) -> bool,
+    ) -> Self {
+        let load = |text: &String| YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
+        let documents = Result::<Vec<_>, _>::from_iter(texts.iter().map(load)).unwrap_or_default();
+        let documents = Vec::from_iter(documents.iter().flatten().map(to_json));
+        let all = |key| documents.iter().flat_map(move |it| it.field(key).entries());
+        let mut outline = Self {
+            ties_volumes: documents.is_empty()
+                || documents.iter().any(|it| !it["include"].is_null())
+                || all("networks").any(|(name, it)| can_be_bridge(name, it, is_cluster_network)),
+            ..Self::default()
+        };
+        let files = all("configs").chain(all("secrets"));
+        let files = files.filter_map(|(_, it)| it["file"].as_str());
+        // A variable hides the path, and the file itself can almost always be copied.
+        outline
+            .files
+            .extend(files.filter_map(|it| resolve(directory, it)));
+        let mut services = BTreeMap::<_, Service>::new();
+        for (name, settings) in all("services") {
+            let service = services.entry(name).or_default();
+            outline.add_mounts(service, settings, directory);
+            let mut links = settings["links"].items().iter();
+            outline.ties_volumes |= links.any(|it| it.text().contains(':'))
+                || JOINING_KEYS.iter().any(|key| !settings[key].is_null());
+            let text = settings.to_string();
+            service.is_tied |= HOST_KEYS.iter().any(|key| !settings[key].is_null())
+                || HOST_WORDS.iter().any(|word| text.contains(word))
+                || settings["ports"].items().iter().any(can_need_engine);
+            service.has_ports |= !settings["ports"].is_null();
+            let networks = settings["networks"].to_string();
+            service.is_internal |= all("networks").any(|(name, it)| {
+                !it["internal"].is_null() && (name == "default" || networks.contains(name))
+            });
+        }
+        for service in services.into_values().filter(|it| it.has_volume) {
+            outline.ties_volumes |= service.is_tied || (service.has_ports && service.is_internal);
+            outline.read_beside_volumes.extend(service.read);
+        }
+        outline
+    }
+
+    fn add_mounts(&mut self, service: &mut Service, settings: &Value, directory: &Path) {
+        for mount in settings["volumes"].items() {
+            let short = without_variables(mount.text(), false);
+            let (source, is_read_only) = match Vec::from_iter(short.split(':'))[..] {
+                [source, _] => (source, false),
+                [source, _, options] => (source, options.split(',').any(|it| it == "ro")),
+                _ => (mount["source"].text(), mount["read_only"] == true),
+            };
+            let is_path = source.starts_with(['.', '/', '~']) || mount["type"] == "bind";
+            service.has_volume |= !is_path && !source.is_empty();
+            if (is_path || source.contains('$')) && !mounts::is_on_every_host(source) {
+                match resolve(directory, source) {
+                    Some(path) if is_read_only => service.read.push(path),
+                    path => {
+                        service.is_tied = true;
+                        self.written.extend(path);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns `None` for a path that depends on the client's environment.
+fn resolve(directory: &Path, path: &str) -> Option<PathBuf> {
+    let is_known = !path.starts_with('~') && !path.contains('$');
+    is_known.then(|| mounts::clean(&directory.join(path).to_string_lossy()).into())
+}
+
+/// Replaces each `${NAME}` by a dollar sign, or else by its default.
+fn without_variables(text: &str, uses_defaults: bool) -> String {
+    let mut parts = text.split("${");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for (variable, rest) in parts.map(|part| part.split_once('}').unwrap_or((part, ""))) {
+        let default = variable.split_once('-').filter(|_| uses_defaults);
+        plain.extend([default.map_or("$", |it| it.1), rest]);
+    }
+    plain
+}
+
+/// Whether an entry of `ports` can be one that the home node does not forward.
+fn can_need_engine(port: &Value) -> bool {
+    let text = match port {
+        Value::Object(_) => ["host_ip", "published", "protocol"]
+            .map(|it| port[it].text())
+            .join(":"),
+        _ => port.text().to_owned(),
+    };
+    let text = without_variables(&text, true);
+    let address = text.rsplitn(3, ':').nth(2).unwrap_or_default();
+    text.contains('-') || text.contains("sctp") || !["", "0.0.0.0", "127.0.0.1"].contains(&address)
+}
+
+fn can_be_bridge(key: &str, network: &Value, is_cluster_network: &dyn Fn(&str) -> bool) -> bool {
+    match network["external"] {
+        Value::Null | Value::Bool(false) => {
+            !["", "bridge", "arpanet"].contains(&network["driver"].text())
+                || ["ipam", "driver_opts", "enable_ipv6"]
+                    .iter()
+                    .any(|it| !network[it].is_null())
+        }
+        _ => !is_cluster_network(network["name"].as_str().unwrap_or(key)),
+    }
+}
+
+/// Applies the merge keys.
+fn to_json(yaml: &Yaml) -> Value {
+    match yaml {
+        Yaml::String(text) | Yaml::Real(text) => text.as_str().into(),
+        Yaml::Integer(number) => number.to_string().into(),
+        Yaml::Boolean(value) => (*value).into(),
+        Yaml::Array(items) => items.iter().map(to_json).collect(),
+        Yaml::Hash(entries) => {
+            let entries = entries.iter();
+            let entries =
+                entries.map(|(key, value)| (to_json(key).text().to_owned(), to_json(value)));
+            let mut object = Map::from_iter(entries);
+            let merged = object.remove("<<").unwrap_or_default();
+            for (key, value) in merged
+                .items()
+                .iter()
+                .chain([&merged])
+                .flat_map(Json::entries)
+            {
+                object.entry(key).or_insert_with(|| value.clone());
+            }
+            object.into()
+        }
+        _ => Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BASE: &str = "\u{feff}x-data: &data\r\n  volumes: [data:/d]\r\nservices:\r\n  db: {<<: *data}\r\n  web: {volumes: [./www:/w]}\r\n";
+
+    fn outline(second: &str) -> Outline {
+        let texts = [BASE, second].map(str::to_owned);
+        Outline::parse(&texts, Path::new("/srv/shop"), &|name| name == "proxy")
+    }
+
+    #[test]
+    fn keeps_volumes_on_the_entry_node_only_if_one_of_their_services_can_need_it() {
+        for free in [
+            "services: {db: {volumes: [/cache, '/etc/localtime:/t', {type: tmpfs, target: /t}]}}",
+            "services: {db: {ports: [80, '127.0.0.1:${PORT:-81}:81/udp', {target: 82, published: 82}]}}",
+            "services: {web: {extra_hosts: ['h:host-gateway'], links: [db]}}",
+            "networks: {proxy: {external: true}, back: {internal: true}}",
+        ] {
+            assert!(!outline(free).ties_volumes, "{free}");
+        }
+        for tied in [
+            "services: {web: {volumes: ['data:/d:ro']}}",
+            "services: {db: {volumes: [{type: bind, source: dump, target: /d}]}}",
+            "services: {db: {volumes: ['${DUMP:-./dump}:/d:ro']}}",
+            "services: {db: {extra_hosts: {h: host-gateway}}}",
+            "services: {db: {ports: ['${BIND}:80:80']}}",
+            "services: {db: {ports: [{target: 80, published: 80-90}]}}",
+            "services: {web: {network_mode: 'service:db'}}",
+            "networks: {other: {external: true}}",
+            "include: [other.yaml]",
+            "services: [",
+        ] {
+            assert!(outline(tied).ties_volumes, "{tied}");
+        }
+    }
+
+    #[test]
+    fn resolves_paths_in_the_directory_of_the_project() {
+        let second =
+            "services: {db: {volumes: ['./a/../init:/i:z,ro']}}\nsecrets: {key: {file: ../key}}";
+        let expected = Outline {
+            ties_volumes: false,
+            written: vec!["/srv/shop/www".into()],
+            read_beside_volumes: vec!["/srv/shop/init".into()],
+            files: vec!["/srv/key".into()],
+        };
+        assert_eq!(outline(second), expected);
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds out on the entry node which mounts of a new container can be copied, and whether its project's volumes can be on another node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use arpanet_core::blocking::run_blocking;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::Original;
+use super::compose_file::Outline;
+use crate::context::Context;
+use crate::json::Json;
+use crate::labels;
+use crate::mounts::Mount;
+
+/// A file server that does not respond must not block requests.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The directory in which Compose mounts secrets.
+const SECRETS: &str = "/run/secrets";
+
+/// Whether the source of a read-only mount can be copied.
+#[derive(Debug, Clone)]
+pub(crate) enum Readiness {
+    Copyable(Original),
+    /// The reason is a clause, such as "it contains a socket".
+    Uncopyable(String),
+    Missing,
+}
+
+/// The files of the entry node, as far as they affect a new container.
+#[derive(Debug, Default)]
+pub(crate) struct ProjectFiles {
+    /// By their sources, the read-only mounts that are missing, or belong to the project.
+    pub(crate) mounts: BTreeMap<String, Readiness>,
+    /// Whether a container with a volume of the project can need the entry node.
+    pub(crate) ties_volumes: bool,
+}
+
+impl ProjectFiles {
+    /// `paths` are the container's bind mounts.
+    pub(crate) async fn survey(
+        context: &Context,
+        all_labels: &Value,
+        paths: Vec<Mount>,
+        has_new_volume: bool,
+    ) -> Self {
+        let mut files = Self::default();
+        for mount in paths.iter().filter(|it| !is_written(it, &paths)) {
+            if context.host.has_path(&mount.source).await == Some(false) {
+                files
+                    .mounts
+                    .insert(mount.source.clone(), Readiness::Missing);
+            }
+        }
+        let directory = all_labels[labels::WORKING_DIR].text();
+        // With a client on another computer, the host has no such directory.
+        if !Path::new(directory).is_absolute()
+            || !(has_new_volume || paths.iter().any(|it| !it.is_writable))
+            || context.host.has_path(directory).await == Some(false)
+        {
+            return files;
+        }
+        let names = all_labels[labels::CONFIG_FILES].text().split(',');
+        let project = Project {
+            names: names.map(PathBuf::from).collect(),
+            directory: directory.into(),
+            root: context.host.root().await,
+        };
+        let (cluster, is_hidden) = (context.cluster.clone(), context.is_hidden());
+        let read = run_blocking(move || {
+            let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
+            Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))
+        });
+        let files = timeout(SURVEY_TIMEOUT, read)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        let mut files = files.flatten().unwrap_or_else(|| Self {
+            ties_volumes: true,
+            ..Self::default()
+        });
+        files.ties_volumes |= is_hidden;
+        for readiness in files.mounts.values_mut() {
+            if is_hidden && matches!(readiness, Readiness::Copyable(_)) {
+                *readiness = Readiness::Uncopyable("its node has hidden its Docker API".to_owned());
+            }
+        }
+        files
+    }
+}
+
+/// Whether the container itself writes to the source of a mount.
+fn is_written(mount: &Mount, all: &[Mount]) -> bool {
+    (all.iter()).any(|it| it.is_writable && Path::new(&it.source).starts_with(&mount.source))
+}
+
+/// A project of Compose on this host.
+#[derive(Debug)]
+struct Project {
+    /// See [`EngineHost::root`](crate::EngineHost::root).
+    root: Option<PathBuf>,
+    directory: PathBuf,
+    /// The paths of its compose files.
+    names: Vec<PathBuf>,
+}
+
+impl Project {
+    /// Blocks.
+    fn complete(
+        &self,
+        mut files: ProjectFiles,
+        paths: &[Mount],
+        has_new_volume: bool,
+        is_cluster_network: &dyn Fn(&str) -> bool,
+    ) -> Option<ProjectFiles> {
+        let root = self.root.as_ref()?;
+        let outline = Outline::read(root, &self.directory, &self.names, is_cluster_network);
+        let readiness = |path: &Path, is_secret: bool| {
+            if outline.written.iter().any(|it| it.starts_with(path)) {
+                return Some(Readiness::Uncopyable("a service writes to it".to_owned()));
+            }
+            let is_inside = path.starts_with(&self.directory) && self.directory.parent().is_some();
+            let is_listed = is_secret || outline.files.iter().any(|it| it == path);
+            let original = Original {
+                directory: match is_inside {
+                    true => self.directory.clone(),
+                    false => path.parent().filter(|_| is_listed)?.to_owned(),
+                },
+                path: path.to_owned(),
+            };
+            Some(match original.check(root) {
+                Ok(_) => Readiness::Copyable(original),
+                Err(error) => Readiness::Uncopyable(error.to_string()),
+            })
+        };
+        for mount in paths.iter().filter(|it| !is_written(it, paths)) {
+            let path = Path::new(&mount.source);
+            // The engine creates a missing directory that another service mounts as writable.
+            let is_created = |it: &PathBuf| it.starts_with(path) || path.starts_with(it);
+            if !files.mounts.contains_key(&mount.source) || outline.written.iter().any(is_created) {
+                let found = readiness(path, Path::new(&mount.target).starts_with(SECRETS));
+                files.mounts.remove(&mount.source);
+                files
+                    .mounts
+                    .extend(found.map(|it| (mount.source.clone(), it)));
+            }
+        }
+        let is_tied =
+            |path: &PathBuf| !matches!(readiness(path, false), Some(Readiness::Copyable(_)));
+        let mut beside_volumes = outline.read_beside_volumes.iter().chain(&outline.files);
+        files.ties_volumes =
+            has_new_volume && (outline.ties_volumes || beside_volumes.any(is_tied));
+        Some(files)
+    }
+}

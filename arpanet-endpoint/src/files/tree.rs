@@ -1,0 +1,323 @@
+//! Reads a file or directory of a project, and writes its copy. All functions block.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{
+    DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink,
+};
+use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fgetxattr, openat2, readlinkat};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::inventory::stable_hash;
+
+/// The limits of one mount. Directories and links count as files.
+const MAX_FILES: usize = 1_000;
+const MAX_BYTES: u64 = 10 << 20;
+/// A file can change twice within the resolution of its times, so a recent change gives no version.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// A path of a host, which must not lead out of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Original {
+    pub(crate) directory: PathBuf,
+    pub(crate) path: PathBuf,
+}
+
+/// Why a path cannot be copied. `Display` is a clause: "it contains …".
+#[derive(Debug, derive_more::Display)]
+pub(crate) enum ReadError {
+    #[display("it has more than {MAX_FILES} files or {} MiB", MAX_BYTES >> 20)]
+    TooLarge,
+    #[display("it contains {_0}")]
+    Unsupported(&'static str),
+    #[display("it is a link out of the project's directory")]
+    LeadsOutside,
+    #[display("it cannot be read: {_0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl From<Errno> for ReadError {
+    fn from(error: Errno) -> Self {
+        match error {
+            Errno::XDEV => Self::LeadsOutside,
+            other => Self::Io(other.into()),
+        }
+    }
+}
+
+/// A file, or a directory with everything in it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Tree {
+    /// Changes with each change of the files. Empty if that is not certain.
+    pub(super) version: String,
+    /// Each directory is before its content. The first path is empty.
+    entries: Vec<Entry>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Entry {
+    path: PathBuf,
+    mode: u32,
+    owner: (u32, u32),
+    modified: Option<Duration>,
+    content: Content,
+}
+
+#[derive(derive_more::Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Content {
+    Directory,
+    /// In Base64.
+    #[debug("File")]
+    File(String),
+    Link(String),
+}
+
+/// Opens an absolute path as a program would whose root directory is `root`.
+pub(super) fn open_in_root(root: &Path, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    let (flags, resolve) = (flags | OFlags::CLOEXEC, ResolveFlags::IN_ROOT);
+    Ok(openat2(
+        File::open(root)?,
+        path,
+        flags,
+        Mode::empty(),
+        resolve,
+    )?)
+}
+
+impl Original {
+    /// Returns the version of the files, without reading their content.
+    pub(super) fn check(&self, root: &Path) -> Result<String, ReadError> {
+        self.walk(root, false).map(|tree| tree.version)
+    }
+
+    pub(super) fn read(&self, root: &Path) -> Result<Tree, ReadError> {
+        self.walk(root, true)
+    }
+
+    fn walk(&self, root: &Path, with_content: bool) -> Result<Tree, ReadError> {
+        let directory = open_in_root(root, &self.directory, OFlags::PATH)?;
+        let relative = self.path.strip_prefix(&self.directory);
+        let relative = Path::new(".").join(relative.map_err(|_| ReadError::LeadsOutside)?);
+        let mut walk = Walk {
+            with_content,
+            ..Walk::default()
+        };
+        walk.visit(directory.as_fd(), &relative, PathBuf::new())?;
+        let version = (!walk.is_recent).then(|| format!("{:x}", stable_hash(&walk.changes)));
+        Ok(Tree {
+            version: version.unwrap_or_default(),
+            entries: walk.entries,
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+struct Walk {
+    with_content: bool,
+    entries: Vec<Entry>,
+    bytes: u64,
+    /// The inodes, with the times of their last changes.
+    changes: String,
+    is_recent: bool,
+}
+
+impl Walk {
+    /// The owner of the files can replace them meanwhile, so each one is opened relative to its directory.
+    fn visit(
+        &mut self,
+        parent: BorrowedFd<'_>,
+        name: &Path,
+        path: PathBuf,
+    ) -> Result<(), ReadError> {
+        // An engine follows a link that is the mount's source. Links inside of it belong to the container.
+        let mut common = OFlags::CLOEXEC;
+        common.set(OFlags::NOFOLLOW, !self.entries.is_empty());
+        let open = |flags| {
+            let (mode, resolve) = (Mode::empty(), ResolveFlags::BENEATH);
+            openat2(parent, name, common | flags, mode, resolve).map(File::from)
+        };
+        let mut file = open(OFlags::PATH)?;
+        if file.metadata().is_ok_and(|it| it.is_file() || it.is_dir()) {
+            file = open(OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
+            if fgetxattr(&file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok() {
+                return Err(ReadError::Unsupported("an access control list"));
+            }
+        }
+        let metadata = file.metadata()?;
+        self.count(&metadata)?;
+        let text = |name: &std::ffi::CStr| match name.to_str() {
+            Ok(name) => Ok(name.to_owned()),
+            Err(_) => Err(ReadError::Unsupported("a name that is not UTF-8")),
+        };
+        let content = if metadata.is_dir() {
+            Content::Directory
+        } else if metadata.is_symlink() {
+            Content::Link(text(&readlinkat(&file, "", Vec::new())?)?)
+        } else if metadata.is_file() {
+            let (mut bytes, limit) = (Vec::new(), metadata.len() * u64::from(self.with_content));
+            (&file).take(limit).read_to_end(&mut bytes)?;
+            Content::File(BASE64_STANDARD.encode(bytes))
+        } else {
+            return Err(ReadError::Unsupported("a socket, a pipe or a device"));
+        };
+        self.entries.push(Entry {
+            path: path.clone(),
+            mode: metadata.mode() & 0o7777,
+            owner: (metadata.uid(), metadata.gid()),
+            modified: metadata
+                .modified()?
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .ok(),
+            content,
+        });
+        if metadata.is_dir() {
+            for child in Dir::read_from(&file)? {
+                let name = text(child?.file_name())?;
+                if name != "." && name != ".." {
+                    self.visit(file.as_fd(), Path::new(&name), path.join(&name))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, metadata: &fs::Metadata) -> Result<(), ReadError> {
+        self.bytes += if metadata.is_file() {
+            metadata.len()
+        } else {
+            0
+        };
+        if self.entries.len() > MAX_FILES || self.bytes > MAX_BYTES {
+            return Err(ReadError::TooLarge);
+        }
+        let (inode, seconds) = (metadata.ino(), metadata.ctime());
+        self.changes += &format!("{inode} {seconds}.{} ", metadata.ctime_nsec());
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.is_recent |= now.as_secs().abs_diff(seconds.unsigned_abs()) < SETTLING_TIME.as_secs();
+        Ok(())
+    }
+}
+
+impl Tree {
+    /// Makes `copy` equal to the tree, and syncs it. `copy` keeps its inode, because containers have mounted that.
+    pub(super) fn write(&self, copy: &Path) -> io::Result<()> {
+        let mut expected = BTreeSet::new();
+        for entry in &self.entries {
+            let mut parts = entry.path.components();
+            if !parts.all(|part| matches!(part, Component::Normal(_))) {
+                return Err(io::Error::other("a file of the copy has an invalid path"));
+            }
+            let path = PathBuf::from_iter(copy.join(&entry.path).components());
+            entry.write(&path, copy)?;
+            expected.insert(path);
+        }
+        let directories = self.entries.iter();
+        for entry in directories.filter(|it| matches!(it.content, Content::Directory)) {
+            let directory = copy.join(&entry.path);
+            for child in fs::read_dir(&directory)? {
+                let child = child?.path();
+                if !expected.contains(&child) {
+                    remove(&child)?;
+                }
+            }
+            File::open(directory)?.sync_all()?;
+        }
+        arpanet_util::file::sync_parent(copy)
+    }
+}
+
+impl Entry {
+    fn write(&self, path: &Path, copy: &Path) -> io::Result<()> {
+        let existing = path.symlink_metadata().ok();
+        let is_usable = existing.as_ref().is_some_and(|it| match &self.content {
+            Content::Directory => it.is_dir(),
+            Content::File(_) => it.is_file(),
+            Content::Link(target) => fs::read_link(path).is_ok_and(|it| it == Path::new(target)),
+        });
+        if existing.is_some() && !is_usable {
+            remove(path)?;
+        }
+        match &self.content {
+            Content::Link(_) if is_usable => Ok(()),
+            Content::Link(target) => {
+                symlink(target, path)?;
+                lchown(path, Some(self.owner.0), Some(self.owner.1))
+            }
+            Content::Directory => {
+                if !is_usable {
+                    fs::DirBuilder::new().mode(0o700).create(path)?;
+                }
+                self.protect(&File::open(path)?)
+            }
+            Content::File(encoded) => {
+                let bytes = BASE64_STANDARD.decode(encoded).map_err(io::Error::other)?;
+                if is_usable && fs::read(path)? == bytes {
+                    let file = File::open(path)?;
+                    return self.protect(&file).and_then(|()| self.set_time(&file));
+                }
+                // Inside of a directory, readers never see half of a file.
+                let written = match path == copy {
+                    true => copy.to_owned(),
+                    false => copy.with_extension("new"),
+                };
+                let mut options = File::options();
+                let file = options
+                    .write(true)
+                    .create(true)
+                    .mode(0o600)
+                    .open(&written)?;
+                self.protect(&file)?;
+                file.write_all_at(&bytes, 0)?;
+                file.set_len(bytes.len() as u64)?;
+                self.set_time(&file)?;
+                file.sync_all()?;
+                fs::rename(written, path)
+            }
+        }
+    }
+
+    /// Changes only what differs, because programs watch their files.
+    fn protect(&self, file: &File) -> io::Result<()> {
+        let current = file.metadata()?;
+        let is_other_owner = (current.uid(), current.gid()) != self.owner;
+        if is_other_owner {
+            file.set_permissions(Permissions::from_mode(current.mode() & self.mode))?;
+            fchown(file, Some(self.owner.0), Some(self.owner.1))?;
+        }
+        if is_other_owner || current.mode() & 0o7777 != self.mode {
+            file.set_permissions(Permissions::from_mode(self.mode))?;
+        }
+        Ok(())
+    }
+
+    fn set_time(&self, file: &File) -> io::Result<()> {
+        match self
+            .modified
+            .and_then(|it| SystemTime::UNIX_EPOCH.checked_add(it))
+        {
+            Some(time) if file.metadata()?.modified()? != time => file.set_modified(time),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata()?.is_dir() {
+        true => fs::remove_dir_all(path),
+        false => fs::remove_file(path),
+    }
+}

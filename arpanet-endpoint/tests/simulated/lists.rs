@@ -1,0 +1,43 @@
+//! The merged list of containers has the order and the filters of one engine.
+
+use arpanet_test_support::engine::filters;
+use serde_json::json;
+
+use crate::client::Service;
+use crate::cluster::SimulatedCluster;
+
+#[tokio::test(start_paused = true)]
+async fn lists_the_containers_of_one_second_in_the_order_of_their_creation() {
+    let cluster = SimulatedCluster::start().await;
+    let docker = cluster.docker(0);
+    for (name, host) in [("n1", 0), ("n2", 1), ("n3", 0), ("n4", 2), ("n5", 1)] {
+        docker
+            .create(name, &Service::stateless(name, 1).on(host).body)
+            .await
+            .unwrap();
+    }
+    let names = async |query: String| {
+        let list = docker
+            .send(&format!("GET /containers/json?{query}"))
+            .await?;
+        let names = list.as_array().unwrap().iter();
+        Ok::<_, String>(String::from_iter(
+            names.map(|it| it["Names"][0].as_str().unwrap()),
+        ))
+    };
+    for (options, filter, expected) in [
+        ("all=1", json!({}), "/n5/n4/n3/n2/n1"),
+        ("all=1", json!({"since": ["n2"]}), "/n5/n4/n3"),
+        (
+            "all=1",
+            json!({"since": ["n1"], "before": ["n5"]}),
+            "/n4/n3/n2",
+        ),
+        ("limit=2", json!({"before": ["n4"]}), "/n3/n2"),
+        ("", json!({"since": ["n2"]}), ""),
+    ] {
+        let listed = names(format!("{options}&{}", filters(&filter))).await;
+        assert_eq!(listed.unwrap(), expected, "{options} {filter}");
+    }
+    assert!(names(filters(&json!({"since": ["other"]}))).await.is_err());
+}

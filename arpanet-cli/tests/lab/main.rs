@@ -62,6 +62,7 @@ mod encryption;
 mod endpoint;
 mod endpoint_clients;
 mod endpoint_images;
+mod endpoint_registry;
 mod engine_restart;
 mod fixed_addresses;
 mod footprint;

@@ -58,7 +58,7 @@ fn obstacle(container: &ContainerRequest, survey: &Survey, node: &Node) -> Optio
     if node.engine.is_none() || survey.image.unreachable.contains(&node.address) {
         return Some(node.absence().to_owned());
     }
-    let (info, architecture) = (node.info()?, survey.image.architecture());
+    let info = node.info()?;
     let needed = container
         .min_version
         .filter(|version| *version > info.api.max);
@@ -67,15 +67,8 @@ fn obstacle(container: &ContainerRequest, survey: &Survey, node: &Node) -> Optio
             "accepts the API versions {}, not {version}",
             info.api
         ))
-    } else if survey.image.is_on(node.address) || architecture.is_empty() {
-        None
     } else {
-        (info.architecture != architecture).then(|| {
-            format!(
-                "has the architecture {}, not {architecture}",
-                info.architecture
-            )
-        })
+        survey.image.obstacle(node)
     }
 }
 

@@ -38,15 +38,26 @@ pub(crate) async fn create(
     let mut names = BTreeSet::from_iter(container.volumes().map(volumes::lock_name));
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;
-    let survey = Survey::take(&context, &container).await?;
+    let mut survey = Survey::take(&context, &container).await?;
+    survey.image.request_platform(head.query.get("platform"))?;
+    let attempt = || place_and_create(&context, &container, &survey, head.head());
+    survey.image.try_nodes(attempt).await
+}
+
+async fn place_and_create(
+    context: &Context,
+    container: &ContainerRequest,
+    survey: &Survey,
+    head: ApiRequest,
+) -> ApiResult<Value> {
     let id = format!("{:016x}", rand::random::<u64>());
     let plan = {
         let mut creations = context.creations.lock();
-        let plan = plan(&container, &survey, &creations, &id)?;
+        let plan = plan(container, survey, &creations, &id)?;
         creations.push(container.creation_on(plan.node, &id));
         plan
     };
-    let created = apply(&context, &plan, &survey, &id, head).await;
+    let created = apply(context, &plan, survey, &id, head).await;
     context.creations.finish(&id, created.is_ok());
     let mut created = created?;
     if !plan.warnings.is_empty() {

@@ -29,7 +29,7 @@ use crate::json::Json;
 use crate::removals::{Removals, is_running};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{duplicates, labels, locks, networks, proxy};
+use crate::{duplicates, images, labels, locks, networks, proxy};
 
 /// Handles `/containers/PATH`.
 pub(crate) async fn route(
@@ -73,6 +73,7 @@ async fn call(
     match action {
         "json" => {
             networks::translate_container(context, &mut inspected);
+            images::translate_container(&engine, &mut inspected).await;
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
         }
@@ -113,7 +114,9 @@ async fn stop(
 
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
-    let answers = context.nodes().ask_all(&request).await?;
+    images::translate_filter(context, &mut request.query).await;
+    let mut answers = context.nodes().ask_all(&request).await?;
+    images::translate_lists(&mut answers.found).await;
     let (removed, mut containers) = (Removals::of(context), Vec::new());
     for (engine, list) in answers.found {
         for mut container in list.into_items() {

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use super::lists::ClusterTags;
 use super::local::{self, COMPARE_PATH, INSPECT_PATH, LocalImage, Overlap};
 use super::lookup::{ClusterImage, is_same, resolve};
+use super::tags::is_digest;
 use super::transfer::{Order, Report, SEND_PATH};
+use super::{origin, registry};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -32,7 +34,9 @@ pub(crate) async fn provide(
     image: &ClusterImage,
     target: &Engine,
 ) -> ApiResult<()> {
-    copy(context, image, target, &|_, _| {}).await.map(drop)
+    image.attempts.lock().start();
+    let copied = copy(context, image, target, &|_, _| {}).await.map(drop);
+    copied.inspect_err(|error| image.attempts.lock().fail(target.node, error))
 }
 
 /// Updates the tags of the entry node before a build, whose base images the endpoint cannot see.
@@ -43,7 +47,7 @@ pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     let info = nodes.0.get(&local.node).and_then(Node::info);
     for name in ClusterTags::read(context).await?.superseded(local.node) {
         if let Some(image) = resolve(context, name).await?
-            && info.is_some_and(|info| info.architecture == image.architecture())
+            && info.is_some_and(|info| image.variant_for(&info.architecture) == info.architecture)
             && let Err(error) = provide(context, &image, local).await
         {
             tracing::warn!(%error, "a build can use an outdated image");
@@ -52,83 +56,138 @@ pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     Ok(())
 }
 
-/// Returns the number of transferred bytes.
+/// Returns the number of bytes that other nodes have sent.
 async fn copy(
     context: &Context,
     image: &ClusterImage,
     target: &Engine,
     progress: Progress<'_>,
 ) -> ApiResult<u64> {
-    let name = &image.name;
-    let Some(tagging) = image.latest.tagging() else {
-        let error = ApiError::invalid(format!("{name} is no tag, so the image cannot be copied"));
-        return match image.is_on(target.node) {
-            true => Ok(0),
-            false => Err(error.with_hint(format!("name it first: docker tag {name} NAME"))),
-        };
+    let (name, nodes) = (&image.name, context.nodes());
+    let info = nodes.0.get(&target.node).and_then(Node::info);
+    let delivery = Delivery {
+        context,
+        image,
+        target,
+        architecture: info.map_or(image.architecture(), |it| {
+            image.variant_for(&it.architecture)
+        }),
+        progress,
     };
-    let present = image.copies.iter().find(|it| it.0.node == target.node);
-    let copied = async {
-        let (_lock, (local_id, bytes)) = match present {
-            Some((_, local)) if local.id == tagging.id => return Ok(0),
-            Some((_, local)) => (None, (local.local_id.clone(), 0)),
-            None => {
-                let names = [format!("image {name} {}", target.node)].into();
-                let lock = locks::lock(context, names).await;
-                (Some(lock), load(image, target, progress).await?)
+    let (_lock, (local_id, bytes)) = match image.copy_on(target.node, delivery.architecture) {
+        Some(_) if !image.is_portable() => return Ok(0),
+        Some(local) if local.id == image.latest.id && !origin::is_stale(local, image) => {
+            return Ok(0);
+        }
+        Some(local) => (None, (local.local_id.clone(), 0)),
+        None if image.is_portable() => {
+            let names = [format!("image {name} {}", target.node)].into();
+            let lock = locks::lock(context, names).await;
+            (Some(lock), delivery.run().await?)
+        }
+        None => {
+            let message = format!("{name} is no tag, so the image cannot be copied");
+            let hint = format!("name it first: docker tag {name} NAME");
+            return Err(ApiError::invalid(message).with_hint(hint));
+        }
+    };
+    let named = async {
+        origin::inherit_on(target, image, &local_id).await?;
+        match image.latest.tagging() {
+            Some(tagging) => local::set_tag_on(target, name, &local_id, &tagging).await,
+            None => Ok(()),
+        }
+    };
+    named.await.map_err(|error| delivery.copy_failed(&error))?;
+    Ok(bytes)
+}
+
+/// The task to bring a variant of an image to an engine that lacks it.
+struct Delivery<'a> {
+    context: &'a Context,
+    image: &'a ClusterImage,
+    target: &'a Engine,
+    architecture: &'a str,
+    progress: Progress<'a>,
+}
+
+impl Delivery<'_> {
+    /// Returns the image's id on the target, and the bytes that other nodes have sent. The registry is the last source.
+    async fn run(&self) -> ApiResult<(String, u64)> {
+        let (image, name, node) = (self.image, &self.image.name, &self.target.name);
+        // The previous holder of the lock has usually made the same copy.
+        let inspection = ApiRequest::get(INSPECT_PATH).param("name", name);
+        if let Ok(local) = self.target.typed::<LocalImage>(inspection).await
+            && is_same(&local, &image.latest)
+            && local.has(self.architecture)
+        {
+            return Ok((local.local_id, 0));
+        }
+        let mut failure = None;
+        // Only a pull gives an image its digest.
+        let sources = image.copies.iter().filter(|_| !is_digest(name));
+        let sources = Vec::from_iter(sources.filter(|it| it.1.has(self.architecture)));
+        for (source, local) in sources {
+            match self.load_from(source, local).await {
+                Ok(result) => return result.map_err(|error| self.copy_failed(&error)),
+                Err(error) => failure = Some(self.copy_failed(&error)),
             }
+        }
+        let pulled = registry::pull(self.context, image, self.target, self.architecture).await;
+        match (pulled, failure) {
+            (Ok(Some(local_id)), _) => Ok((local_id, 0)),
+            (_, Some(failure)) => Err(failure),
+            (Ok(None), None) => Err(ApiError::conflict(format!(
+                "{node} has the architecture {}, for which {name} has no variant",
+                self.architecture
+            ))
+            .with_hint("use another node, or build the image for that architecture")),
+            // After this error, clients pull the image with their credentials.
+            (Err(error), None) => Err(ApiError::not_found(format!(
+                "No such image: {name}: {node} could not pull it: {error}"
+            ))
+            .with_hint(format!(
+                "check that {node} reaches the registry; if that needs a login, repeat docker --context arpanet2 pull {name}"
+            ))),
+        }
+    }
+
+    /// The outer error is the source's, and the inner one the target's.
+    async fn load_from(
+        &self,
+        source: &Engine,
+        local: &LocalImage,
+    ) -> ApiResult<ApiResult<(String, u64)>> {
+        let mut order = Order {
+            local_id: local.local_id.clone(),
+            target: self.target.node,
+            present_layers: 0,
+            architecture: None,
         };
-        local::set_tag_on(target, name, &local_id, &tagging).await?;
-        Ok(bytes)
-    };
-    copied.await.map_err(|error: ApiError| {
-        let message = format!(
-            "could not copy the image {name} to {}: {error}",
-            target.name
-        );
+        if local.content.architecture == self.architecture {
+            let comparison = ApiRequest::post(COMPARE_PATH).json(&json!(local.content));
+            match self.target.typed::<Overlap>(comparison).await {
+                Ok(Overlap {
+                    equal_id: Some(id), ..
+                }) => return Ok(Ok((id, 0))),
+                Ok(overlap) => order.present_layers = overlap.layers,
+                Err(error) => return Ok(Err(error)),
+            }
+        } else if local.content.is_known() {
+            order.architecture = Some(self.architecture.to_owned());
+        }
+        send_from(source, &order, self.progress).await
+    }
+
+    fn copy_failed(&self, error: &ApiError) -> ApiError {
+        let (name, node) = (&self.image.name, &self.target.name);
+        let message = format!("could not copy the image {name} to {node}: {error}");
         // After a 404, clients would pull the image.
         match error.status.is_server_error() {
             true => ApiError::new(error.status, message),
             false => ApiError::internal(message),
         }
-    })
-}
-
-/// Returns the id of the image's content on the target, and the bytes that were transferred for it.
-async fn load(
-    image: &ClusterImage,
-    target: &Engine,
-    progress: Progress<'_>,
-) -> ApiResult<(String, u64)> {
-    // The previous holder of the lock has usually made the same copy.
-    let inspection = ApiRequest::get(INSPECT_PATH).param("name", &image.name);
-    if let Ok(local) = target.typed::<LocalImage>(inspection).await
-        && is_same(&local, &image.latest)
-    {
-        return Ok((local.local_id, 0));
     }
-    let comparison = ApiRequest::post(COMPARE_PATH).json(&json!(image.latest.content));
-    let overlap: Overlap = target.typed(comparison).await?;
-    if let Some(id) = overlap.equal_id {
-        return Ok((id, 0));
-    }
-    let mut failure = ApiError::internal("no node has it");
-    for (source, local) in &image.copies {
-        if local.content.architecture != image.architecture() {
-            continue;
-        }
-        let order = Order {
-            local_id: local.local_id.clone(),
-            target: target.node,
-            present_layers: overlap.layers,
-        };
-        match send_from(source, &order, progress).await {
-            Ok(Ok(loaded)) => return Ok(loaded),
-            Ok(Err(error)) => return Err(error),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
 }
 
 /// The outer error is the source's, so that another one can succeed. The inner one is the target's.
@@ -187,15 +246,21 @@ pub(super) async fn push(context: &Arc<Context>, request: ApiRequest) -> ApiResu
                 let line = json!({"node": node.name, "current": current, "total": total});
                 let _ = sender.try_send(Ok(json_line(&line)));
             };
-            let result = match suitable_engine(&image, node) {
-                Ok(target) => copy(&shared, &image, target, &progress).await,
-                Err(error) if is_optional => return json!({"skipped": error.message}),
-                Err(error) => Err(error),
+            let (result, is_required) = match suitable_engine(&image, node) {
+                Ok(target) => (
+                    copy(&shared, &image, target, &progress).await,
+                    image.architecture().is_empty()
+                        || node
+                            .info()
+                            .is_none_or(|it| image.is_built_for(&it.architecture)),
+                ),
+                Err(error) => (Err(error), false),
             };
-            result.map_or_else(
-                |error| json!({"error": error.message, "status": error.status.as_u16()}),
-                |bytes| json!({"bytes": bytes}),
-            )
+            match result {
+                Ok(bytes) => json!({"bytes": bytes}),
+                Err(error) if is_optional && !is_required => json!({"skipped": error.message}),
+                Err(error) => json!({"error": error.message, "status": error.status.as_u16()}),
+            }
         };
         let pushes = targets.values().map(async |node| {
             let mut line: Value = push_to(node).await;
@@ -220,16 +285,16 @@ fn find_node<'a>(nodes: &'a Nodes, wanted: &NodeRef) -> ApiResult<&'a Node> {
 }
 
 fn suitable_engine<'a>(image: &ClusterImage, node: &'a Node) -> ApiResult<&'a Engine> {
-    let (name, wanted) = (&node.name, image.architecture());
+    let name = &node.name;
     let Some(engine) = &node.engine else {
         let error = ApiError::unavailable(format!("{name} {}", node.absence()));
         return Err(error.with_hint(format!("run arpanet2 doctor on {name}")));
     };
-    match node.info().map(|info| &info.architecture) {
-        Some(actual) if actual != wanted && !wanted.is_empty() && !image.is_on(node.address) => {
-            let message = format!("{name} has the architecture {actual}, not {wanted}");
-            Err(ApiError::conflict(message).with_hint(format!("pull the image on {name}")))
+    match image.obstacle(node) {
+        Some(obstacle) => {
+            let error = ApiError::conflict(format!("{name} {obstacle}"));
+            Err(error.with_hint(format!("pull the image on {name}")))
         }
-        _ => Ok(engine),
+        None => Ok(engine),
     }
 }

@@ -4,10 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use arpanet_core::NodeAddr;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::local::{TAGS_PATH, tags_of};
 use super::lookup::{require, resolve};
+use super::origin::identify_on;
 use super::tags::{Tag, Tagging};
 use crate::context::Context;
 use crate::engine::Engine;
@@ -34,6 +36,11 @@ impl ClusterTags {
         (self.0.get(&node)?.get(name)?.tagging.id == latest.id).then_some(latest)
     }
 
+    fn has_id(&self, id: &str) -> bool {
+        let mut tags = self.0.values().flat_map(BTreeMap::values);
+        tags.any(|tag| tag.tagging.id == id)
+    }
+
     /// Returns the tags of a node for which another one has a later image. Its content can still be the same.
     pub(super) fn superseded(&self, node: NodeAddr) -> impl Iterator<Item = &String> {
         let names = self.0.get(&node).into_iter().flat_map(BTreeMap::keys);
@@ -48,32 +55,60 @@ pub(super) async fn list(context: &Context, request: ApiRequest) -> ApiResult<Re
     lists
         .found
         .sort_by_key(|it| it.0.node != context.local.node);
+    let found = lists.found.into_iter();
+    let lists = found.map(|(engine, list)| entries(engine, list, &tags, &request));
     let mut images = BTreeMap::<String, Value>::new();
-    for (engine, list) in lists.found {
-        for image in list.into_items() {
-            let names = tags_of(&image);
+    for (name, image) in join_all(Vec::from_iter(lists)).await.into_iter().flatten() {
+        let listed = images
+            .entry(image["Id"].text().to_owned())
+            .or_insert(Value::Null);
+        if listed.is_null() && name.is_empty() {
+            *listed = image;
+        } else if !name.is_empty() {
+            let mut names = tags_of(listed);
             if names.is_empty() {
-                let id = image["Id"].text().to_owned();
-                images.entry(id).or_insert_with(|| image.clone());
+                *listed = image;
             }
-            for name in names {
-                let Some(tagging) = tags.current(engine.node, &name) else {
-                    continue;
-                };
-                let listed = images.entry(tagging.id.clone()).or_insert(Value::Null);
-                let mut names = tags_of(listed);
-                if names.is_empty() {
-                    *listed = image.clone();
-                    *listed.field_mut("Id") = tagging.id.clone().into();
-                }
-                names.extend((!names.contains(&name)).then_some(name));
-                *listed.field_mut("RepoTags") = names.into();
-            }
+            names.extend((!names.contains(&name)).then_some(name));
+            *listed.field_mut("RepoTags") = names.into();
         }
     }
     let mut images = Vec::from_iter(images.into_values());
     images.sort_by_key(|image| Reverse(image["Created"].as_i64()));
     Ok(response::ok(&images.into()))
+}
+
+/// Returns an engine's images with the identities that clients know: once for each current tag, or once with an empty name.
+async fn entries(
+    engine: Engine,
+    list: Value,
+    tags: &ClusterTags,
+    request: &ApiRequest,
+) -> Vec<(String, Value)> {
+    let mut entries = Vec::new();
+    for image in list.into_items() {
+        let mut names = tags_of(&image);
+        names.extend(names.is_empty().then(String::new));
+        names.retain(|name| name.is_empty() || tags.current(engine.node, name).is_some());
+        entries.extend(names.into_iter().map(|name| (name, image.clone())));
+    }
+    let names = entries
+        .iter()
+        .map(|it| (it.0.clone(), it.1["Id"].text().to_owned()));
+    let mut identities = identify_on(&engine, Vec::from_iter(names))
+        .await
+        .into_iter();
+    for (name, image) in &mut entries {
+        let origin = identities.next().and_then(|it| it.origin);
+        // Clients remove dangling images by their ids, which must not mean an image with a tag.
+        if let Some(origin) = origin.filter(|it| !name.is_empty() || !tags.has_id(&it.id)) {
+            origin.describe(image, request);
+        }
+        if let Some(tagging) = tags.current(engine.node, name) {
+            *image.field_mut("Id") = tagging.id.clone().into();
+        }
+    }
+    entries
 }
 
 /// Removes a tag that no longer counts. Containers keep its image, as they do after a new build on their own engine.
@@ -95,7 +130,7 @@ pub(super) async fn remove(
     for engine in &image.outdated {
         add_report(&mut report, untag(engine, name).await?);
     }
-    let is_id = !image.is_portable() && !name.contains('@');
+    let is_id = !image.is_portable();
     for tag in image.latest.tags.iter().filter(|_| is_id) {
         let tagged = resolve(context, tag).await?;
         let Some(tagged) = tagged.filter(|it| it.latest.id == image.latest.id) else {

@@ -6,7 +6,8 @@ use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::tags::{Tag, TagTable, Tagging, normalize};
+use super::origin::Origin;
+use super::tags::{Tag, TagTable, Tagging, is_digest, normalize};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
@@ -56,6 +57,11 @@ impl Content {
             settings: settings.collect(),
         }
     }
+
+    /// Whether the engine has reported it. The containerd store does not for an image that it can run but not export.
+    pub(super) fn is_known(&self) -> bool {
+        !self.architecture.is_empty()
+    }
 }
 
 /// The image that a name means on one engine.
@@ -71,22 +77,49 @@ pub(super) struct LocalImage {
     pub(super) tags: Vec<String>,
     pub(super) registry_digests: Vec<String>,
     pub(super) content: Content,
+    /// The inherited origin, or else the image's own identity. `None` from nodes of earlier versions.
+    #[serde(default)]
+    pub(super) origin: Option<Origin>,
+    /// Whether the origin is that of another node.
+    #[serde(default)]
+    pub(super) is_inherited: bool,
+    /// The architectures whose content the containerd store has.
+    #[serde(default)]
+    pub(super) variants: Vec<String>,
+    /// The further images of this engine that clients know by the same id.
+    #[serde(default)]
+    pub(super) other_local_ids: Vec<String>,
+    /// Whether the node has credentials for the image's registry.
+    #[serde(default)]
+    pub(super) has_credentials: bool,
 }
 
 impl LocalImage {
+    /// Returns `None` for a copy that has inherited only the id.
+    pub(super) fn origin(&self) -> Option<&Origin> {
+        self.origin.as_ref().filter(|origin| origin.id == self.id)
+    }
+
+    /// Whether the engine can have the variant for an architecture.
+    pub(super) fn has(&self, architecture: &str) -> bool {
+        !self.content.is_known()
+            || self.content.architecture == architecture
+            || self.variants.iter().any(|it| it == architecture)
+    }
+
     pub(super) fn tagging(&self) -> Option<Tagging> {
         let id = self.id.clone();
         self.tagged.map(|time| Tagging { time, id })
     }
 }
 
-fn texts(list: &Value) -> impl Iterator<Item = String> {
+pub(super) fn texts(list: &Value) -> impl Iterator<Item = String> {
     list.items().iter().map(|item| item.text().to_owned())
 }
 
-/// Returns the normalized tags of a listed or inspected image.
+/// Returns the normalized tags of a listed or inspected image. The containerd store lists digests among them.
 pub(super) fn tags_of(image: &Value) -> Vec<String> {
-    let tags = texts(&image["RepoTags"]).filter(|tag| tag != "<none>:<none>");
+    let tags = texts(&image["RepoTags"]).filter(|tag| tag != "<none>:<none>" && !is_digest(tag));
     tags.map(|tag| normalize(&tag)).collect()
 }
 
@@ -97,7 +130,8 @@ async fn ask(context: &Context, request: ApiRequest) -> ApiResult<Value> {
 }
 
 async fn inspect_in_engine(context: &Context, name: &str) -> ApiResult<Value> {
-    ask(context, ApiRequest::get(format!("/images/{name}/json"))).await
+    let request = ApiRequest::get(format!("/images/{name}/json"));
+    ask(context, request.param("manifests", true)).await
 }
 
 pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalImage> {
@@ -122,25 +156,36 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
     }
     let local_id = image["Id"].text();
     let tagging = table.get(&tag, local_id).filter(|_| is_tag);
-    let tagging = tagging.map(|tag| &tag.tagging);
-    let id = tagging.map_or_else(|| table.reported_id(local_id), |it| &it.id);
+    let (identity, own) = (table.identity(&tag, local_id), Origin::of(&image));
+    let variants = own.variants().filter(|(_, is_available)| *is_available);
+    let others = table.local_ids(&identity.id).into_iter();
+    let credentials = &context.images.credentials;
     Ok(LocalImage {
         local_id: local_id.to_owned(),
-        id: id.to_owned(),
-        tagged: tagging.map(|it| it.time),
+        tagged: tagging.map(|tag| tag.tagging.time),
         is_alias,
         tags: tags_of(&image),
-        registry_digests: texts(&image["RepoDigests"]).collect(),
+        registry_digests: own.registry_digests.clone(),
         content: Content::of(&image),
+        variants: variants.map(|it| it.0.to_owned()).collect(),
+        other_local_ids: others
+            .filter(|it| *it != local_id)
+            .map(str::to_owned)
+            .collect(),
+        has_credentials: own
+            .registry_digests
+            .iter()
+            .any(|it| credentials.get(it).is_some()),
+        is_inherited: identity.origin.is_some(),
+        origin: identity.origin.or(Some(own)),
+        id: identity.id,
     })
 }
 
 fn find_alias<'a>(table: &'a TagTable, name: &str) -> Option<&'a str> {
     let hex = name.strip_prefix("sha256:").unwrap_or(name);
     let prefix = (hex.len() >= MIN_ID_CHARS).then(|| format!("sha256:{hex}"))?;
-    let mut tags = table.tags.values();
-    let tag = tags.find(|tag| tag.tagging.id.starts_with(&prefix))?;
-    Some(&tag.local_id)
+    table.local_ids(&prefix).first().copied()
 }
 
 /// Records the new tags of an image as set now. `repeated` names a tag that was set at that time, possibly to the same image as before.
@@ -156,6 +201,13 @@ async fn record(
             |tag: &Tag| repeated.is_some_and(|it| it.0 == name && it.1 > tag.recorded);
         if table.get(&name, local_id).is_none_or(is_repeated) {
             let tagging = tags.new_tagging(table.reported_id(local_id));
+            if let Some(origins) = table
+                .origins
+                .get_mut(local_id)
+                .filter(|_| tagging.id == local_id)
+            {
+                origins.remove(&name);
+            }
             table.set(&name, local_id, tagging);
         }
     }
@@ -170,6 +222,8 @@ async fn reconcile(context: &Context, table: &mut TagTable) -> ApiResult<()> {
         actual.extend(tags_of(image).into_iter().map(|name| (name, found)));
     }
     table.reconcile(&actual);
+    let exists = |local_id: &str| list.items().iter().any(|image| image["Id"] == local_id);
+    table.origins.retain(|local_id, _| exists(local_id));
     context.images.tags.store(table).await;
     Ok(())
 }
@@ -190,7 +244,10 @@ pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
         "tag" => normalize(event["Actor"]["Attributes"]["name"].text()),
         "pull" => normalize(subject),
         "load" | "import" => String::new(),
-        "delete" => return table.tags.retain(|_, tag| tag.local_id != subject),
+        "delete" => {
+            table.tags.retain(|_, tag| tag.local_id != subject);
+            return drop(table.origins.remove(subject));
+        }
         _ => return,
     };
     if let Ok(image) = inspect_in_engine(context, subject).await {
@@ -284,7 +341,7 @@ pub(super) async fn compare(context: &Context, wanted: &Content) -> ApiResult<Ov
         let content = Content::of(&image);
         let pairs = content.layers.iter().zip(&wanted.layers);
         overlap.layers = (overlap.layers).max(pairs.take_while(|it| it.0 == it.1).count());
-        if content == *wanted {
+        if content == *wanted && content.is_known() {
             overlap.equal_id = Some(image["Id"].text().to_owned());
             break;
         }

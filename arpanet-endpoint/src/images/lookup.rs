@@ -1,11 +1,14 @@
 //! Decides which image a name means in the cluster.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
+use parking_lot::Mutex;
 
 use super::local::{INSPECT_PATH, LocalImage};
-use super::tags::normalize;
+use super::tags::{is_digest, normalize};
+use super::targets::{Attempts, Platform};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -14,7 +17,7 @@ use crate::request::ApiRequest;
 /// The image that a name means in the cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterImage {
-    /// The normalized tag, or else the id or digest.
+    /// The normalized tag or digest, or else the id.
     pub(super) name: String,
     /// The image on a node with the latest tagging.
     pub(super) latest: LocalImage,
@@ -24,6 +27,8 @@ pub(crate) struct ClusterImage {
     pub(super) outdated: Vec<Engine>,
     /// The nodes that have not responded.
     pub(crate) unreachable: BTreeSet<NodeAddr>,
+    pub(super) platform: Option<Platform>,
+    pub(super) attempts: Mutex<Attempts>,
 }
 
 impl ClusterImage {
@@ -41,9 +46,9 @@ impl ClusterImage {
         self.latest.content.settings["Labels"][name].is_string()
     }
 
-    /// Whether it can be copied. An id or a digest would be another one on the target.
-    pub(crate) const fn is_portable(&self) -> bool {
-        self.latest.tagged.is_some()
+    /// Whether other nodes can get it by this name. An id would be another one on the target.
+    pub(crate) fn is_portable(&self) -> bool {
+        self.latest.tagged.is_some() || is_digest(&self.name)
     }
 
     /// The nodes whose engines understand the name as this image.
@@ -56,11 +61,15 @@ impl ClusterImage {
         (self.copies.iter()).any(|(engine, image)| engine.node == node && !image.is_alias)
     }
 
-    /// Returns the engine that answers questions about the image. Only the original has its history and registry digests for certain.
-    pub(super) fn source(&self) -> (&Engine, &LocalImage) {
-        let mut copies = self.copies.iter();
-        let original = copies.find(|(_, image)| image.local_id == self.latest.id);
-        let (engine, image) = original.unwrap_or(&self.copies[0]);
+    /// Returns the engine that answers questions about the image, or about its variant for an architecture.
+    ///
+    /// Only the original has its history and registry digests for certain.
+    pub(super) fn source(&self, architecture: &str) -> (&Engine, &LocalImage) {
+        let best = self.copies.iter().rev().max_by_key(|(_, image)| {
+            let has_variant = architecture.is_empty() || image.has(architecture);
+            (has_variant, image.local_id == self.latest.id)
+        });
+        let (engine, image) = best.unwrap_or(&self.copies[0]);
         (engine, image)
     }
 }
@@ -72,9 +81,27 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
     let unreachable = answers.unreachable.iter().map(|it| it.address).collect();
     let mut found = answers.typed::<LocalImage>();
     found.sort_by_key(|(engine, _)| engine.node != context.local.node);
-    let images = found.iter().map(|(_, image)| image).rev();
-    let latest = images.max_by_key(|image| (image.tagging(), image.local_id == image.id));
-    let Some(latest) = latest.cloned() else {
+    for (_, image) in found.iter_mut().filter(|_| is_digest(name)) {
+        // Nodes of earlier versions report a digest in the containerd store as a tag.
+        image.tagged = None;
+    }
+    // The result must not depend on the entry node.
+    let latest = found.iter().max_by_key(|(engine, image)| {
+        let (has_origin, has_digest) =
+            (image.origin().is_some(), !image.registry_digests.is_empty());
+        let is_original = (
+            has_origin && !image.is_inherited,
+            has_origin,
+            image.local_id == image.id,
+        );
+        (
+            image.tagging(),
+            is_original,
+            has_digest,
+            Reverse(engine.node),
+        )
+    });
+    let Some((_, mut latest)) = latest.cloned() else {
         return Ok(None);
     };
     let name = match latest.tagging() {
@@ -82,9 +109,14 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
             context.images.tags.witness(&tagging);
             normalize(name)
         }
+        None if is_digest(name) => normalize(name),
         None => name.to_owned(),
     };
     let (copies, others): (Vec<_>, _) = found.into_iter().partition(|it| is_same(&it.1, &latest));
+    let known = copies.iter().find(|it| it.1.content.is_known());
+    if let Some((_, copy)) = known.filter(|_| !latest.content.is_known()) {
+        latest.content.clone_from(&copy.content);
+    }
     let outdated = others.into_iter().filter(|it| it.1.tagged.is_some());
     Ok(Some(ClusterImage {
         name,
@@ -92,6 +124,8 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
         copies,
         outdated: outdated.map(|(engine, _)| engine).collect(),
         latest,
+        platform: None,
+        attempts: Mutex::default(),
     }))
 }
 
@@ -106,6 +140,6 @@ pub(super) async fn require(context: &Context, name: &str) -> ApiResult<ClusterI
 pub(super) fn is_same(image: &LocalImage, other: &LocalImage) -> bool {
     let mut digests = image.registry_digests.iter();
     image.id == other.id
-        || image.content == other.content
+        || image.content.is_known() && image.content == other.content
         || digests.any(|digest| other.registry_digests.contains(digest))
 }

@@ -1,16 +1,21 @@
-//! Images without a registry. A tag means the image of its latest tagging, and a node gets a copy when it needs one.
+//! The images of all engines. A tag means the image of its latest tagging, and a node gets the image when it needs it.
 //!
-//! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and asks a node with the
-//! image to send it ([`copy`], [`transfer`], [`archive`]).
+//! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and decides which nodes
+//! can get the image ([`targets`]). It asks a node with the image to send it ([`copy`], [`transfer`], [`archive`]), or makes the target pull
+//! it ([`registry`]). Clients see the identity of the original on all nodes ([`origin`], [`containers`]).
 
 mod archive;
+mod containers;
 mod copy;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod lists;
 mod local;
 mod lookup;
+mod origin;
+mod registry;
 mod tags;
+mod targets;
 mod transfer;
 
 use std::path::Path;
@@ -19,14 +24,15 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::json;
 
+pub(crate) use self::containers::{translate_container, translate_filter, translate_lists};
 pub(crate) use self::copy::provide;
 pub(crate) use self::local::on_event;
 pub(crate) use self::lookup::{ClusterImage, resolve};
+use self::registry::Credentials;
 use self::tags::Tags;
 use self::transfer::Exports;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{networks, proxy};
@@ -36,6 +42,7 @@ use crate::{networks, proxy};
 pub(crate) struct ImageState {
     tags: Tags,
     exports: Exports,
+    credentials: Credentials,
 }
 
 impl ImageState {
@@ -43,6 +50,7 @@ impl ImageState {
         Ok(Self {
             tags: Tags::open(state_dir.join("endpoint-tags.json")).await?,
             exports: Exports::default(),
+            credentials: Credentials::default(),
         })
     }
 }
@@ -57,6 +65,10 @@ pub(crate) async fn route(
     match (method.as_str(), path, path.rsplit_once('/')) {
         ("GET", "json", _) => lists::list(context, request).await,
         ("POST", "prune", _) => lists::prune(context, request).await,
+        ("POST", "create", _) => {
+            let name = request.query.get("fromImage").to_owned();
+            registry::forward(context, &context.local, &name, request).await
+        }
         ("DELETE", ..) => lists::remove(context, path, request).await,
         ("GET", "get", _) => {
             let names = Vec::from_iter(request.query.all("names").map(str::to_owned));
@@ -66,8 +78,8 @@ pub(crate) async fn route(
         ("POST", _, Some((name, "push"))) => {
             let tagged = tags::with_tag(name, request.query.get("tag"));
             let image = resolve(context, &tagged).await?;
-            let engine = image.as_ref().map_or(&context.local, |it| it.source().0);
-            proxy::forward(context, engine, request).await
+            let engine = image.as_ref().map_or(&context.local, |it| it.source("").0);
+            registry::forward(context, engine, name, request).await
         }
         (_, _, Some((name, action))) => call(context, name, action, request).await,
         _ => proxy::forward(context, &context.local, request).await,
@@ -94,14 +106,15 @@ async fn call(
     mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let image = lookup::require(context, name).await?;
-    let (engine, local) = image.source();
+    let (engine, local) = image.source(&origin::requested_architecture(&request));
     if local.is_alias {
         request.path = format!("/images/{}/{action}", local.local_id);
     }
     match (request.method.as_str(), action) {
         ("GET", "json") => {
-            let mut inspected = engine.json(request).await?;
-            *inspected.field_mut("Id") = image.latest.id.clone().into();
+            let (inspected, ()) = tokio::join!(engine.json(request.head()), origin::share(&image));
+            let mut inspected = inspected?;
+            origin::translate_image(&image, local, &mut inspected, &request);
             Ok(response::ok(&inspected))
         }
         ("POST", "tag") => {
@@ -161,6 +174,18 @@ pub(crate) async fn route_peer(
         ("POST", local::COMPARE_PATH) => {
             json!(local::compare(context, &request.take_typed().await?).await?)
         }
+        ("POST", origin::IDENTIFY_PATH) => {
+            json!(origin::identify(context, &request.take_typed().await?))
+        }
+        ("POST", origin::INHERIT_PATH) => {
+            let (shared, inheritance) = (Arc::clone(context), request.take_typed().await?);
+            let change = async move {
+                origin::inherit(&shared, inheritance).await;
+                Ok(json!({}))
+            };
+            context.complete(change).await?
+        }
+        ("GET" | "POST", registry::RELAY_PATH) => return registry::relay(context, request).await,
         ("POST", transfer::SEND_PATH) => {
             return Ok(transfer::send(context, request.take_typed().await?));
         }

@@ -1,7 +1,8 @@
-//! When each tag of the local engine was set. Engines do not record that.
+//! When each tag of the local engine was set, and where its copies come from. Engines do not record that.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
@@ -9,6 +10,7 @@ use arpanet_core::blocking::PersistedValue;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::origin::{Identity, Origin};
 use crate::state_file;
 
 /// The act of setting a tag. A copy inherits it, and the greatest one in the cluster decides what the tag means.
@@ -35,6 +37,9 @@ pub(super) struct Tag {
 pub(super) struct TagTable {
     /// By [normalized](normalize) names.
     pub(super) tags: BTreeMap<String, Tag>,
+    /// By the id on this engine, and the name for which the node has got the image. They outlast the name, as containers do.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) origins: BTreeMap<String, BTreeMap<String, Origin>>,
     /// Whether the table has been compared with the engine since the start.
     #[serde(skip)]
     pub(super) is_current: bool,
@@ -45,7 +50,50 @@ impl TagTable {
     pub(super) fn reported_id<'a>(&'a self, local_id: &'a str) -> &'a str {
         let tags = self.tags.values().filter(|tag| tag.local_id == local_id);
         let latest = tags.map(|tag| &tag.tagging).max();
-        latest.map_or(local_id, |tagging| &tagging.id)
+        let id = latest.map(|tagging| &tagging.id);
+        let inherited = self.origins_of(local_id).next().map(|origin| &origin.id);
+        id.or(inherited).map_or(local_id, String::as_str)
+    }
+
+    fn origins_of(&self, local_id: &str) -> impl Iterator<Item = &Origin> {
+        self.origins
+            .get(local_id)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+    }
+
+    /// Returns the identity of an image under a name that it has or had. Images with the same content can share one copy.
+    pub(super) fn identity(&self, name: &str, local_id: &str) -> Identity {
+        let named = self.origins.get(local_id).and_then(|it| it.get(name));
+        let tagged = self.get(name, local_id).map(|tag| &tag.tagging.id);
+        let id = tagged.or(named.map(|origin| &origin.id));
+        let id = id.map_or_else(|| self.reported_id(local_id), String::as_str);
+        let others = self.origins_of(local_id).filter(|_| id != local_id);
+        Identity {
+            id: id.to_owned(),
+            origin: named
+                .into_iter()
+                .chain(others)
+                .find(|it| it.id == id)
+                .cloned(),
+        }
+    }
+
+    /// Returns the ids on this engine of the images that clients know by an id with this start. Those with tags are first.
+    pub(super) fn local_ids(&self, prefix: &str) -> Vec<&str> {
+        let tags = self
+            .tags
+            .values()
+            .filter(|it| it.tagging.id.starts_with(prefix));
+        let has_tag = |local_id: &str| self.tags.values().any(|it| it.local_id == local_id);
+        let untagged = self.origins.keys().filter(|local_id| {
+            !has_tag(local_id)
+                && self
+                    .origins_of(local_id)
+                    .any(|it| it.id.starts_with(prefix))
+        });
+        let ids = tags.map(|tag| &tag.local_id).chain(untagged);
+        ids.map(String::as_str).collect()
     }
 
     /// Returns a tag if it still refers to this image.
@@ -107,8 +155,16 @@ impl Tags {
         self.table.lock().await
     }
 
+    /// Returns the stored table, without waiting for the holder of the lock.
+    pub(super) fn snapshot(&self) -> Arc<TagTable> {
+        self.stored.get()
+    }
+
     pub(super) async fn store(&self, table: &TagTable) {
-        let change = self.stored.change(|it| it.tags.clone_from(&table.tags));
+        let change = self.stored.change(|stored| {
+            stored.tags.clone_from(&table.tags);
+            stored.origins.clone_from(&table.origins);
+        });
         if let Err(error) = change.await {
             tracing::warn!(%error, "could not store the times of image tags");
         }
@@ -135,7 +191,7 @@ fn now() -> u64 {
     elapsed.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
-/// Returns a name as engines list it: without the default registry, and with the default tag.
+/// Returns a name as engines list it: without the default registry, and with the default tag. A digest replaces the tag.
 pub(super) fn normalize(name: &str) -> String {
     let registries = ["docker.io/", "index.docker.io/"];
     let short = registries.iter().find_map(|it| name.strip_prefix(it));
@@ -144,18 +200,31 @@ pub(super) fn normalize(name: &str) -> String {
         .strip_prefix("library/")
         .filter(|it| !it.contains('/'));
     let short = official.unwrap_or(short);
+    if let Some((_, digest)) = short.split_once('@') {
+        return format!("{}@{digest}", repository(short));
+    }
     match short.rsplit('/').next().is_some_and(|it| it.contains(':')) {
         true => short.to_owned(),
         false => format!("{short}:latest"),
     }
 }
 
+pub(super) fn is_digest(name: &str) -> bool {
+    name.contains("@sha")
+}
+
+/// Returns a name without its tag and digest.
+pub(super) fn repository(name: &str) -> &str {
+    let name = name.split_once('@').map_or(name, |it| it.0);
+    let tagged = name.rsplit_once(':').filter(|it| !it.1.contains('/'));
+    tagged.map_or(name, |it| it.0)
+}
+
 /// Joins the two parameters by which clients name a tag. Like an engine, a tag replaces the one in the name.
 pub(super) fn with_tag(name: &str, tag: &str) -> String {
-    let tagged = name.rsplit_once(':').filter(|it| !it.1.contains('/'));
     match tag {
         "" => name.to_owned(),
-        _ => format!("{}:{tag}", tagged.map_or(name, |it| it.0)),
+        _ => format!("{}:{tag}", repository(name)),
     }
 }
 
@@ -179,6 +248,8 @@ mod tests {
         for (name, expected) in [
             ("web", "web:latest"),
             ("docker.io/library/web:1", "web:1"),
+            ("docker.io/library/web:1@sha256:ab", "web@sha256:ab"),
+            ("host:5000/web@sha256:ab", "host:5000/web@sha256:ab"),
             ("library/team/web", "library/team/web:latest"),
             (
                 "registry.example:5000/web",

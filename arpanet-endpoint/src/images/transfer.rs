@@ -35,6 +35,9 @@ pub(super) struct Order {
     pub(super) target: NodeAddr,
     /// The number of the image's lowest layers that the target has.
     pub(super) present_layers: usize,
+    /// The variant to send, if the containerd store would export another one.
+    #[serde(default)]
+    pub(super) architecture: Option<String>,
 }
 
 /// A line of the response. The last one is no progress.
@@ -63,7 +66,7 @@ pub(super) struct Export {
     archive: Archive,
 }
 
-/// The exports that are in use, by the ids of their images.
+/// The exports that are in use, by the ids and variants of their images.
 pub(super) type Exports = SharedByName<OnceCell<Export>>;
 
 /// Responds at once. The transfer ends when the client disconnects.
@@ -76,7 +79,8 @@ pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
             at_target,
         };
         let transfer = async {
-            let (nodes, cell) = (shared.nodes(), shared.images.exports.get(&order.local_id));
+            let key = format!("{} {:?}", order.local_id, order.architecture);
+            let (nodes, cell) = (shared.nodes(), shared.images.exports.get(&key));
             let Some(target) = nodes.engine(order.target) else {
                 let message = format!("{} cannot reach it", shared.local.name);
                 let error = ApiError::unavailable(message);
@@ -85,10 +89,7 @@ pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
                     false,
                 );
             };
-            match cell
-                .get_or_try_init(|| export(&shared, &order.local_id))
-                .await
-            {
+            match cell.get_or_try_init(|| export(&shared, &order)).await {
                 Ok(export) => deliver(export, target, order.present_layers, &reports)
                     .await
                     .unwrap_or_else(|error| failed(explain(error, target), true)),
@@ -116,10 +117,14 @@ fn explain(error: ApiError, engine: &Engine) -> ApiError {
     }
 }
 
-async fn export(context: &Context, id: &str) -> ApiResult<Export> {
+async fn export(context: &Context, order: &Order) -> ApiResult<Export> {
     let (local, directory) = (&context.local, &context.config.state_dir);
-    let response = local.call(ApiRequest::get(format!("/images/{id}/get")));
-    let mut body = response.await?.into_body();
+    let mut request = ApiRequest::get(format!("/images/{}/get", order.local_id));
+    if let Some(architecture) = &order.architecture {
+        let platform = json!({"os": "linux", "architecture": architecture});
+        request.query.set("platform", platform);
+    }
+    let mut body = local.call(request).await?.into_body();
     let stored = async {
         let file = tokio::fs::File::from_std(tempfile::tempfile_in(directory)?);
         let mut file = BufWriter::with_capacity(CHUNK_BYTES, file);
@@ -176,15 +181,7 @@ async fn load(
     let request = ApiRequest::post("/images/load").param("quiet", true);
     let result = async {
         let response = target.call(request.body("application/x-tar", body)).await?;
-        let mut lines = JsonLines::new(response);
-        while let Some(line) = (lines.next().await).map_err(|error| target.unreachable(&error))? {
-            // The containerd store reports this failure as ordinary output.
-            let output = Some(line["stream"].text()).filter(|it| it.starts_with("Error unpacking"));
-            if let Some(message) = line["errorDetail"]["message"].as_str().or(output) {
-                return Err(ApiError::internal(message).on_node(&target.name));
-            }
-        }
-        Ok(())
+        wait_for_end(target, response).await
     };
     let feed = async {
         if let Err(error) = feed(&export.file, parts, &sender, reports).await {
@@ -197,6 +194,19 @@ async fn load(
         result = result => result,
         never = feed => never,
     }
+}
+
+/// Reads the progress of a load or a pull, and returns its error.
+pub(super) async fn wait_for_end(target: &Engine, response: Response) -> ApiResult<()> {
+    let mut lines = JsonLines::new(response);
+    while let Some(line) = (lines.next().await).map_err(|error| target.unreachable(&error))? {
+        // The containerd store reports this failure as ordinary output.
+        let output = Some(line["stream"].text()).filter(|it| it.starts_with("Error unpacking"));
+        if let Some(message) = line["errorDetail"]["message"].as_str().or(output) {
+            return Err(ApiError::internal(message).on_node(&target.name));
+        }
+    }
+    Ok(())
 }
 
 async fn feed(

@@ -1,0 +1,228 @@
+//! Gives an image one identity on all nodes, although a copy, another variant or another image store has another id.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::local::{LocalImage, tags_of, texts};
+use super::lookup::ClusterImage;
+use super::tags::{Tagging, normalize, repository};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::ApiResult;
+use crate::json::Json;
+use crate::request::ApiRequest;
+use crate::version::ApiVersion;
+
+pub(super) const IDENTIFY_PATH: &str = "/arpanet2/images/identify";
+pub(super) const INHERIT_PATH: &str = "/arpanet2/images/inherit";
+const DESCRIPTOR_VERSION: ApiVersion = ApiVersion(1, 48);
+/// The first version in which the inspection of an image has the parameter `platform`.
+const PLATFORM_VERSION: ApiVersion = ApiVersion(1, 49);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The identity of an image on the node that has set its name. Other nodes store it, so that it stays the same while that node is away.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Origin {
+    pub(super) id: String,
+    pub(super) registry_digests: Vec<String>,
+    /// `null` in the classic image store, which has no manifests either.
+    descriptor: Value,
+    manifests: Vec<Value>,
+}
+
+impl Origin {
+    /// Reads the inspection of an image.
+    pub(super) fn of(image: &Value) -> Self {
+        let mut manifests = image["Manifests"].items().to_vec();
+        for manifest in &mut manifests {
+            if let Some(containers) = manifest.pointer_mut("/ImageData/Containers") {
+                *containers = json!([]);
+            }
+        }
+        Self {
+            id: image["Id"].text().to_owned(),
+            registry_digests: texts(&image["RepoDigests"]).collect(),
+            descriptor: image["Descriptor"].clone(),
+            manifests,
+        }
+    }
+
+    /// Iterates over the architectures that the manifests name, and whether the engine has their content.
+    pub(super) fn variants(&self) -> impl Iterator<Item = (&str, bool)> {
+        let manifests = self.manifests.iter();
+        let variants = manifests.map(|it| (architecture_of(it), it["Available"] == true));
+        variants.filter(|it| !it.0.is_empty())
+    }
+
+    /// Returns the descriptor of the manifest that corresponds to one of a copy.
+    pub(super) fn descriptor_for(&self, copy: &Value, architecture: &str) -> Option<Value> {
+        let images = self.manifests.iter().filter(|it| it["Kind"] == "image");
+        let fitting = images.filter(|it| [architecture, ""].contains(&architecture_of(it)));
+        let rank = |it: &&Value| (it["ID"] == copy["digest"], it["Available"] == true);
+        Some(fitting.rev().max_by_key(rank)?["Descriptor"].clone())
+    }
+
+    /// Makes a listed or inspected copy look like the original. `request` selects the fields.
+    pub(super) fn describe(&self, image: &mut Value, request: &ApiRequest) {
+        let (local_id, tags) = (image["Id"].text(), tags_of(image));
+        let is_named =
+            |digest: &&String| tags.iter().any(|it| repository(it) == repository(digest));
+        let mut digests = Vec::from_iter(self.registry_digests.iter().filter(is_named).cloned());
+        // The containerd store lists the id of a copy as a digest, although no registry has it.
+        let hides_id = local_id != self.id && !digests.is_empty();
+        for digest in texts(&image["RepoDigests"]) {
+            if !(digests.contains(&digest) || hides_id && digest.ends_with(local_id)) {
+                digests.push(digest);
+            }
+        }
+        let fields = image.object_mut();
+        fields.insert("Id".into(), self.id.clone().into());
+        if !digests.is_empty() {
+            fields.insert("RepoDigests".into(), digests.into());
+        }
+        fields.retain(|name, _| name != "Descriptor" && name != "Manifests");
+        if !self.descriptor.is_null() && request.version.is_none_or(|it| it >= DESCRIPTOR_VERSION) {
+            fields.insert("Descriptor".into(), self.descriptor.clone());
+        }
+        if !self.manifests.is_empty() && request.query.is_true("manifests") {
+            fields.insert("Manifests".into(), self.manifests.clone().into());
+        }
+    }
+}
+
+fn architecture_of(manifest: &Value) -> &str {
+    manifest["ImageData"]["Platform"]["architecture"].text()
+}
+
+/// Returns the architecture in the parameter `platform` of a call for an image, or an empty text.
+pub(super) fn requested_architecture(request: &ApiRequest) -> String {
+    let platform: Value = serde_json::from_str(request.query.get("platform")).unwrap_or_default();
+    platform["architecture"].text().to_owned()
+}
+
+/// Gives the inspection of one of an image's copies the identity that clients know.
+pub(super) fn translate_image(
+    image: &ClusterImage,
+    local: &LocalImage,
+    inspected: &mut Value,
+    request: &ApiRequest,
+) {
+    let (origin, own) = (image.latest.origin(), inspected["Descriptor"].clone());
+    if let Some(origin) = origin.filter(|it| local.is_inherited || local.origin() != Some(it)) {
+        origin.describe(inspected, request);
+    }
+    *inspected.field_mut("Id") = image.latest.id.clone().into();
+    // For a platform, the containerd store reports the manifest in place of the index.
+    let architecture = requested_architecture(request);
+    if !architecture.is_empty()
+        && request.version.is_none_or(|it| it >= PLATFORM_VERSION)
+        && let Some(descriptor) = origin.and_then(|it| it.descriptor_for(&own, &architecture))
+    {
+        inspected["Id"] = descriptor["digest"].clone();
+        inspected["Descriptor"] = descriptor;
+    }
+}
+
+/// The id that clients know for an image of one engine.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub(super) id: String,
+    /// `None` on the node of the original.
+    pub(super) origin: Option<Origin>,
+}
+
+/// The request for identities.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LocalNames {
+    /// A name, which can be empty, and the id on the engine.
+    images: Vec<(String, String)>,
+}
+
+/// Returns an identity for each name and local id, or none at all if the node's endpoint does not respond with them.
+pub(super) async fn identify_on(engine: &Engine, images: Vec<(String, String)>) -> Vec<Identity> {
+    if images.iter().all(|(_, local_id)| local_id.is_empty()) {
+        return Vec::new();
+    }
+    let request = ApiRequest::post(IDENTIFY_PATH).json(&json!(LocalNames { images }));
+    let identities = timeout(IDENTIFY_TIMEOUT, engine.typed(request)).await;
+    identities.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Does not wait for the engine.
+pub(super) fn identify(context: &Context, names: &LocalNames) -> Vec<Identity> {
+    let table = context.images.tags.snapshot();
+    let identify = |(name, local_id): &(String, String)| table.identity(&normalize(name), local_id);
+    names.images.iter().map(identify).collect()
+}
+
+/// The request to store an origin.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Inheritance {
+    name: String,
+    local_id: String,
+    tagging: Option<Tagging>,
+    origin: Origin,
+}
+
+/// Gives an image of another node the identity of this one. Changes nothing in its engine.
+pub(super) async fn inherit_on(
+    engine: &Engine,
+    image: &ClusterImage,
+    local_id: &str,
+) -> ApiResult<()> {
+    let Some(origin) = image.latest.origin() else {
+        return Ok(());
+    };
+    let inheritance = Inheritance {
+        name: image.name.clone(),
+        local_id: local_id.to_owned(),
+        tagging: image.latest.tagging(),
+        origin: origin.clone(),
+    };
+    let request = ApiRequest::post(INHERIT_PATH).json(&json!(inheritance));
+    match engine.json(request).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Does nothing if the tag has a later tagging here.
+pub(super) async fn inherit(context: &Context, new: Inheritance) {
+    let tags = &context.images.tags;
+    let mut table = tags.lock().await;
+    let tag = table.tags.get_mut(&new.name);
+    if let (Some(tag), Some(tagging)) = (tag.filter(|it| it.local_id == new.local_id), new.tagging)
+    {
+        if tag.tagging > tagging {
+            return;
+        }
+        tags.witness(&tagging);
+        tag.tagging = tagging;
+    }
+    let origins = table.origins.entry(new.local_id).or_default();
+    origins.insert(new.name, new.origin);
+    tags.store(&table).await;
+}
+
+/// Whether a node lacks the identity of the image. Nodes of earlier versions cannot store one.
+pub(super) fn is_stale(local: &LocalImage, image: &ClusterImage) -> bool {
+    let is_different =
+        |origin| local.id != image.latest.id || Some(origin) != image.latest.origin();
+    image.is_portable() && local.origin.as_ref().is_some_and(is_different)
+}
+
+/// Updates the identity on all nodes that have the image. A node that fails is updated by the next call.
+pub(super) async fn share(image: &ClusterImage) {
+    let mut updates = Vec::new();
+    for (engine, local) in &image.copies {
+        if is_stale(local, image) {
+            updates.push(inherit_on(engine, image, &local.local_id));
+        }
+    }
+    let _ = timeout(IDENTIFY_TIMEOUT, join_all(updates)).await;
+}

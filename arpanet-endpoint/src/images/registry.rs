@@ -1,0 +1,173 @@
+//! Makes a node pull an image by its digest, with the credentials of a client's earlier pull.
+//!
+//! The creation of a container has no credentials. So the entry node of a pull keeps them in its memory, and requests the pulls of other
+//! engines itself. No route returns them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::lookup::ClusterImage;
+use super::tags::{is_digest, normalize, repository};
+use super::transfer::wait_for_end;
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
+use crate::proxy;
+use crate::request::ApiRequest;
+use crate::response::{Response, check_status};
+
+pub(super) const RELAY_PATH: &str = "/arpanet2/images/registry";
+const AUTH_HEADER: &str = "x-registry-auth";
+/// The time for a registry's first response. The download has no limit.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The header of the latest accepted pull or push of each repository. The values are marked as sensitive, so `Debug` omits them.
+#[derive(Debug, Default)]
+pub(super) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
+
+impl Credentials {
+    pub(super) fn get(&self, name: &str) -> Option<HeaderValue> {
+        self.0.lock().get(repository(&normalize(name))).cloned()
+    }
+}
+
+/// Passes a client's pull or push to an engine, and keeps its credentials.
+pub(super) async fn forward(
+    context: &Context,
+    engine: &Engine,
+    name: &str,
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    let credentials = &context.images.credentials;
+    // An engine accepts a push before the registry has checked the credentials.
+    let is_kept = !request.path.ends_with("/push") || credentials.get(name).is_none();
+    let header = request.headers.get(AUTH_HEADER).cloned();
+    let response = proxy::forward(context, engine, request).await?;
+    if let Some(mut header) = header.filter(|_| is_kept && !name.is_empty()) {
+        header.set_sensitive(true);
+        let key = repository(&normalize(name)).to_owned();
+        credentials.0.lock().insert(key, header);
+    }
+    Ok(response)
+}
+
+/// Makes the engine of `node` look up (`GET`) or pull (`POST`) the `digest`, with the credentials that this node has for it.
+pub(super) async fn relay(context: &Context, request: ApiRequest) -> ApiResult<Response> {
+    let (nodes, digest) = (context.nodes(), request.query.get("digest"));
+    let Some((name, hash)) = digest.split_once('@') else {
+        return Err(ApiError::invalid(format!("{digest} is not a digest")));
+    };
+    let target = nodes.engine(request.query.get("node").parse()?);
+    let missing = || ApiError::unavailable(format!("{} cannot reach it", context.local.name));
+    let mut relayed = match request.method {
+        Method::GET => ApiRequest::get(format!("/distribution/{digest}/json")),
+        _ => ApiRequest::post("/images/create")
+            .param("fromImage", name)
+            .param("tag", hash)
+            .param("platform", request.query.get("platform")),
+    };
+    if let Some(header) = context.images.credentials.get(digest) {
+        relayed.headers.insert(AUTH_HEADER, header);
+    }
+    let target = target.ok_or_else(missing)?;
+    let response = timeout(REGISTRY_TIMEOUT, target.send(relayed)).await;
+    response
+        .map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "the registry does not respond"))?
+}
+
+/// Pulls the variant for an architecture, and returns its id on the target. Returns `None` if the registry has no such variant.
+pub(super) async fn pull(
+    context: &Context,
+    image: &ClusterImage,
+    target: &Engine,
+    architecture: &str,
+) -> ApiResult<Option<String>> {
+    let mut relays = Vec::new();
+    for (engine, local) in &image.copies {
+        if local.has_credentials && engine.node != context.local.node {
+            relays.push(engine);
+        }
+    }
+    relays.push(&context.local);
+    let mut failure = None;
+    for digest in image.registry_digests() {
+        for relay in &relays {
+            let pull = Pull {
+                relay,
+                target,
+                digest,
+            };
+            match pull.run(image, architecture).await {
+                Err(error) if error.status != StatusCode::GATEWAY_TIMEOUT => {
+                    failure.get_or_insert(error);
+                }
+                result => return result,
+            }
+        }
+    }
+    failure.map_or(Ok(None), Err)
+}
+
+struct Pull<'a> {
+    /// The node whose credentials are used.
+    relay: &'a Engine,
+    target: &'a Engine,
+    digest: &'a str,
+}
+
+impl Pull<'_> {
+    async fn run(&self, image: &ClusterImage, architecture: &str) -> ApiResult<Option<String>> {
+        // An engine pulls an image with a single platform on any architecture.
+        if !image.is_built_for(architecture) {
+            let response = self.send(ApiRequest::get(RELAY_PATH)).await?;
+            let listed = self.relay.read_json(response).await?;
+            let fits = |platform: &Value| platform["architecture"] == architecture;
+            let platforms = listed["Platforms"].items();
+            let is_unknown = platforms.is_empty() && image.architecture().is_empty();
+            if !is_unknown && !platforms.iter().any(fits) {
+                return Ok(None);
+            }
+        }
+        let request = ApiRequest::post(RELAY_PATH).param("platform", image.platform_text());
+        wait_for_end(self.target, self.send(request).await?).await?;
+        let inspection = ApiRequest::get(format!("/images/{}/json", self.digest));
+        let pulled = self.target.json(inspection).await?;
+        Ok(Some(pulled["Id"].text().to_owned()))
+    }
+
+    async fn send(&self, request: ApiRequest) -> ApiResult<Response> {
+        let request = request.param("node", self.target.node);
+        let response = self.relay.send(request.param("digest", self.digest));
+        check_status(response.await?).await
+    }
+}
+
+impl ClusterImage {
+    /// Returns the names by which a registry can have exactly this image, those of its own repository first.
+    pub(super) fn registry_digests(&self) -> Vec<&str> {
+        if is_digest(&self.name) {
+            return vec![&self.name];
+        }
+        let inherited = self.latest.origin().into_iter();
+        let mut all = Vec::from_iter(inherited.flat_map(|it| &it.registry_digests));
+        for (_, local) in &self.copies {
+            // The containerd store lists the id of a copy as a digest.
+            let is_real =
+                |it: &&String| local.id == local.local_id || !it.ends_with(&local.local_id);
+            all.extend(local.registry_digests.iter().filter(is_real));
+        }
+        all.sort_by_key(|it| repository(it) != repository(&self.name));
+        let mut digests = Vec::new();
+        for digest in all.into_iter().map(String::as_str) {
+            digests.extend((is_digest(digest) && !digests.contains(&digest)).then_some(digest));
+        }
+        digests
+    }
+}

@@ -30,6 +30,7 @@ fn engines_of_all_kinds_use_a_registry() {
     cluster.falls_back_to_the_node_with_the_image();
     cluster.pulls_the_variant_of_each_node();
     cluster.pulls_an_image_that_cannot_be_exported();
+    cluster.follows_a_pull_into_another_store();
 }
 
 #[arpanet_live::needs(clients, current-docker)]
@@ -234,6 +235,7 @@ impl Cluster {
             native
         );
 
+        // The classic store keeps one image for this tag and the one above, with both digests.
         let single = format!("{PUBLIC}/multi:{foreign}");
         self.sh("node2", &format!("docker pull {single}"));
         let create = format!("! docker create -l arpanet.node=node1 {single} 2>&1");
@@ -257,17 +259,21 @@ impl Cluster {
             &format!("{build}; engine push {image}; engine rmi {image}"),
         );
         self.sh("node3", &format!("docker pull {image}"));
-        eprintln!(
-            "DEBUG {}",
-            self.sh(
-                "node3",
-                &format!("engine image inspect {image}; engine save {image} | tar t || true")
-            )
-        );
         for node in HOSTS {
             assert_eq!(self.run("node3", "incomplete", node, &image), "1");
         }
         self.check_ids("incomplete", &image, 3);
+    }
+
+    fn follows_a_pull_into_another_store(&self) {
+        let image = format!("{PUBLIC}/again:1");
+        self.publish("again");
+        self.run("node1", "again", "node1", &image);
+        self.sh("node3", &format!("engine pull {image}"));
+        let id = self.sh("node3", &format!("engine inspect -f {{{{.Id}}}} {image}"));
+        wait_for_eq(id, || {
+            self.sh("node2", "docker inspect -f {{.Image}} again-node1")
+        });
     }
 
     fn copies_variants_with_their_identity(&self) {
@@ -320,7 +326,7 @@ impl Cluster {
             .find(|it| it["RepoTags"][0] == *image);
         assert_eq!(identity(listed.unwrap()), original);
 
-        // A container keeps the id when the tag moves.
+        // A container keeps the id when the tag moves, and that id names the copy.
         self.sh("node2", &format!("docker tag arpanet2-lab {image}"));
         let id = &self.get("node2", "containers/copied-node2/json")["Image"];
         assert_eq!(*id, original[0]);
@@ -328,5 +334,9 @@ impl Cluster {
             self.get("node2", &format!("images/{}/json", id.as_str().unwrap()))["Id"],
             *id
         );
+        let id = id.as_str().unwrap();
+        assert_eq!(self.run("node3", "by-id", "node2", id), native);
+        let inspect = "docker inspect -f {{.Config.Image}} by-id-node2";
+        assert_eq!(self.sh("node3", inspect), id);
     }
 }

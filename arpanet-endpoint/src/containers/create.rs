@@ -95,7 +95,8 @@ async fn apply(
                 result.map(|_| new_volumes.push(volume["Name"].text()))
             }
             Operation::CreateContainer(body) => {
-                let result = create_on(context, target, head.head().json(body), id).await;
+                let body = survey.image.rename_for(target.node, body);
+                let result = create_on(context, target, head.head().json(&body), id).await;
                 result.map(|response| created = response)
             }
             Operation::Announce => {

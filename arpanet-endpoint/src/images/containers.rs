@@ -14,8 +14,11 @@ const DESCRIPTOR: &str = "ImageManifestDescriptor";
 
 /// Translates the inspection of a container.
 pub(crate) async fn translate_container(engine: &Engine, inspected: &mut Value) {
-    let image = texts(&inspected["Config"]["Image"], &inspected["Image"]);
+    let image = name_and_id(&inspected["Config"]["Image"], &inspected["Image"]);
     if let Some(identity) = identify_on(engine, vec![image]).await.pop() {
+        if inspected["Config"]["Image"] == inspected["Image"] {
+            *inspected.field_mut("Config").field_mut("Image") = identity.id.clone().into();
+        }
         translate(inspected, "Image", &identity);
     }
 }
@@ -27,7 +30,7 @@ pub(crate) async fn translate_lists(lists: &mut [(Engine, Value)]) {
 }
 
 async fn translate_list(engine: &Engine, list: &mut Value) {
-    let image_of = |container: &Value| texts(&container["Image"], &container["ImageID"]);
+    let image_of = |container: &Value| name_and_id(&container["Image"], &container["ImageID"]);
     let mut images = Vec::from_iter(list.items().iter().map(image_of));
     images.sort();
     images.dedup();
@@ -44,7 +47,7 @@ async fn translate_list(engine: &Engine, list: &mut Value) {
     }
 }
 
-fn texts(name: &Value, id: &Value) -> (String, String) {
+fn name_and_id(name: &Value, id: &Value) -> (String, String) {
     (name.text().to_owned(), id.text().to_owned())
 }
 

@@ -56,7 +56,7 @@ pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     Ok(())
 }
 
-/// Returns the number of bytes that other nodes have sent.
+/// Returns the number of transferred bytes. A pull counts with the size of the image.
 async fn copy(
     context: &Context,
     image: &ClusterImage,
@@ -112,7 +112,7 @@ struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
-    /// Returns the image's id on the target, and the bytes that other nodes have sent. The registry is the last source.
+    /// Returns the image's id on the target, and the transferred bytes. The registry is the last source.
     async fn run(&self) -> ApiResult<(String, u64)> {
         let (image, name, node) = (self.image, &self.image.name, &self.target.name);
         // The previous holder of the lock has usually made the same copy.
@@ -135,7 +135,7 @@ impl Delivery<'_> {
         }
         let pulled = registry::pull(self.context, image, self.target, self.architecture).await;
         match (pulled, failure) {
-            (Ok(Some(local_id)), _) => Ok((local_id, 0)),
+            (Ok(Some(pulled)), _) => Ok(pulled),
             (_, Some(failure)) => Err(failure),
             (Ok(None), None) => Err(ApiError::conflict(format!(
                 "{node} has the architecture {}, for which {name} has no variant",

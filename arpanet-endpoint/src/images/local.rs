@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::origin::Origin;
+use super::origin::{Origin, share_later};
 use super::tags::{Tag, TagTable, Tagging, is_digest, normalize};
 use crate::context::Context;
 use crate::engine::Engine;
@@ -252,7 +252,11 @@ pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
     };
     if let Ok(image) = inspect_in_engine(context, subject).await {
         let time = event["timeNano"].as_u64().unwrap_or_default();
+        let before = table.tags.get(&name).cloned();
         record(context, &mut table, &image, Some((&name, time))).await;
+        if table.tags.get(&name) != before.as_ref() {
+            share_later(context, &name);
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use super::local::{INSPECT_PATH, LocalImage};
 use super::tags::{is_digest, normalize};
@@ -12,6 +13,7 @@ use super::targets::{Attempts, Platform};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
 use crate::request::ApiRequest;
 
 /// The image that a name means in the cluster.
@@ -38,12 +40,13 @@ impl ClusterImage {
     }
 
     /// Returns the paths that get anonymous volumes, as the keys of an object.
-    pub(crate) fn volumes(&self) -> &serde_json::Value {
+    pub(crate) fn volumes(&self) -> &Value {
         &self.latest.content.settings["Volumes"]
     }
 
+    /// Whether it has a label, or can have it because no engine has reported its settings.
     pub(crate) fn has_label(&self, name: &str) -> bool {
-        self.latest.content.settings["Labels"][name].is_string()
+        !self.latest.content.is_known() || self.latest.content.settings["Labels"][name].is_string()
     }
 
     /// Whether other nodes can get it by this name. An id would be another one on the target.
@@ -51,12 +54,21 @@ impl ClusterImage {
         self.latest.tagged.is_some() || is_digest(&self.name)
     }
 
-    /// The nodes whose engines understand the name as this image.
+    /// The nodes that have the image, possibly with [another id](Self::rename_for).
     pub(crate) fn holders(&self) -> BTreeSet<NodeAddr> {
-        let copies = self.copies.iter().filter(|(_, image)| !image.is_alias);
-        copies.map(|(engine, _)| engine.node).collect()
+        self.copies.iter().map(|(engine, _)| engine.node).collect()
     }
 
+    /// Returns the body of a creation for a node. If it names the image by its id, the node can have another one.
+    pub(crate) fn rename_for(&self, node: NodeAddr, body: &Value) -> Value {
+        let (mut body, mut copies) = (body.clone(), self.copies.iter());
+        if let Some((_, local)) = copies.find(|it| it.0.node == node && it.1.is_alias) {
+            *body.field_mut("Image") = local.local_id.clone().into();
+        }
+        body
+    }
+
+    /// Whether the engine of a node understands the name as this image.
     pub(crate) fn is_on(&self, node: NodeAddr) -> bool {
         (self.copies.iter()).any(|(engine, image)| engine.node == node && !image.is_alias)
     }

@@ -185,6 +185,10 @@ pub(crate) async fn route_peer(
             };
             context.complete(change).await?
         }
+        ("POST", origin::SHARE_PATH) => {
+            origin::share(&lookup::require(context, request.query.get("name")).await?).await;
+            json!({})
+        }
         ("GET" | "POST", registry::RELAY_PATH) => return registry::relay(context, request).await,
         ("POST", transfer::SEND_PATH) => {
             return Ok(transfer::send(context, request.take_typed().await?));

@@ -19,6 +19,7 @@ use crate::version::ApiVersion;
 
 pub(super) const IDENTIFY_PATH: &str = "/arpanet2/images/identify";
 pub(super) const INHERIT_PATH: &str = "/arpanet2/images/inherit";
+pub(super) const SHARE_PATH: &str = "/arpanet2/images/share";
 const DESCRIPTOR_VERSION: ApiVersion = ApiVersion(1, 48);
 /// The first version in which the inspection of an image has the parameter `platform`.
 const PLATFORM_VERSION: ApiVersion = ApiVersion(1, 49);
@@ -211,9 +212,16 @@ pub(super) async fn inherit(context: &Context, new: Inheritance) {
 
 /// Whether a node lacks the identity of the image. Nodes of earlier versions cannot store one.
 pub(super) fn is_stale(local: &LocalImage, image: &ClusterImage) -> bool {
-    let is_different =
-        |origin| local.id != image.latest.id || Some(origin) != image.latest.origin();
-    image.is_portable() && local.origin.as_ref().is_some_and(is_different)
+    let origins = local.origin.as_ref().zip(image.latest.origin());
+    let is_different = |(own, latest)| own != latest || local.id != image.latest.id;
+    image.is_portable() && origins.is_some_and(is_different)
+}
+
+/// Makes this node's endpoint [`share`] the identity of a tag, without waiting for other nodes.
+pub(super) fn share_later(context: &Context, name: &str) {
+    let (local, request) = (context.local.clone(), ApiRequest::post(SHARE_PATH));
+    let request = request.param("name", name);
+    context.spawn(async move { local.json(request).await });
 }
 
 /// Updates the identity on all nodes that have the image. A node that fails is updated by the next call.

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hyper::StatusCode;
 use hyper::header::HeaderValue;
-use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -58,22 +58,20 @@ pub(super) async fn forward(
     Ok(response)
 }
 
-/// Makes the engine of `node` look up (`GET`) or pull (`POST`) the `digest`, with the credentials that this node has for it.
+/// Makes the engine of `node` look up (`GET`) or pull (`POST`) the image `name`, with the credentials that this node has for it.
 pub(super) async fn relay(context: &Context, request: ApiRequest) -> ApiResult<Response> {
-    let (nodes, digest) = (context.nodes(), request.query.get("digest"));
-    let Some((name, hash)) = digest.split_once('@') else {
-        return Err(ApiError::invalid(format!("{digest} is not a digest")));
-    };
+    let (nodes, name) = (context.nodes(), request.query.get("name"));
     let target = nodes.engine(request.query.get("node").parse()?);
     let missing = || ApiError::unavailable(format!("{} cannot reach it", context.local.name));
-    let mut relayed = match request.method {
-        Method::GET => ApiRequest::get(format!("/distribution/{digest}/json")),
-        _ => ApiRequest::post("/images/create")
-            .param("fromImage", name)
-            .param("tag", hash)
+    let mut relayed = match (request.method.as_str(), name.split_once('@')) {
+        ("GET", _) => ApiRequest::get(format!("/distribution/{name}/json")),
+        (_, Some((repository, digest))) => ApiRequest::post("/images/create")
+            .param("fromImage", repository)
+            .param("tag", digest)
             .param("platform", request.query.get("platform")),
+        _ => return Err(ApiError::invalid(format!("{name} has no digest"))),
     };
-    if let Some(header) = context.images.credentials.get(digest) {
+    if let Some(header) = context.images.credentials.get(name) {
         relayed.headers.insert(AUTH_HEADER, header);
     }
     let target = target.ok_or_else(missing)?;
@@ -82,13 +80,13 @@ pub(super) async fn relay(context: &Context, request: ApiRequest) -> ApiResult<R
         .map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "the registry does not respond"))?
 }
 
-/// Pulls the variant for an architecture, and returns its id on the target. Returns `None` if the registry has no such variant.
+/// Pulls the variant for an architecture, and returns its id and size on the target. Returns `None` if the registry has no such variant.
 pub(super) async fn pull(
     context: &Context,
     image: &ClusterImage,
     target: &Engine,
     architecture: &str,
-) -> ApiResult<Option<String>> {
+) -> ApiResult<Option<(String, u64)>> {
     let mut relays = Vec::new();
     for (engine, local) in &image.copies {
         if local.has_credentials && engine.node != context.local.node {
@@ -97,14 +95,10 @@ pub(super) async fn pull(
     }
     relays.push(&context.local);
     let mut failure = None;
-    for digest in image.registry_digests() {
-        for relay in &relays {
-            let pull = Pull {
-                relay,
-                target,
-                digest,
-            };
-            match pull.run(image, architecture).await {
+    for relay in relays {
+        let registry = Registry { relay, target };
+        for digest in registry.digests_of(image).await {
+            match registry.pull(image, digest, architecture).await {
                 Err(error) if error.status != StatusCode::GATEWAY_TIMEOUT => {
                     failure.get_or_insert(error);
                 }
@@ -115,19 +109,35 @@ pub(super) async fn pull(
     failure.map_or(Ok(None), Err)
 }
 
-struct Pull<'a> {
+/// A target's access to registries.
+struct Registry<'a> {
     /// The node whose credentials are used.
     relay: &'a Engine,
     target: &'a Engine,
-    digest: &'a str,
 }
 
-impl Pull<'_> {
-    async fn run(&self, image: &ClusterImage, architecture: &str) -> ApiResult<Option<String>> {
+impl Registry<'_> {
+    /// Returns the digests to try. One variant can be part of several indexes, and the classic store does not record that of a tag.
+    async fn digests_of<'a>(&self, image: &'a ClusterImage) -> Vec<&'a str> {
+        let mut digests = image.registry_digests();
+        let is_own = |digest: &str| repository(digest) == repository(&image.name);
+        if digests.iter().filter(|it| is_own(it)).count() > 1
+            && let Ok(current) = self.look_up(&image.name).await
+        {
+            digests.sort_by_key(|it| !it.ends_with(current["Descriptor"]["digest"].text()));
+        }
+        digests
+    }
+
+    async fn pull(
+        &self,
+        image: &ClusterImage,
+        digest: &str,
+        architecture: &str,
+    ) -> ApiResult<Option<(String, u64)>> {
         // An engine pulls an image with a single platform on any architecture.
         if !image.is_built_for(architecture) {
-            let response = self.send(ApiRequest::get(RELAY_PATH)).await?;
-            let listed = self.relay.read_json(response).await?;
+            let listed = self.look_up(digest).await?;
             let fits = |platform: &Value| platform["architecture"] == architecture;
             let platforms = listed["Platforms"].items();
             let is_unknown = platforms.is_empty() && image.architecture().is_empty();
@@ -136,16 +146,21 @@ impl Pull<'_> {
             }
         }
         let request = ApiRequest::post(RELAY_PATH).param("platform", image.platform_text());
-        wait_for_end(self.target, self.send(request).await?).await?;
-        let inspection = ApiRequest::get(format!("/images/{}/json", self.digest));
+        wait_for_end(self.target, self.send(request, digest).await?).await?;
+        let inspection = ApiRequest::get(format!("/images/{digest}/json"));
         let pulled = self.target.json(inspection).await?;
-        Ok(Some(pulled["Id"].text().to_owned()))
+        let size = pulled["Size"].as_u64().unwrap_or_default();
+        Ok(Some((pulled["Id"].text().to_owned(), size)))
     }
 
-    async fn send(&self, request: ApiRequest) -> ApiResult<Response> {
-        let request = request.param("node", self.target.node);
-        let response = self.relay.send(request.param("digest", self.digest));
-        check_status(response.await?).await
+    async fn look_up(&self, name: &str) -> ApiResult<Value> {
+        let response = self.send(ApiRequest::get(RELAY_PATH), name).await?;
+        self.relay.read_json(response).await
+    }
+
+    async fn send(&self, request: ApiRequest, name: &str) -> ApiResult<Response> {
+        let request = request.param("node", self.target.node).param("name", name);
+        check_status(self.relay.send(request).await?).await
     }
 }
 

@@ -159,7 +159,7 @@ impl ClusterImage {
     pub(super) fn copy_on(&self, node: NodeAddr, architecture: &str) -> Option<&LocalImage> {
         let (_, local) = self.copies.iter().find(|it| it.0.node == node)?;
         let fits = local.has(architecture) || self.platform.is_none() && !local.is_inherited;
-        (fits && !local.is_alias).then_some(local)
+        fits.then_some(local)
     }
 
     fn is_present_for(&self, architecture: &str) -> bool {

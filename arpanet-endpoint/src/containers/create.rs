@@ -39,11 +39,22 @@ pub(crate) async fn create(
     let mut names = BTreeSet::from_iter(container.volumes().map(volumes::lock_name));
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;
-    let survey = Survey::take(&context, &container).await?;
+    let mut survey = Survey::take(&context, &container).await?;
+    survey.image.request_platform(head.query.get("platform"))?;
+    let attempt = || place_and_create(&context, &container, &survey, head.head());
+    survey.image.try_nodes(attempt).await
+}
+
+async fn place_and_create(
+    context: &Context,
+    container: &ContainerRequest,
+    survey: &Survey,
+    head: ApiRequest,
+) -> ApiResult<Value> {
     let id = labels::new_id();
     let plan = {
         let mut creations = context.creations.lock();
-        let plan = plan(&container, &survey, &creations, &id)?;
+        let plan = plan(container, survey, &creations, &id)?;
         let (occupant, completed) = (plan.occupant.clone(), None);
         creations.push(Creation {
             occupant,
@@ -53,7 +64,7 @@ pub(crate) async fn create(
     };
     let target = survey.nodes.engine(plan.occupant.node);
     let target = target.ok_or_else(|| ApiError::internal("the chosen node has no engine"))?;
-    let created = apply(&context, &plan, &survey, target, head).await;
+    let created = apply(context, &plan, survey, target, head).await;
     context.creations.finish(&id, created.is_ok());
     for operation in &plan.operations {
         if let Operation::CopyFiles(copies) = operation {
@@ -96,7 +107,8 @@ async fn apply(
                 result.map(|_| new_volumes.push(volume["Name"].text()))
             }
             Operation::CreateContainer(body) => {
-                let result = create_on(context, target, head.head().json(body), id).await;
+                let body = survey.image.rename_for(target.node, body);
+                let result = create_on(context, target, head.head().json(&body), id).await;
                 result.map(|response| created = response)
             }
             Operation::Announce => {

@@ -17,7 +17,7 @@ use crate::query::Filters;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{labels, networks};
+use crate::{images, labels, networks};
 
 const NANOSECONDS: i128 = 1_000_000_000;
 
@@ -90,6 +90,7 @@ fn rank(listed: &Value) -> (Option<i64>, Option<u64>) {
 
 pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
+    images::translate_filter(context, &mut request.query).await;
     let limit = request.query.get("limit").parse().ok().filter(|it| *it > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let count = filters.0.len();
@@ -99,7 +100,8 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         request.query.set("all", has_all || limit.is_some());
         request.query.set("limit", 0);
     }
-    let answers = context.nodes().ask_all(&request).await?;
+    let mut answers = context.nodes().ask_all(&request).await?;
+    images::translate_lists(&mut answers.found).await;
     let (removed, ports) = (Removals::of(context), PortDisplay::new(context));
     let mut containers = Vec::new();
     for (engine, list) in answers.found {

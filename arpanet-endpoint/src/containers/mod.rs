@@ -34,7 +34,7 @@ use crate::json::Json;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{duplicates, files, labels, locks, networks, proxy};
+use crate::{duplicates, files, images, labels, locks, networks, proxy};
 
 /// Handles `/containers/PATH`.
 pub(crate) async fn route(
@@ -83,6 +83,7 @@ async fn call(
             PortDisplay::new(context).add_to_inspected(engine.node, &mut inspected);
             original::restore_inspected(&engine, &mut inspected).await;
             networks::translate_container(context, &mut inspected);
+            images::translate_container(&engine, &mut inspected).await;
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
         }

@@ -32,7 +32,9 @@ pub use link::{Link, MacAddr, VethEnd, container_bridges};
 pub use listeners::listening_sockets;
 pub use monitor::ChangeMonitor;
 pub use namespace::Namespace;
-pub use port::{TransportProtocol, process_using_address, process_using_port};
+pub use port::{
+    TransportProtocol, process_using_address, process_using_ipv6_address, process_using_port,
+};
 pub use preflight::{AddressConflict, ConflictingResource, HostDestination, find_conflicts};
 pub use route::{PROTOCOL_KERNEL, Route, RouteKind, RouteScope, TABLE_LOCAL, TABLE_MAIN};
 pub use rule::{Rule, RuleAction};

@@ -53,12 +53,17 @@ impl Attributes {
 
 /// Encodes a message for IPv4.
 pub(crate) fn message(kind: i32, flags: u16, body: &Attributes) -> Vec<u8> {
+    message_for(libc::NFPROTO_IPV4, kind, flags, body)
+}
+
+/// Encodes a message for a family of `NFPROTO_…`.
+pub(crate) fn message_for(family: i32, kind: i32, flags: u16, body: &Attributes) -> Vec<u8> {
     let mut message = Vec::from(((HEADER_BYTES + body.0.len()) as u32).to_ne_bytes());
     message.extend((kind as u16).to_ne_bytes());
     message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
     // Sequence number and port id.
     message.extend([0; 8]);
-    message.extend([libc::NFPROTO_IPV4 as u8, libc::NFNETLINK_V0 as u8]);
+    message.extend([family as u8, libc::NFNETLINK_V0 as u8]);
     // Only the start and the end of a transaction use this field.
     message.extend((libc::NFNL_SUBSYS_NFTABLES as u16).to_be_bytes());
     message.extend(&body.0);

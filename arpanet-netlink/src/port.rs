@@ -1,8 +1,10 @@
 //! Finds the process that uses a TCP or UDP port, for error messages.
 
 use std::fmt;
-use std::net::SocketAddrV4;
+use std::net::{SocketAddrV4, SocketAddrV6};
 use std::path::{Path, PathBuf};
+
+use crate::socket_owner::format_address;
 
 /// The transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -62,6 +64,17 @@ pub fn process_using_address(
     let exact = format!("{:08X}", u32::from_ne_bytes(address.ip().octets()));
     let blocks_address =
         |address: &str| address == exact || address.bytes().all(|digit| digit == b'0');
+    describe_socket_owner(find_socket(transport, address.port(), blocks_address)?)
+}
+
+/// Same as [`process_using_address`], for IPv6.
+#[must_use]
+pub fn process_using_ipv6_address(
+    transport: TransportProtocol,
+    address: SocketAddrV6,
+) -> Option<String> {
+    let (exact, any) = (format_address(address.into(), true), "0".repeat(32));
+    let blocks_address = |address: &str| address == any || address == &exact[..any.len()];
     describe_socket_owner(find_socket(transport, address.port(), blocks_address)?)
 }
 

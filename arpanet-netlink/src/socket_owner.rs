@@ -53,7 +53,7 @@ fn find_uid(table: &str, local: &str, remote: &str) -> Option<u32> {
 }
 
 /// Formats an address like the table: 32-bit words in the host's byte order.
-fn format_address(address: SocketAddr, is_ipv6_table: bool) -> String {
+pub(crate) fn format_address(address: SocketAddr, is_ipv6_table: bool) -> String {
     let bytes = match address.ip().to_canonical() {
         IpAddr::V4(ip) if !is_ipv6_table => ip.octets().to_vec(),
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets().to_vec(),

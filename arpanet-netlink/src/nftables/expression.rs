@@ -12,12 +12,14 @@ use crate::netfilter::{Attributes, attributes};
 const NFT_META_OIFKIND: i32 = 27;
 const NFT_CT_ZONE: i32 = 17;
 const NFT_CT_DST_IP: i32 = 20;
+pub(super) const NFT_OBJECT_CT_TIMEOUT: i32 = 7;
 const NFT_FIB_RESULT_OIF: i32 = 1;
 const NFT_FIB_RESULT_ADDRTYPE: i32 = 3;
 const NFTA_FIB_F_DADDR: i32 = 2;
 const ICMP_PORT_UNREACH: u8 = 3;
 const IPS_DST_NAT: u32 = 1 << 5;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const IP_CT_DIR_REPLY: u8 = 1;
 /// The register through which an expression passes a value to the next one.
 const REGISTER: i32 = libc::NFT_REG_1;
 /// The first four bytes of [`REGISTER`].
@@ -55,7 +57,7 @@ fn location(field: Field) -> Location {
         Field::ConnectionStatus => Connection(libc::NFT_CT_STATUS),
         Field::ConnectionDirection => Connection(libc::NFT_CT_DIRECTION),
         Field::OriginalZone => Connection(NFT_CT_ZONE),
-        Field::OriginalDestination => Connection(NFT_CT_DST_IP),
+        Field::OriginalDestination | Field::ReplyDestination => Connection(NFT_CT_DST_IP),
         Field::DestinationType => Route(NFT_FIB_RESULT_ADDRTYPE),
         Field::DestinationLink => Route(NFT_FIB_RESULT_OIF),
         Field::SocketIsTransparent => Socket,
@@ -70,11 +72,18 @@ fn in_header(register: Attributes, header: i32, offset: i32, field: Field) -> At
 }
 
 /// `NFTA_CT_{KEY,DIRECTION}`
-fn in_connection(register: Attributes, key: i32) -> Attributes {
-    match key {
-        NFT_CT_ZONE | NFT_CT_DST_IP => register.number(2, key).bytes(3, &[IP_CT_DIR_ORIGINAL]),
-        _ => register.number(2, key),
+fn in_connection(register: Attributes, key: i32, field: Field) -> Attributes {
+    let value = register.number(2, key);
+    match field {
+        Field::OriginalZone | Field::OriginalDestination => value.bytes(3, &[IP_CT_DIR_ORIGINAL]),
+        Field::ReplyDestination => value.bytes(3, &[IP_CT_DIR_REPLY]),
+        _ => value,
     }
+}
+
+/// Returns the name of the object of a [`Statement::SetUdpTimeout`].
+pub(super) fn timeout_name(seconds: u16) -> String {
+    format!("udp-{seconds}")
 }
 
 /// `NFTA_LOOKUP_{SET,SREG}`
@@ -166,6 +175,11 @@ impl Expressions {
                 };
                 self.has_protocol(*protocol).push("reject", &reject)
             }
+            // `NFTA_OBJREF_IMM_{TYPE,NAME}`
+            Statement::SetUdpTimeout(seconds) => {
+                let object = attributes().number(1, NFT_OBJECT_CT_TIMEOUT);
+                self.push("objref", &object.text(2, &timeout_name(*seconds)))
+            }
             // `NFTA_EXTHDR_{TYPE,OFFSET,LEN,OP,SREG}` for the option 2 of TCP. The kernel never raises its value.
             Statement::LimitSegmentSize(bytes) => {
                 let option = attributes().bytes(2, &[2]).number(3, 2).number(4, 2);
@@ -215,7 +229,7 @@ impl Expressions {
             // `NFTA_META_{DREG,KEY}`
             Location::Packet(key) => self.push("meta", &into.number(2, key)),
             // `NFTA_CT_DREG`
-            Location::Connection(key) => self.push("ct", &in_connection(into, key)),
+            Location::Connection(key) => self.push("ct", &in_connection(into, key, field)),
             // `NFTA_FIB_{DREG,RESULT,FLAGS}`
             Location::Route(result) => {
                 self.push("fib", &into.number(2, result).number(3, NFTA_FIB_F_DADDR))
@@ -246,6 +260,9 @@ impl Expressions {
                 let mut payload = in_header(source, header, offset, field);
                 if field == Field::UrgentPointer {
                     payload = payload.number(6, libc::NFT_PAYLOAD_CSUM_INET).number(7, 16);
+                } else if matches!(field, Field::SourcePort | Field::DestinationPort) {
+                    // With this flag, the kernel finds the checksum of the protocol, and keeps a missing one of UDP.
+                    payload = payload.number(8, 1);
                 }
                 self.push("payload", &payload)
             }
@@ -254,9 +271,10 @@ impl Expressions {
                 self.push("meta", &attributes().number(2, key).number(3, REGISTER))
             }
             // `NFTA_CT_SREG`
-            Location::Connection(key) => {
-                self.push("ct", &in_connection(attributes().number(4, REGISTER), key))
-            }
+            Location::Connection(key) => self.push(
+                "ct",
+                &in_connection(attributes().number(4, REGISTER), key, field),
+            ),
             _ => self.push("meta", &attributes()),
         }
     }

@@ -3,9 +3,9 @@
 use ipnet::Ipv4Net;
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
 
-use super::expression::Expressions;
+use super::expression::{Expressions, NFT_OBJECT_CT_TIMEOUT, timeout_name};
 use super::value::concatenation_layout;
-use super::{SET_NAME, Set, Table};
+use super::{SET_NAME, Set, Statement, Table};
 use crate::netfilter::{self, Attributes, attributes, find, values};
 
 const NFT_TABLE_F_OWNER: i32 = 2;
@@ -15,13 +15,19 @@ const TYPE_IPADDR: i32 = 7;
 const ELEMENTS_PER_MESSAGE: usize = 500;
 
 /// The encoded messages of a transaction.
-struct Transaction(Vec<u8>);
+struct Transaction {
+    family: i32,
+    messages: Vec<u8>,
+}
 
 impl Transaction {
     /// Begins with the creation of a table, unless it exists.
     fn with_table(table: &Table) -> Self {
         let begin = netfilter::message(libc::NFNL_MSG_BATCH_BEGIN, 0, &attributes());
-        let mut transaction = Self(begin);
+        let mut transaction = Self {
+            family: table.family,
+            messages: begin,
+        };
         transaction.command(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, &in_table(table));
         transaction
     }
@@ -108,6 +114,21 @@ impl Transaction {
         }
     }
 
+    /// Creates the object of a [`Statement::SetUdpTimeout`], unless it exists.
+    fn add_udp_timeout(&mut self, table: &Table, seconds: u16) {
+        // `CTA_TIMEOUT_UDP_{UNREPLIED,REPLIED}`, `NFTA_CT_TIMEOUT_{L3PROTO,L4PROTO,DATA}` and `NFTA_OBJ_{NAME,TYPE,DATA}`
+        let states = attributes()
+            .number(1, seconds.into())
+            .number(2, seconds.into());
+        let timeout = attributes()
+            .bytes(1, &(table.family as u16).to_be_bytes())
+            .bytes(2, &[libc::IPPROTO_UDP as u8])
+            .nested(3, &states);
+        let object = in_table(table).text(2, &timeout_name(seconds));
+        let body = object.number(3, NFT_OBJECT_CT_TIMEOUT).nested(4, &timeout);
+        self.command(libc::NFT_MSG_NEWOBJ, NLM_F_CREATE, &body);
+    }
+
     /// Creates the missing sets and chains, and appends the rules.
     fn add_content(&mut self, table: &Table) {
         if let Some(prefixes) = &table.address_set {
@@ -127,6 +148,11 @@ impl Transaction {
                 .text(7, kind);
             self.command(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, &body);
             for rule in &chain.rules {
+                for statement in rule {
+                    if let Statement::SetUdpTimeout(seconds) = statement {
+                        self.add_udp_timeout(table, *seconds);
+                    }
+                }
                 let expressions = rule
                     .iter()
                     .fold(Expressions::default(), Expressions::statement);
@@ -138,37 +164,54 @@ impl Transaction {
     }
 
     fn command(&mut self, command: i32, flags: u16, body: &Attributes) {
-        self.0.extend(request(command, flags, body));
+        self.messages
+            .extend(request(self.family, command, flags, body));
     }
 
     fn finish(mut self) -> Vec<u8> {
         let end = netfilter::message(libc::NFNL_MSG_BATCH_END, 0, &attributes());
-        self.0.extend(end);
-        self.0
+        self.messages.extend(end);
+        self.messages
     }
 }
 
-fn request(command: i32, flags: u16, body: &Attributes) -> Vec<u8> {
-    netfilter::message(libc::NFNL_SUBSYS_NFTABLES << 8 | command, flags, body)
+fn request(family: i32, command: i32, flags: u16, body: &Attributes) -> Vec<u8> {
+    netfilter::message_for(
+        family,
+        libc::NFNL_SUBSYS_NFTABLES << 8 | command,
+        flags,
+        body,
+    )
 }
 
 /// `NFTA_TABLE_NAME`, or the attribute `…_TABLE` of a chain, rule or set
 fn in_table(table: &Table) -> Attributes {
-    attributes().text(1, table.name)
+    attributes().text(1, &table.name)
 }
 
 pub(super) fn list_rules(table: &Table) -> Vec<u8> {
-    request(libc::NFT_MSG_GETRULE, NLM_F_DUMP, &in_table(table))
+    request(
+        table.family,
+        libc::NFT_MSG_GETRULE,
+        NLM_F_DUMP,
+        &in_table(table),
+    )
 }
 
 /// `NFTA_CHAIN_NAME`
 pub(super) fn get_chain(table: &Table, name: &str) -> Vec<u8> {
-    request(libc::NFT_MSG_GETCHAIN, 0, &in_table(table).text(3, name))
+    request(
+        table.family,
+        libc::NFT_MSG_GETCHAIN,
+        0,
+        &in_table(table).text(3, name),
+    )
 }
 
 /// `NFTA_SET_ELEM_LIST_SET`
 pub(super) fn list_elements(table: &Table, set: &str) -> Vec<u8> {
     request(
+        table.family,
         libc::NFT_MSG_GETSETELEM,
         NLM_F_DUMP,
         &in_table(table).text(2, set),

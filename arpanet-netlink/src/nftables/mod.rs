@@ -1,4 +1,4 @@
-//! IPv4 tables of nftables, with the few statements that arpanet2 needs. The program `nft` is not required.
+//! Tables of nftables, with the few statements that arpanet2 needs. The program `nft` is not required.
 //!
 //! A [`Table`] is always changed as a whole, in one transaction. Tables of other programs are never changed.
 
@@ -6,10 +6,12 @@ mod expression;
 mod message;
 mod value;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use arpanet_core::Result;
 use ipnet::Ipv4Net;
@@ -121,6 +123,8 @@ pub enum Statement {
     Refuse(TransportProtocol),
     /// `tcp option maxseg size set BYTES`
     LimitSegmentSize(u16),
+    /// `ct timeout set`: the seconds for which a new UDP flow is tracked without a packet
+    SetUdpTimeout(u16),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,7 +137,8 @@ struct Chain {
 /// A table with its chains and rules. All calls to the kernel block for some milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
-    name: &'static str,
+    name: Cow<'static, str>,
+    family: i32,
     chains: Vec<Chain>,
     address_set: Option<Vec<Ipv4Net>>,
     sets: Vec<Set>,
@@ -142,18 +147,43 @@ pub struct Table {
 /// A table that exists until this value is dropped or the process ends. Other programs can neither change nor flush it.
 #[derive(Debug)]
 pub struct OwnedTable {
-    _owner: Socket,
+    owner: Socket,
+}
+
+/// A copy of the descriptor keeps the table, also in another process.
+impl AsFd for OwnedTable {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.owner.as_fd()
+    }
 }
 
 impl Table {
-    /// Creates an empty table in memory.
+    /// Creates an empty table for IPv4 in memory.
     #[must_use]
     pub const fn new(name: &'static str) -> Self {
         Self {
-            name,
+            name: Cow::Borrowed(name),
+            family: libc::NFPROTO_IPV4,
             chains: Vec::new(),
             address_set: None,
             sets: Vec::new(),
+        }
+    }
+
+    /// Creates an empty table named `PREFIX-ADDRESS`, in the family of that address.
+    ///
+    /// For IPv6, rules can use addresses only as [`Field::IpHeaderBytes`].
+    #[must_use]
+    pub fn for_address(prefix: &str, ip: IpAddr) -> Self {
+        Self {
+            // The grammar of nft(8) has no colons in names.
+            name: format!("{prefix}-{ip}").replace(':', "_").into(),
+            family: if ip.is_ipv4() {
+                libc::NFPROTO_IPV4
+            } else {
+                libc::NFPROTO_IPV6
+            },
+            ..Self::new("")
         }
     }
 
@@ -280,8 +310,8 @@ impl Table {
     /// # Errors
     /// Same as [`install`](Self::install). Also fails before Linux 5.12, and while the table has another owner.
     pub fn install_owned(&self, namespace: &Namespace) -> Result<OwnedTable> {
-        let _owner = self.commit(namespace, "install", &message::replace_table(self, true))?;
-        Ok(OwnedTable { _owner })
+        let owner = self.commit(namespace, "install", &message::replace_table(self, true))?;
+        Ok(OwnedTable { owner })
     }
 
     /// Deletes the table with this name. Succeeds if there is none.

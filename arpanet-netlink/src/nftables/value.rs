@@ -21,7 +21,7 @@ pub enum Field {
     },
     /// `meta l4proto`, one byte
     Protocol,
-    /// `th sport`
+    /// `th sport`. Writing a port also updates the checksum.
     SourcePort,
     /// `th dport`
     DestinationPort,
@@ -62,13 +62,18 @@ pub enum Field {
         /// The number of possible values.
         count: u32,
     },
+    /// `ct reply ip daddr`
+    ReplyDestination,
 }
 
 impl Field {
     /// Returns the length in bytes, and the number of the type in nft(8).
     const fn layout(self) -> (usize, u32) {
         match self {
-            Self::Source | Self::Destination | Self::OriginalDestination => (4, 7),
+            Self::Source
+            | Self::Destination
+            | Self::OriginalDestination
+            | Self::ReplyDestination => (4, 7),
             Self::Protocol => (1, 12),
             Self::SourcePort | Self::DestinationPort => (2, 13),
             Self::IpHeaderBytes { length, .. } => (length as usize, 4),

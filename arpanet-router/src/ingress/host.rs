@@ -82,6 +82,7 @@ impl HostIngress {
                 // Lets 127.0.0.1 be a client. The router forwards no other packets with that address.
                 host.set_sysctl(&format!("net.ipv4.conf.{HOST_LINK}.route_localnet"), "1")?;
                 Variant::Nftables.set_rules(host, true)?;
+                super::udp_timeout::install(host);
             }
             Variant::Legacy.set_rules(host, true)?;
             self.move_flows(host, plan)?;
@@ -148,6 +149,7 @@ fn delete_misdirected_flows(
 /// Removes the host's part of ingress, also that of another process. A second call does nothing.
 pub(crate) fn remove(host: &Namespace) -> Result<()> {
     let rules = Variant::ALL.map(|variant| variant.set_rules(host, false));
+    super::udp_timeout::remove(host)?;
     let empty = Table::new(TABLE_NAME);
     // A kernel without nftables cannot list the table.
     if !empty.is_installed(host).unwrap_or(true) {

@@ -18,6 +18,7 @@ use arpanet_netlink::{Netlink, Route};
 use ipnet::Ipv4Net;
 
 use super::keys::{TABLE_NAME, range};
+use super::udp_timeout::IDLE_SECONDS;
 use crate::container_links::{find_container_end, link_name};
 use crate::link_alias::LinkAlias;
 use crate::routing_policy::lookup;
@@ -28,8 +29,8 @@ const BEFORE_MAIN: u32 = 32000;
 const AFTER_MAIN: u32 = 32800;
 const BEFORE_TRACKING: i32 = -310;
 /// Exceeds the time for which connection tracking keeps an idle UDP flow.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(180);
-const MAX_CLIENTS: u32 = 1 << 18;
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(IDLE_SECONDS as u64 + 10);
+const MAX_CLIENTS: u32 = 1 << 19;
 
 /// Configures the container with this address. Does nothing if it is not attached. A second call changes nothing.
 pub(super) async fn prepare(

@@ -14,6 +14,7 @@ mod router_policy;
 mod table_cache;
 #[cfg(test)]
 mod tests;
+mod udp_timeout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -201,6 +202,7 @@ impl Router {
             net.set_link_up(TUNNEL_LINK, true).await?;
         }
         self.namespace().set_sysctls(router_policy::SYSCTLS)?;
+        udp_timeout::set_in_router(self.namespace())?;
         net.set_routes(&router_policy::routes(self.node, &self.uplink.link))
             .await?;
         net.add_rules(&router_policy::rules(&self.uplink.link))

@@ -3,6 +3,7 @@
 mod conflicts;
 mod failures;
 mod forwarding;
+mod idle_flows;
 mod overlays;
 mod server;
 

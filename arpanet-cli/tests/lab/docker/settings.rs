@@ -207,16 +207,8 @@ fn containers_connect_whatever_the_settings_of_their_engines() {
     }
     let hosts = "run --rm --network shop --add-host gw:host-gateway arpanet2-lab cat /etc/hosts";
     assert_contains(&lab.docker(HOST, hosts), &["172.29.5.99\tgw"]);
-    assert!(!lab.try_run(HOST, &fetch("10.255.0.1:8081")).is_success());
+    lab.run(HOST, &fetch("10.255.0.1:8081"));
     lab.run(HOST, &fetch("127.0.0.1:8081"));
-    lab.expect_findings(
-        HOST,
-        0,
-        &[
-            "userland-proxy is false",
-            "settings: ip-masq",
-            "bridge 172.29.5.9",
-        ],
-    );
+    lab.expect_findings(HOST, 0, &["settings: ip-masq", "bridge 172.29.5.9"]);
     lab.expect_findings("node2", 0, &["iptables is false"]);
 }

@@ -33,12 +33,6 @@ pub(super) fn findings(settings: &EngineSettings, networks: &[EngineNetwork]) ->
             "if containers or published ports are unreachable, remove the setting and restart Docker",
         );
     }
-    if settings.disables_userland_proxy {
-        note(
-            "userland-proxy is false: this host cannot reach its own published ports at 10.255.A.B; other hosts can",
-            "use 127.0.0.1 on this host, or remove the setting and restart Docker",
-        );
-    }
     for pool in &settings.address_pools {
         if matches!(pool, IpNet::V4(pool) if overlap(*pool, OVERLAY_NETWORK)) {
             note(
@@ -128,12 +122,9 @@ mod tests {
     #[test]
     fn names_each_setting_with_an_unexpected_effect() {
         type Change = fn(&mut EngineSettings);
-        let changes: [(&str, Change); 6] = [
+        let changes: [(&str, Change); 5] = [
             ("iptables", |settings| settings.disables_iptables = true),
             ("firewall-backend", |settings| settings.uses_nftables = true),
-            ("userland-proxy", |settings| {
-                settings.disables_userland_proxy = true
-            }),
             ("settings: ip-masq", |settings| {
                 settings.disables_masquerading = true
             }),

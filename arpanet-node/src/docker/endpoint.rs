@@ -1,10 +1,6 @@
-//! The Docker API of the whole cluster: on a Unix socket, and with TLS at 10.254.A.B.
+//! The Docker API of the whole cluster: on Unix sockets, and with TLS at 10.254.A.B.
 
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::os::unix::net;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +14,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::endpoint_socket::{create_private_directory, follow_permissions, listen};
 use super::tls_port::{ConnectionHandler, TlsPort};
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::dns::ClusterDns;
@@ -28,7 +25,9 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Serves an [`Endpoint`].
 #[derive(Debug)]
 pub(crate) struct EndpointSubsystem {
+    /// Its socket is the one for containers.
     config: EndpointConfig,
+    host_socket: PathBuf,
     options: EndpointOptions,
     port: Arc<TlsPort>,
     dns: Arc<ClusterDns>,
@@ -40,12 +39,13 @@ pub(crate) struct EndpointSubsystem {
 struct RunningEndpoint {
     endpoint: Arc<Endpoint>,
     tasks: JoinSet<()>,
-    _socket: HeldDescriptor,
+    _sockets: Vec<HeldDescriptor>,
 }
 
 impl EndpointSubsystem {
     pub(crate) fn new(
         config: EndpointConfig,
+        host_socket: PathBuf,
         is_hidden: watch::Receiver<bool>,
         port: TlsPort,
         dns: Arc<ClusterDns>,
@@ -55,6 +55,7 @@ impl EndpointSubsystem {
         options.is_hidden = Some(is_hidden);
         Self {
             config,
+            host_socket,
             options,
             port: Arc::new(port),
             dns,
@@ -76,35 +77,6 @@ impl EndpointSubsystem {
             None => Ok(Vec::new()),
         }
     }
-
-    /// Containers mount the socket's inode, so a restarted agent must continue with the same socket.
-    fn listen(&self) -> io::Result<(UnixListener, HeldDescriptor)> {
-        let (path, name) = (&self.config.socket, "docker-endpoint");
-        let mut taken = self.descriptors.take_or_create(name, || bind(path))?;
-        if !fs::metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
-            drop(taken);
-            taken = self.descriptors.take_or_create(name, || bind(path))?;
-        }
-        taken.0.set_nonblocking(true)?;
-        Ok((UnixListener::from_std(taken.0)?, taken.1))
-    }
-}
-
-/// The socket gets its path only after its mode, because every client is root on all hosts.
-fn bind(path: &Path) -> io::Result<net::UnixListener> {
-    let mut private = tempfile::Builder::new();
-    private
-        .prefix("")
-        .permissions(Permissions::from_mode(0o700));
-    let private = private
-        .rand_bytes(4)
-        .tempdir_in(path.parent().unwrap_or(path))?;
-    let temporary = private.path().join("s");
-    let listener = net::UnixListener::bind(&temporary)?;
-    fs::set_permissions(&temporary, Permissions::from_mode(0o600))?;
-    // Docker creates a directory if it starts a container that mounts the missing socket.
-    let _ = fs::remove_dir(path);
-    fs::rename(&temporary, path).map(|()| listener)
 }
 
 #[async_impl]
@@ -131,10 +103,21 @@ impl Subsystem for EndpointSubsystem {
             Box::pin(async { Ok(()) })
         });
         tasks.spawn_boxed(self.port.listen(node, serve).await?);
-        let listening = self.listen();
-        let (socket, held) =
-            listening.map_err(file_error("create the socket", &self.config.socket))?;
-        tasks.spawn_boxed(accept(socket, Arc::clone(&endpoint)));
+        let mounted = &self.config.socket;
+        create_private_directory(mounted)
+            .map_err(file_error("create the directory of", mounted))?;
+        let mut held = Vec::new();
+        for (name, path) in [
+            ("docker-endpoint", &self.host_socket),
+            ("docker-endpoint-containers", mounted),
+        ] {
+            let listening = listen(&self.descriptors, name, path);
+            let (socket, descriptor) = listening.map_err(file_error("create the socket", path))?;
+            tasks.spawn_boxed(accept(socket, Arc::clone(&endpoint)));
+            held.push(descriptor);
+        }
+        let engine_socket = self.config.engine_socket.clone();
+        tasks.spawn_boxed(follow_permissions(engine_socket, mounted.clone()));
         let (mut removed, dns) = (endpoint.removed_containers(), Arc::clone(&self.dns));
         tasks.spawn_boxed(async move {
             while removed.changed().await.is_ok() {
@@ -144,7 +127,7 @@ impl Subsystem for EndpointSubsystem {
         *running = Some(RunningEndpoint {
             endpoint,
             tasks,
-            _socket: held,
+            _sockets: held,
         });
         Ok(())
     }
@@ -157,7 +140,7 @@ impl Subsystem for EndpointSubsystem {
         running.endpoint.stop().await;
         match self.descriptors.is_kept() {
             true => Ok(()),
-            false => remove_file(&self.config.socket),
+            false => remove_file(&self.config.socket).and(remove_file(&self.host_socket)),
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod certificates;
 pub(crate) mod endpoint;
+mod endpoint_socket;
 pub(crate) mod network_driver;
 pub(crate) mod observer;
 mod published_ports;

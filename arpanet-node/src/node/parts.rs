@@ -151,9 +151,10 @@ impl NodeParts {
             let subsystem = EndpointSubsystem::new(
                 EndpointConfig::new(
                     &docker.engine.socket,
-                    paths.docker_socket(),
+                    paths.container_docker_socket(),
                     paths.state_dir(),
                 ),
+                paths.docker_socket(),
                 operator_state.is_docker_hidden.subscribe(),
                 tls_port(DOCKER_ENDPOINT_PORT),
                 Arc::clone(&dns),

@@ -169,6 +169,11 @@ impl Paths {
         self.run_dir.join("docker.sock")
     }
 
+    /// The same API for containers. The socket has the group and mode of the engine's, in a directory that only root can enter.
+    pub(crate) fn container_docker_socket(&self) -> PathBuf {
+        self.run_dir.join("containers/docker.sock")
+    }
+
     /// The socket on which a command waits for the agent of the systemd service, to send it a start request.
     #[must_use]
     pub fn start_socket(&self) -> PathBuf {

@@ -108,11 +108,32 @@ impl DnsServer {
         udp: std::net::UdpSocket,
         tcp: std::net::TcpListener,
     ) -> Result<impl Future<Output = ()> + Send + use<>> {
+        self.serve(udp, tcp, ListenerKind::HostResolver)
+    }
+
+    /// Like [`serve_host`](Self::serve_host), for the clients of [`listen`](Self::listen).
+    ///
+    /// # Errors
+    /// [`Internal`](ErrorKind::Internal) if a socket can't be used.
+    pub fn serve_shared(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+    ) -> Result<impl Future<Output = ()> + Send + use<>> {
+        self.serve(udp, tcp, ListenerKind::Shared)
+    }
+
+    fn serve(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+        kind: ListenerKind,
+    ) -> Result<impl Future<Output = ()> + Send + use<>> {
         let (udp, tcp, _) = register_sockets(udp, tcp)?;
         let listener = Arc::new(DnsListener {
             handler: Arc::clone(&self.handler),
             limits: ClientLimits::default(),
-            kind: ListenerKind::HostResolver,
+            kind,
         });
         Ok(async move {
             tokio::join!(
@@ -122,14 +143,12 @@ impl DnsServer {
         })
     }
 
-    fn add_listener(
-        &self,
-        udp: std::net::UdpSocket,
-        tcp: std::net::TcpListener,
-        kind: ListenerKind,
-    ) -> Result<()> {
-        let (udp, tcp, addresses) = register_sockets(udp, tcp)?;
-        self.check_not_self(&addresses)?;
+    /// Declares addresses that are redirected to this server, so that it forwards no queries to them.
+    ///
+    /// # Errors
+    /// [`InvalidInput`](ErrorKind::InvalidInput) if one of them is an upstream.
+    pub fn add_own_addresses(&self, addresses: &[SocketAddr]) -> Result<()> {
+        self.check_not_self(addresses)?;
         self.addresses
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -138,6 +157,17 @@ impl DnsServer {
         if let Some(upstreams) = self.handler.engine_upstreams() {
             self.set_engine_upstreams(upstreams.resolvers().to_vec());
         }
+        Ok(())
+    }
+
+    fn add_listener(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+        kind: ListenerKind,
+    ) -> Result<()> {
+        let (udp, tcp, addresses) = register_sockets(udp, tcp)?;
+        self.add_own_addresses(&addresses)?;
         let listener = Arc::new(DnsListener {
             handler: Arc::clone(&self.handler),
             limits: ClientLimits::default(),

@@ -29,6 +29,7 @@ pub use self::backends::overlay::WEAVE_BRIDGE;
 pub use self::config::networks::NetworkConfig;
 pub use self::config::{HostConfig, edits as config_edits, settings};
 pub use self::dns::host::explain_host_dns_failure;
+pub use self::dns::redirect::process_serving_dns;
 pub use self::docker::network_driver::run_plugin_proxy;
 pub use self::node::{Node, NodeBuilder};
 pub use self::state::paths::Paths;

@@ -81,6 +81,7 @@ mod observation;
 mod paas;
 mod password;
 mod path_mtu;
+mod published_dns_port;
 mod published_ports;
 mod pull;
 mod released;

@@ -14,7 +14,7 @@ use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_text};
 const HOLDER: &str = "'[h]old-descriptors'";
 
 /// A socket for the DNS server at an address. It reports a closed port as an error.
-fn dns_client(namespace: &Namespace, server: &str) -> UdpSocket {
+pub(crate) fn dns_client(namespace: &Namespace, server: &str) -> UdpSocket {
     let server = SocketAddr::new(server.parse().unwrap(), 53);
     let any = if server.is_ipv6() {
         "[::]:0"
@@ -44,7 +44,7 @@ fn receive_addresses(socket: &UdpSocket) -> Result<Vec<Ipv4Addr>, ErrorKind> {
     Ok(addresses.collect())
 }
 
-fn look_up(socket: &UdpSocket, name: &str) -> Result<Vec<Ipv4Addr>, ErrorKind> {
+pub(crate) fn look_up(socket: &UdpSocket, name: &str) -> Result<Vec<Ipv4Addr>, ErrorKind> {
     send_query(socket, name);
     receive_addresses(socket)
 }
@@ -69,8 +69,14 @@ fn held_sockets(lab: &TestLab, host: &str) -> usize {
 
 #[track_caller]
 fn assert_ports_are_free(lab: &TestLab, host: &str) {
-    let sockets = lab.run(host, "ss -Hlntu ( sport = 53 or sport = 51820 )");
+    let sockets = lab.run(
+        host,
+        "ss -Hlntu ( sport = 53 or sport = 61053 or sport = 51820 )",
+    );
     assert_eq!(sockets, "");
+    wait_for_eq("", || {
+        lab.shell(host, "nft list tables | grep arpanet2-dns || true")
+    });
     wait_for_eq("", || holder(lab, host));
 }
 

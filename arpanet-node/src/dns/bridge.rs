@@ -4,26 +4,26 @@
 //! the LAN are dropped ([`bridge_filter`](crate::dns::bridge_filter)).
 
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::cluster::SubsystemContext;
 use arpanet_core::runtime::Container;
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{ContainerName, Error, ErrorKind, Result, Runtime};
 use arpanet_dns::DnsServer;
-use arpanet_netlink::{
-    ChangeMonitor, Namespace, Netlink, TransportProtocol, process_using_address,
-};
+use arpanet_netlink::{ChangeMonitor, Namespace, Netlink};
 use socket2::{SockRef, Socket};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::dns::bridge_filter::{accept_only_from, local_links};
+use crate::dns::redirect::{HANDOVER_TIME, HeldAddress, HostSockets, process_serving_dns};
 use crate::dns::resolv_conf::DNS_PORT;
-use crate::dns::{HeldSockets, open_sockets};
 
 /// Retry interval for a port that is in use, and for errors of the engine. Neither sends an event when it recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,12 +38,13 @@ pub(crate) struct BridgeDns {
     served_address: watch::Sender<Option<Ipv4Addr>>,
     /// The sockets of the server, to update their filters.
     sockets: Vec<Socket>,
-    held_sockets: Option<HeldSockets>,
+    held_sockets: Option<HeldAddress>,
+    handover: JoinSet<()>,
     last_warning: Option<String>,
 }
 
 impl BridgeDns {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         runtime: Arc<dyn Runtime>,
         server: Arc<DnsServer>,
         context: SubsystemContext,
@@ -58,6 +59,7 @@ impl BridgeDns {
             served_address,
             sockets: Vec::new(),
             held_sockets: None,
+            handover: JoinSet::new(),
             last_warning: None,
         }
     }
@@ -110,12 +112,19 @@ impl BridgeDns {
             return Ok(true);
         }
         let links = local_links(&host.links().await?);
-        let listening = bind_sockets(&self.descriptors, ip, &links).and_then(|sockets| {
-            self.server.listen(sockets.udp, sockets.tcp)?;
-            self.sockets = sockets.clones.into();
-            self.held_sockets = Some(sockets.held);
-            Ok(())
-        });
+        let listening =
+            bind_sockets(&self.descriptors, ip, &links).and_then(|(sockets, clones)| {
+                self.server.add_own_addresses(&[(ip, DNS_PORT).into()])?;
+                self.server.listen(sockets.udp, sockets.tcp)?;
+                if let Some((udp, tcp)) = sockets.previous {
+                    let handover = timeout(HANDOVER_TIME, self.server.serve_shared(udp, tcp)?);
+                    self.handover
+                        .spawn_boxed(async move { handover.await.unwrap_or_default() });
+                }
+                self.sockets = clones.into();
+                self.held_sockets = Some(sockets.held);
+                Ok(())
+            });
         match listening {
             Ok(()) => {
                 tracing::info!(%ip, "DNS listens on Docker's bridge");
@@ -176,39 +185,28 @@ async fn update_filters(
     }
 }
 
-struct BridgeSockets {
-    udp: UdpSocket,
-    tcp: TcpListener,
-    /// Handles for later updates of the filters.
-    clones: [Socket; 2],
-    held: HeldSockets,
-}
-
 /// Binds a UDP socket and a TCP listener that accept packets only from these links. Works also before the bridge has the address.
+///
+/// Also returns handles for later updates of the filters.
 fn bind_sockets(
     descriptors: &DescriptorStore,
     ip: Ipv4Addr,
     links: &[u32],
-) -> Result<BridgeSockets> {
+) -> Result<(HostSockets, [Socket; 2])> {
     let addr = SocketAddrV4::new(ip, DNS_PORT);
     let bind_both = || {
-        let ((udp, tcp), held) = open_sockets(descriptors, addr.into(), |socket| {
+        let sockets = HostSockets::open(descriptors, ip.into(), |socket| {
             socket.set_freebind_v4(true)?;
             accept_only_from(&SockRef::from(socket), links)
         })?;
-        let clones = [udp.try_clone()?.into(), tcp.try_clone()?.into()];
-        Ok(BridgeSockets {
-            udp,
-            tcp,
-            clones,
-            held,
-        })
+        let clones = [
+            sockets.udp.try_clone()?.into(),
+            sockets.tcp.try_clone()?.into(),
+        ];
+        Ok((sockets, clones))
     };
     bind_both().map_err(|source: std::io::Error| {
-        let process = [TransportProtocol::Udp, TransportProtocol::Tcp]
-            .into_iter()
-            .find_map(|transport| process_using_address(transport, addr));
-        let message = match process {
+        let message = match process_serving_dns(ip) {
             Some(process) => format!(
                 "DNS is not available on Docker's bridge: {process} uses {addr}"
             ),

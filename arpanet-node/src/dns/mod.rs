@@ -7,13 +7,14 @@
 //! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::dns::bridge))
 //! - on the loopback interface of hosts without systemd-resolved ([`host_dns`](crate::dns::host))
 //!
-//! All sockets stay open during a restart ([`descriptor_store`](crate::agent::descriptor_store)).
+//! The last two leave port 53 of the host free ([`redirect`]). All sockets stay open during a restart ([`descriptor_store`](crate::agent::descriptor_store)).
 
 mod anonymous_access;
 mod bridge;
 pub(crate) mod bridge_filter;
 mod clients;
 pub(crate) mod host;
+pub(crate) mod redirect;
 pub(crate) mod resolv_conf;
 pub(crate) mod sandbox;
 mod settings;

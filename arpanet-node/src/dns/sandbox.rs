@@ -30,11 +30,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::dns::resolv_conf::DNS_PORT;
+use crate::dns::sockets::AGENT_PORT;
 use crate::dns::{HeldSockets, open_sockets};
 
 const RESOLVER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// Port 53 must stay free for DNS servers in containers. The port is fixed, because tracked connections keep it across restarts.
-const AGENT_ADDRESS: SocketAddrV4 = SocketAddrV4::new(RESOLVER_IP, 61053);
+/// Port 53 must stay free for DNS servers in containers.
+const AGENT_ADDRESS: SocketAddrV4 = SocketAddrV4::new(RESOLVER_IP, AGENT_PORT);
 /// Queries from this address still reach Docker's resolver.
 const BYPASS_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 /// Docker's rule has the priority -100.

@@ -8,11 +8,20 @@ use socket2::{Domain, Socket, Type};
 
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 
+/// The port to which port 53 is redirected where it must stay free for other servers. Tracked connections keep it across restarts.
+pub(super) const AGENT_PORT: u16 = 61053;
 /// TCP connections that can wait for their acceptance.
 const BACKLOG: i32 = 128;
 
 /// Keeps the sockets of an address in the store until it is dropped.
 pub(crate) type HeldSockets = [HeldDescriptor; 2];
+
+/// Returns the name in the store of a descriptor for an address in the network namespace of the calling thread.
+pub(super) fn descriptor_name(address: SocketAddr, kind: &str) -> io::Result<String> {
+    // A socket keeps its namespace alive, so no other namespace can get this inode.
+    let namespace = std::fs::metadata("/proc/thread-self/ns/net")?.ino();
+    Ok(format!("dns/{namespace}/{address}/{kind}"))
+}
 
 /// Takes the previous agent's sockets for an address in the network namespace of the calling thread, or binds new ones.
 ///
@@ -22,10 +31,8 @@ pub(crate) fn open_sockets(
     address: SocketAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<((UdpSocket, TcpListener), HeldSockets)> {
-    // A socket keeps its namespace alive, so no other namespace can get this inode.
-    let namespace = std::fs::metadata("/proc/thread-self/ns/net")?.ino();
     let open = |protocol: &str, kind: Type| {
-        store.take_or_create(&format!("dns/{namespace}/{address}/{protocol}"), || {
+        store.take_or_create(&descriptor_name(address, protocol)?, || {
             let socket = Socket::new(Domain::for_address(address), kind, None)?;
             socket.set_reuse_address(kind == Type::STREAM)?;
             configure(&socket)?;

@@ -2,7 +2,7 @@
 
 pub(super) mod settings;
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -10,9 +10,8 @@ use arpanet_core::addr::node_range;
 use arpanet_core::{AppNet, Result, Runtime};
 use arpanet_docker::driver::DRIVER_NAME;
 use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork, EngineSettings, local_path};
-use arpanet_netlink::{
-    Link, Namespace, TransportProtocol, process_using_address, process_using_port,
-};
+use arpanet_netlink::{Link, Namespace, TransportProtocol, process_using_port};
+use arpanet_node::process_serving_dns;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, RuntimeKind};
 use ipnet::Ipv4Net;
 
@@ -66,7 +65,7 @@ pub(super) async fn findings(
         findings.extend(check_mounts(&config.socket));
     }
     let bridge = DockerRuntime::open(config)?.bridge_address().await?;
-    findings.extend(bridge.map(|ip| check_dns(ip, dns_process(ip), is_running)));
+    findings.extend(bridge.map(|ip| check_dns(ip, process_serving_dns(ip), is_running)));
     findings.extend(check_mtu(&info.networks).await?);
     Ok(findings)
 }
@@ -205,13 +204,6 @@ fn check_plaintext_api(process: Option<String>) -> Finding {
             "all users of a Docker API can become root: remove the tcp:// host from Docker's configuration, and use the API at 10.254.A.B",
         ),
     }
-}
-
-fn dns_process(ip: Ipv4Addr) -> Option<String> {
-    let addr = SocketAddrV4::new(ip, 53);
-    [TransportProtocol::Udp, TransportProtocol::Tcp]
-        .into_iter()
-        .find_map(|transport| process_using_address(transport, addr))
 }
 
 /// Containers that are not attached to the overlay use the DNS server on the bridge.

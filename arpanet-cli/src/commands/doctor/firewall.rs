@@ -85,19 +85,24 @@ fn is_accepted(sender: &Namespace, mut target: SocketAddr) -> Option<bool> {
         .run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))
         .ok()?
         .ok()?;
-    let receiver = match UdpSocket::bind(target) {
+    // The agent responds at port 53 without a socket at that port.
+    let mut receivers = vec![client.try_clone().ok()?];
+    match UdpSocket::bind(target) {
         Ok(server) => {
             target = server.local_addr().ok()?;
-            server
+            receivers.insert(0, server);
         }
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => client.try_clone().ok()?,
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
         Err(_) => return None,
-    };
-    receiver.set_read_timeout(Some(PROBE_INTERVAL)).ok()?;
+    }
+    let interval = PROBE_INTERVAL / receivers.len() as u32;
     for _ in 0..PROBE_COUNT {
         client.send_to(&PROBE, target).ok()?;
-        if receiver.recv(&mut [0]).is_ok() {
-            return Some(true);
+        for receiver in &receivers {
+            receiver.set_read_timeout(Some(interval)).ok()?;
+            if receiver.recv(&mut [0]).is_ok() {
+                return Some(true);
+            }
         }
     }
     Some(false)

@@ -44,7 +44,7 @@ fn wait_for_entry(lab: &TestLab) {
 /// Waits until the agent has closed its address, and the file has only this text. Returns the output of `doctor`.
 #[track_caller]
 fn wait_for_withdrawal(lab: &TestLab, text: &str) -> String {
-    wait_for_eq("", || lab.run("node1", "ss -Hlntu src [::1]:53"));
+    wait_for_eq("", || lab.run("node1", "ss -Hlntu src [::1]:61053"));
     wait_for_eq(text, || read(lab, FILE));
     lab.arpanet2("node1", "doctor")
 }

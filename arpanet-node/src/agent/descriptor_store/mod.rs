@@ -62,6 +62,11 @@ impl DescriptorStore {
         !self.0.lock().inherited.is_empty()
     }
 
+    /// Whether the previous agent's descriptor of this name has not been taken yet.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.lock().inherited.contains_key(name)
+    }
+
     /// Closes the descriptors of the previous agent that have not been taken.
     pub(crate) fn close_inherited(&self) {
         self.0.lock().inherited.clear();

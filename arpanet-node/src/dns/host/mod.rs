@@ -19,6 +19,7 @@ use arpanet_router::HOST_LINK;
 use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use self::entry::add_entry;
 pub(crate) use self::entry::remove_entry;
@@ -27,7 +28,7 @@ use self::obstacle::Obstacle;
 use crate::HostConfig;
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::agent::systemd::run_program;
-use crate::dns::open_sockets;
+use crate::dns::redirect::{HANDOVER_TIME, HostSockets};
 use crate::dns::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
 
 /// Interval between checks for obstacles outside of the file, such as a newly installed program.
@@ -132,13 +133,24 @@ impl HostDns {
         if !state.listener.is_empty() {
             return Ok(());
         }
-        let addr = (AGENT_ADDRESS, DNS_PORT).into();
-        let ((udp, tcp), held) =
-            open_sockets(&self.descriptors, addr, |_| Ok(())).map_err(|source| {
+        let HostSockets {
+            udp,
+            tcp,
+            previous,
+            held,
+        } = HostSockets::open(&self.descriptors, AGENT_ADDRESS.into(), |_| Ok(())).map_err(
+            |source| {
                 let message = format!("DNS could not listen on {AGENT_ADDRESS}");
                 Error::new(ErrorKind::Unavailable, message).with_source(source)
-            })?;
+            },
+        )?;
         let serve = self.server.serve_host(udp, tcp)?;
+        if let Some((udp, tcp)) = previous {
+            let handover = timeout(HANDOVER_TIME, self.server.serve_host(udp, tcp)?);
+            state
+                .listener
+                .spawn_boxed(async move { handover.await.unwrap_or_default() });
+        }
         state.listener.spawn_boxed(async move {
             let _held = held;
             serve.await;

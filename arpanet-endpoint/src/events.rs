@@ -1,5 +1,8 @@
 //! Merges the events of all engines. A node that fails or returns causes `die` and `start` events for its containers.
 
+mod history;
+mod view;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::view::EventView;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
@@ -19,36 +23,41 @@ use crate::json::Json;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, BodySender, JsonLines, Response, json_line};
-use crate::{containers, labels, networks, volumes};
+use crate::{containers, labels};
 
 /// The containers of an engine that is unreachable for longer count as ended.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Responds when all engines have accepted the subscription, so that the client misses no later event.
-pub(crate) async fn stream(context: &Arc<Context>, request: ApiRequest) -> ApiResult<Response> {
+pub(crate) async fn stream(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
+    let view = EventView::new(context, &mut request.query);
     let (mut changes, nodes) = (context.nodes.subscribe(), context.nodes());
     let opened = join_all(nodes.engines().map(|engine| engine.call(request.head()))).await;
     let (sender, response) = response::json_stream();
     let subscription = Arc::new(Subscription {
         context: Arc::clone(context),
         request: request.head(),
+        view,
         sender,
     });
-    let (mut followers, mut followed) = (JoinSet::new(), BTreeSet::new());
+    let mut streams = Vec::new();
     for (engine, opened) in nodes.engines().zip(opened) {
         match opened {
-            Ok(events) => {
-                let opened = Some((engine.clone(), events));
-                followers.spawn_boxed(Arc::clone(&subscription).follow(engine.node, opened));
-                followed.insert(engine.node);
-            }
+            Ok(events) => streams.push((engine.clone(), JsonLines::new(events))),
             Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(error) => return Err(error),
         }
     }
     context.spawn(async move {
         let merge = async {
+            subscription.send_history(&mut streams).await;
+            let (mut followers, mut followed) = (JoinSet::new(), BTreeSet::new());
+            for opened in streams {
+                let node = opened.0.node;
+                followers.spawn_boxed(Arc::clone(&subscription).follow(node, Some(opened)));
+                followed.insert(node);
+            }
             if subscription.has_end() {
                 return drop(followers.join_all().await);
             }
@@ -74,7 +83,9 @@ pub(crate) async fn stream(context: &Arc<Context>, request: ApiRequest) -> ApiRe
 #[derive(Debug)]
 struct Subscription {
     context: Arc<Context>,
+    /// The request for the engines.
     request: ApiRequest,
+    view: EventView,
     sender: BodySender,
 }
 
@@ -83,23 +94,38 @@ impl Subscription {
         !self.request.query.get("until").is_empty()
     }
 
-    async fn follow(self: Arc<Self>, node: NodeAddr, mut opened: Option<(Engine, Response)>) {
+    /// Sends the past events of all engines in the order of their times.
+    async fn send_history(&self, streams: &mut [(Engine, JsonLines)]) {
+        let mut reads = Vec::new();
+        for (engine, events) in &mut *streams {
+            reads.push(history::read(engine, &self.request, events));
+        }
+        let (histories, mut merged) = (join_all(reads).await, Vec::new());
+        for ((engine, _), history) in streams.iter().zip(histories) {
+            merged.extend(history.into_iter().map(|event| (engine.clone(), event)));
+        }
+        merged.sort_by_key(|(_, event)| history::time_of(event));
+        for (engine, event) in merged {
+            self.send(engine.node, &engine.name, event).await;
+        }
+    }
+
+    async fn follow(self: Arc<Self>, node: NodeAddr, mut opened: Option<(Engine, JsonLines)>) {
         let mut since = now();
         loop {
-            let (engine, events) = match opened {
+            let (engine, mut events) = match opened {
                 Some(opened) => opened,
                 None => self.wait_for_return(node).await,
             };
-            let mut events = JsonLines::new(events);
             while let Ok(Some(event)) = events.next().await {
-                let time = event["timeNano"].as_u64().map(Duration::from_nanos);
+                let time = history::time_of(&event);
                 since = time.map_or(since, |time| time + Duration::from_nanos(1));
                 self.send(engine.node, &engine.name, event).await;
             }
             if self.has_end() {
                 return;
             }
-            let since_text = format!("{}.{:09}", since.as_secs(), since.subsec_nanos());
+            let since_text = timestamp(since);
             let reopened = timeout(RECONNECT_TIMEOUT, self.reopen(node, &since_text)).await;
             opened = reopened.ok().flatten();
             if opened.is_none() {
@@ -110,11 +136,11 @@ impl Subscription {
     }
 
     /// Returns `None` while the node is down.
-    async fn reopen(&self, node: NodeAddr, since: &str) -> Option<(Engine, Response)> {
+    async fn reopen(&self, node: NodeAddr, since: &str) -> Option<(Engine, JsonLines)> {
         loop {
             let engine = self.context.nodes().engine(node)?.clone();
             if let Ok(events) = engine.call(self.request.head().param("since", since)).await {
-                return Some((engine, events));
+                return Some((engine, JsonLines::new(events)));
             }
             let _ = engine.down.run_until_cancelled(sleep(RETRY_INTERVAL)).await;
         }
@@ -134,7 +160,7 @@ impl Subscription {
         }
     }
 
-    async fn wait_for_return(&self, node: NodeAddr) -> (Engine, Response) {
+    async fn wait_for_return(&self, node: NodeAddr) -> (Engine, JsonLines) {
         let mut changes = self.context.nodes.subscribe();
         let (engine, events) = loop {
             match self.reopen(node, "").await {
@@ -156,10 +182,7 @@ impl Subscription {
     /// Sends an event for a listed container, if it passes the client's filters.
     async fn synthesize(&self, action: &str, node: NodeAddr, node_name: &str, container: &Value) {
         let (id, image) = (container["Id"].text(), container["Image"].text());
-        let (name, filters) = (
-            labels::container_name(container),
-            self.request.query.filters(),
-        );
+        let (name, filters) = (labels::container_name(container), &self.view.filters);
         let is_selected = filters.has_only(&["type", "event", "container", "image", "label"])
             && filters.allows("type", |kind| kind == "container")
             && filters.allows("event", |event| event == action)
@@ -186,29 +209,19 @@ impl Subscription {
         self.send(node, node_name, event).await;
     }
 
-    async fn send(&self, node: NodeAddr, node_name: &str, mut event: Value) {
-        let (kind, action) = (event["Type"].text(), event["Action"].text());
-        let attributes = &event["Actor"]["Attributes"];
-        if kind == "volume"
-            && event["Actor"]["ID"]
-                .text()
-                .ends_with(volumes::PENDING_SUFFIX)
-        {
+    async fn send(&self, node: NodeAddr, node_name: &str, event: Value) {
+        let Some(mut event) = self.view.present(&self.context, node, event).await else {
             return;
-        }
-        if kind == "network" && attributes["type"] == networks::DRIVER {
-            // Each engine creates and removes its own copy.
-            if !action.ends_with("connect") && node != self.context.local.node {
-                return;
-            }
-            if let Some(id) = networks::cluster_id(&self.context, attributes["name"].text()) {
-                event["Actor"]["ID"] = id.into();
-            }
-        }
+        };
         *(event.field_mut("Actor").field_mut("Attributes")).field_mut(labels::NODE) =
             node_name.into();
         let _ = self.sender.send(Ok(json_line(&event))).await;
     }
+}
+
+/// Formats a time for `since` or `until`.
+fn timestamp(time: Duration) -> String {
+    format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
 fn now() -> Duration {

@@ -69,6 +69,18 @@ impl Query {
         Filters(filters.collect())
     }
 
+    /// Removes filters that engines cannot apply. Returns all filters.
+    pub(crate) fn take_filters(&mut self, names: &[&str]) -> Filters {
+        let (all, mut remaining) = (self.filters(), self.filters());
+        remaining
+            .0
+            .retain(|name, _| !names.contains(&name.as_str()));
+        if remaining.0.len() < all.0.len() {
+            self.set_filters(&remaining);
+        }
+        all
+    }
+
     pub(crate) fn set_filters(&mut self, filters: &Filters) {
         let set = |values: &Vec<String>| Value::from_iter(values.iter().map(|it| (it, true)));
         let filters = filters.0.iter().map(|(name, values)| (name, set(values)));
@@ -95,6 +107,12 @@ impl Filters {
     pub(crate) fn allows(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
         let values = self.get(name);
         values.is_empty() || values.iter().any(|value| matches(value))
+    }
+
+    /// Whether the filter `dangling` is true. Each engine knows only its own containers.
+    pub(crate) fn selects_unused(&self) -> bool {
+        let values = self.get("dangling");
+        values.iter().any(|value| value == "true" || value == "1")
     }
 
     /// Whether an object of labels has those of all `label` filters, and not those of all `label!` filters.

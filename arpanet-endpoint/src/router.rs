@@ -29,7 +29,7 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
                 request.query.set("keep-storage", bytes);
             }
             let answers = context.nodes().ask_all(&request).await?;
-            Ok(response::ok(&answers.total()))
+            Ok(response::ok(&volumes::present_usage(answers.total())))
         }
         ("POST", "/commit", _) => containers::commit(context, request).await,
         (_, _, "containers") => containers::route(context, rest, request).await,

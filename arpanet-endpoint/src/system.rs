@@ -1,7 +1,7 @@
 //! The routes that describe the cluster as one engine.
 
 use hyper::header::HeaderValue;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::context::Context;
 use crate::error::ApiResult;
@@ -59,7 +59,9 @@ pub(crate) async fn version(context: &Context, request: ApiRequest) -> ApiResult
     Ok(response::ok(&version))
 }
 
-/// Returns the entry node's information, with the sums of all engines and a line for each node.
+/// Returns the entry node's information, with the sums of all engines and a label for each node.
+///
+/// Clients disagree about the type of `SystemStatus`, which engines no longer send.
 pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let nodes = context.nodes();
     let found = nodes.ask_all(&request).await?.found;
@@ -75,7 +77,7 @@ pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Re
         }
         *info.field_mut(field) = sum;
     }
-    let mut lines = vec![json!(["Nodes", nodes.0.len().to_string()])];
+    let mut labels = info.field_mut("Labels").take().into_items();
     for node in nodes.iter() {
         let state = match info_of(node.address) {
             Some(info) => format!(
@@ -88,9 +90,9 @@ pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Re
         };
         let drained = context.cluster.is_drained(node.address);
         let drained = if drained { ", drained" } else { "" };
-        let text = format!("{}, {state}{drained}", node.address);
-        lines.push(json!([format!(" {}", node.name), text]));
+        let (name, address) = (&node.name, node.address);
+        labels.push(format!("arpanet.node.{name}={address}, {state}{drained}").into());
     }
-    *info.field_mut("SystemStatus") = lines.into();
+    *info.field_mut("Labels") = labels.into();
     Ok(response::ok(&info))
 }

@@ -7,7 +7,7 @@ use ipnet::Ipv4Net;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::{DRIVER, cluster_id};
+use super::{DRIVER, cluster_id, drivers};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -45,12 +45,12 @@ pub(super) async fn create(context: &Context, mut request: ApiRequest) -> ApiRes
         let is_podman = local.is_some_and(|info| info.is_podman);
         match bridge_feature(&body).or(is_podman.then(|| "Podman".to_owned())) {
             Some(feature) => warning = Some(feature),
-            None => *body.field_mut("Driver") = DRIVER.into(),
+            None => drivers::replace_driver(&mut body),
         }
     }
     let is_cluster_network = body.field("Driver") == DRIVER;
     if is_cluster_network && has_default_ipam(&body) {
-        *body.field_mut("IPAM").field_mut("Driver") = DRIVER.into();
+        drivers::replace_ipam_driver(&mut body);
     }
     let mut created = context.local.json(request.json(&body)).await?;
     if let Some(feature) = warning {

@@ -1,9 +1,9 @@
 //! The routes of networks. All engines have a copy of each cluster network; other networks belong to one engine.
 
 mod create;
+mod drivers;
 mod ids;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 pub(crate) use self::create::{revive, wait_on};
+pub(crate) use self::drivers::shown_driver;
 pub(crate) use self::ids::{
     cluster_id, name_of, translate_container, translate_creation, translate_filter,
 };
@@ -49,32 +50,41 @@ pub(crate) async fn route(
     }
 }
 
-fn with_cluster_id(context: &Context, mut network: Value) -> Value {
-    if network["Driver"] == DRIVER
-        && let Some(id) = cluster_id(context, network["Name"].text())
-    {
-        network["Id"] = id.into();
+/// Gives an engine's copy of a cluster network its id in the cluster, and the requested drivers.
+fn present(context: &Context, mut network: Value) -> Value {
+    if network["Driver"] == DRIVER {
+        if let Some(id) = cluster_id(context, network["Name"].text()) {
+            network["Id"] = id.into();
+        }
+        drivers::restore(&mut network);
     }
     network
 }
 
 /// Lists each name once, because Compose refuses duplicates. A cluster network has precedence, then that of the entry node.
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value>> {
-    let mut filters = request.query.filters();
-    let ids = filters.0.remove("id").unwrap_or_default();
-    if !ids.is_empty() {
-        request.query.set_filters(&filters);
-    }
-    let mut found = context.nodes().ask_all(&request).await?.found;
+    let filters = request.query.take_filters(&["id", "driver"]);
+    let nodes = context.nodes();
+    let mut found = nodes.ask_all(&request).await?.found;
     found.sort_by_key(|(engine, _)| engine.node != context.local.node);
-    let mut names = BTreeSet::new();
     let mut networks = Vec::from_iter(found.into_iter().flat_map(|(_, list)| list.into_items()));
-    networks.sort_by_key(|network| network["Driver"] != DRIVER);
+    if filters.selects_unused() {
+        let used = ApiRequest::get("/networks").filter("dangling", ["false"]);
+        for used in nodes.ask_all(&used).await?.total().items() {
+            networks.retain(|it| it["Driver"] != DRIVER || it["Name"] != used["Name"]);
+        }
+    }
+    networks.sort_by_cached_key(|it| (it["Name"].text().to_owned(), it["Driver"] != DRIVER));
+    networks.dedup_by(|later, first| later["Name"] == first["Name"]);
     Ok(networks
         .into_iter()
-        .filter(|network| names.insert(network["Name"].text().to_owned()))
-        .map(|network| with_cluster_id(context, network))
-        .filter(|it| ids.is_empty() || ids.iter().any(|id| it["Id"].text().contains(id)))
+        .map(|network| present(context, network))
+        .filter(|it| {
+            filters.allows("id", |id| {
+                it["Id"].text().contains(id.trim_matches(['^', '$']))
+            })
+        })
+        .filter(|it| filters.allows("driver", |driver| it["Driver"] == driver))
         .collect())
 }
 
@@ -111,7 +121,7 @@ async fn inspect(context: &Context, reference: &str, request: ApiRequest) -> Api
                 .append(containers);
             network
         });
-    let network = with_cluster_id(context, network.unwrap_or_default());
+    let network = present(context, network.unwrap_or_default());
     Ok(response::ok(&network))
 }
 
@@ -139,7 +149,7 @@ async fn remove(context: &Context, reference: &str) -> ApiResult<Response> {
 /// Removes the networks that no engine uses. An engine's own prune would remove those that only others use.
 async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let filters = request.query.filters();
-    if !filters.has_only(&["label", "label!", "until"]) {
+    if !request.query.has_valid_filters() || !filters.has_only(&["label", "label!", "until"]) {
         return Err(ApiError::invalid("invalid filter").with_hint("use label, label! or until"));
     }
     let until = filters.get("until").first().map(|text| parse_time(text));
@@ -154,6 +164,7 @@ async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
         );
         let in_cluster = context.cluster.engine_network(name);
         if !ON_EVERY_ENGINE.contains(&name)
+            && network["ConfigOnly"] != true
             && in_cluster.is_none_or(|it| is_complete && !it.settings.permanent)
             && filters.allows_labels(&network["Labels"])
             && until.is_none_or(|until| created.is_ok_and(|created| created < until))

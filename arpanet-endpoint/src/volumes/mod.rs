@@ -1,14 +1,15 @@
 //! The routes of volumes. A volume lives on one node, which its first container decides.
 
+mod list;
 mod location;
 mod prune;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
+pub(crate) use self::list::present_usage;
 use self::location::announce;
 pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, is_shared};
 use crate::context::Context;
@@ -28,7 +29,7 @@ pub(crate) async fn route(
     request: ApiRequest,
 ) -> ApiResult<Response> {
     match (request.method.clone().as_str(), path) {
-        ("GET", "") => list(context, &request).await,
+        ("GET", "") => list::list(context, request).await,
         ("POST", "create") => create(context, request).await,
         ("POST", "prune") => prune::prune(context, &request).await,
         ("GET", name) => inspect(context, name).await,
@@ -88,41 +89,6 @@ async fn inspect(context: &Context, name: &str) -> ApiResult<Response> {
     };
     let missing = || ApiError::not_found(format!("get {name}: no such volume"));
     Ok(response::ok(&volume.ok_or_else(missing)?))
-}
-
-async fn list(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
-    let answers = context.nodes().ask_all(request).await?;
-    let (mut volumes, mut requests, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
-    let mut names = BTreeSet::new();
-    for (engine, mut list) in answers.found {
-        warnings.extend(list.field_mut("Warnings").take().into_items());
-        for volume in list.field_mut("Volumes").take().into_items() {
-            let name = volume["Name"].text().to_owned();
-            if name.ends_with(PENDING_SUFFIX) {
-                requests.push(present(volume, ""));
-            } else if names.insert(name) || !is_shared(&volume) {
-                volumes.push(present(volume, &engine.name));
-            }
-        }
-    }
-    let filters = request.query.filters();
-    for node in &answers.unreachable {
-        for volume in node.inventory.iter().flat_map(|it| it.volumes.values()) {
-            if filters.has_only(&["label", "name"])
-                && filters.allows_labels(&volume.labels)
-                && filters.allows_name(&volume.name)
-                && names.insert(volume.name.clone())
-            {
-                volumes.push(present_lost(volume, node));
-            }
-        }
-    }
-    requests.retain(|request| names.insert(request["Name"].text().to_owned()));
-    volumes.append(&mut requests);
-    let warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
-    Ok(response::ok(
-        &json!({"Volumes": volumes, "Warnings": warnings}),
-    ))
 }
 
 /// Only records the request, unless the volume is anonymous or has settings that can refer to the entry node.

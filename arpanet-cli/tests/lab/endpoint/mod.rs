@@ -3,6 +3,7 @@
 mod data;
 mod failures;
 mod fake_engine;
+mod requested_settings;
 mod routing;
 
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains};

@@ -1,0 +1,126 @@
+//! Shows the events of networks and volumes as one engine would, although several engines can have a copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::history::time_of;
+use super::now;
+use crate::context::Context;
+use crate::json::Json;
+use crate::networks;
+use crate::query::{Filters, Query};
+use crate::volumes::PENDING_SUFFIX;
+
+/// Time after an engine's event in which the cluster is expected to get the new network.
+const SYNC_TIME: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The actions that begin and end an object.
+const LIFECYCLE: [&str; 2] = ["create", "destroy"];
+
+/// The objects that one client has seen.
+#[derive(Debug)]
+pub(super) struct EventView {
+    /// The client's filters.
+    pub(super) filters: Filters,
+    /// The id and the shown driver of cluster networks, by name. The cluster no longer has them when an engine reports the removal.
+    networks: Mutex<BTreeMap<String, (String, String)>>,
+    /// The copies and pending requests of volumes, by name. Each has its node and its name on that engine.
+    volumes: Mutex<BTreeMap<String, BTreeSet<(NodeAddr, String)>>>,
+}
+
+impl EventView {
+    /// Changes the filters of a query to those for the engines.
+    pub(super) fn new(context: &Context, query: &mut Query) -> Self {
+        let filters = query.take_filters(&["network"]);
+        let mut widened = query.filters();
+        if let Some(actions) = widened.0.get_mut("event")
+            && actions.iter().any(|it| LIFECYCLE.contains(&it.as_str()))
+        {
+            actions.extend(LIFECYCLE.map(str::to_owned));
+            query.set_filters(&widened);
+        }
+        let view = Self {
+            filters,
+            networks: Mutex::default(),
+            volumes: Mutex::default(),
+        };
+        for network in context.cluster.network_list() {
+            view.network(context, &network.name);
+        }
+        view
+    }
+
+    /// Returns an event of a node as the client gets it, if at all.
+    pub(super) async fn present(
+        &self,
+        context: &Context,
+        node: NodeAddr,
+        mut event: Value,
+    ) -> Option<Value> {
+        let action = event["Action"].text().to_owned();
+        let is_lifecycle = LIFECYCLE.contains(&action.as_str());
+        let attributes = &event["Actor"]["Attributes"];
+        let name = attributes["name"].text().to_owned();
+        if event["Type"] == "volume" && is_lifecycle {
+            let stored_name = event["Actor"]["ID"].text();
+            event["Actor"]["ID"] = self
+                .count_volume(node, stored_name, action == "create")?
+                .into();
+        } else if event["Type"] == "network" && attributes["type"] == networks::DRIVER {
+            // Each engine creates and removes its own copy.
+            if !action.ends_with("connect") && node != context.local.node {
+                return None;
+            }
+            if action == "create" {
+                wait_for_network(context, &name, time_of(&event).unwrap_or_default()).await;
+            }
+            if let Some((id, driver)) = self.network(context, &name) {
+                event["Actor"]["ID"] = id.into();
+                event["Actor"]["Attributes"]["type"] = driver.into();
+            }
+        }
+        // Engines apply the filter `network` to the actors of all types.
+        let id = event["Actor"]["ID"].text();
+        let is_selected = self
+            .filters
+            .allows("network", |it| id.starts_with(it) || name.starts_with(it))
+            && (!is_lifecycle || self.filters.allows("event", |it| action.starts_with(it)));
+        is_selected.then_some(event)
+    }
+
+    /// Returns the id and the shown driver of a cluster network, or the last known ones.
+    fn network(&self, context: &Context, name: &str) -> Option<(String, String)> {
+        let (id, mut known) = (networks::cluster_id(context, name), self.networks.lock());
+        if let Some(current) = id.clone().zip(networks::shown_driver(context, name)) {
+            known.insert(name.to_owned(), current);
+        }
+        let retained = || Some((id?, networks::DRIVER.to_owned()));
+        known.get(name).cloned().or_else(retained)
+    }
+
+    /// Returns the name of a volume if this is its first creation or its last removal.
+    fn count_volume(&self, node: NodeAddr, stored_name: &str, is_created: bool) -> Option<String> {
+        let name = stored_name
+            .strip_suffix(PENDING_SUFFIX)
+            .unwrap_or(stored_name);
+        let (mut volumes, copy) = (self.volumes.lock(), (node, stored_name.to_owned()));
+        let mut copies = volumes.remove(name).unwrap_or_default();
+        copies.remove(&copy);
+        let is_only = copies.is_empty();
+        copies.extend(is_created.then_some(copy));
+        volumes.extend((!copies.is_empty()).then(|| (name.to_owned(), copies)));
+        is_only.then(|| name.to_owned())
+    }
+}
+
+/// Waits until the cluster has a network that an engine has just created.
+async fn wait_for_network(context: &Context, name: &str, created: Duration) {
+    while context.cluster.engine_network(name).is_none() && now().abs_diff(created) < SYNC_TIME {
+        sleep(POLL_INTERVAL).await;
+    }
+}

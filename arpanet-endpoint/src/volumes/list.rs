@@ -1,0 +1,92 @@
+//! Merges the volumes of all engines, with pending ones and those of unreachable nodes.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::{PENDING_SUFFIX, is_shared, present, present_lost};
+use crate::context::Context;
+use crate::error::ApiResult;
+use crate::json::Json;
+use crate::query::Filters;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+
+pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
+    let (nodes, filters) = (context.nodes(), request.query.filters());
+    if !filters.get("name").is_empty() {
+        request
+            .query
+            .set_filters(&with_pending_names(filters.clone()));
+    }
+    let answers = nodes.ask_all(&request).await?;
+    let (mut volumes, mut requests, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    if filters.selects_unused() {
+        // A name that one engine uses hides the requests and shared copies on the others.
+        let used = ApiRequest::get("/volumes").filter("dangling", ["false"]);
+        let used = nodes.ask_all(&used).await?.total();
+        names.extend(
+            used["Volumes"]
+                .items()
+                .iter()
+                .map(|it| it["Name"].text().to_owned()),
+        );
+    }
+    for (engine, mut list) in answers.found {
+        warnings.extend(list.field_mut("Warnings").take().into_items());
+        for volume in list.field_mut("Volumes").take().into_items() {
+            let name = volume["Name"].text().to_owned();
+            if let Some(name) = name.strip_suffix(PENDING_SUFFIX) {
+                // A plain text can also have matched the suffix.
+                let is_pattern = |text: &str| text.contains(|it| r".^$*+?()[]{}|\".contains(it));
+                if filters.allows("name", |text| is_pattern(text) || name.contains(text)) {
+                    requests.push(present(volume, ""));
+                }
+            } else if names.insert(name) || !is_shared(&volume) {
+                volumes.push(present(volume, &engine.name));
+            }
+        }
+    }
+    for node in &answers.unreachable {
+        for volume in node.inventory.iter().flat_map(|it| it.volumes.values()) {
+            if filters.has_only(&["label", "name", "driver"])
+                && filters.allows_labels(&volume.labels)
+                && filters.allows_name(&volume.name)
+                && filters.allows("driver", |driver| driver == "local")
+                && names.insert(volume.name.clone())
+            {
+                volumes.push(present_lost(volume, node));
+            }
+        }
+    }
+    requests.retain(|request| names.insert(request["Name"].text().to_owned()));
+    volumes.append(&mut requests);
+    volumes.sort_by(|left, right| left["Name"].text().cmp(right["Name"].text()));
+    let warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
+    Ok(response::ok(
+        &json!({"Volumes": volumes, "Warnings": warnings}),
+    ))
+}
+
+/// Lets the end of each pattern for names match before the suffix of a pending volume.
+fn with_pending_names(mut filters: Filters) -> Filters {
+    let end = format!(r"(?:\{PENDING_SUFFIX})?$");
+    for pattern in filters.0.get_mut("name").into_iter().flatten() {
+        *pattern = pattern.replace('$', &end);
+    }
+    filters
+}
+
+/// Gives the pending volumes in the report of `system df` their names.
+pub(crate) fn present_usage(mut report: Value) -> Value {
+    for list in ["/Volumes", "/VolumeUsage/Items"] {
+        let volumes = report.pointer_mut(list).and_then(Value::as_array_mut);
+        for volume in volumes.into_iter().flatten() {
+            if volume["Name"].text().ends_with(PENDING_SUFFIX) {
+                *volume = present(volume.take(), "");
+            }
+        }
+    }
+    report
+}

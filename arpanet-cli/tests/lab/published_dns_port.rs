@@ -74,7 +74,7 @@ fn publishes_port_53(lab: &TestLab, has_userland_proxy: bool, first_program: &st
     lab.run(HOST, &format!("{first_program} boot 0.1 Apples"));
     wait_for_text("nameserver ::1", || lab.run(HOST, "cat /etc/resolv.conf"));
     lab.docker_run_idle(HOST, "plain", "");
-    lab.create_docker_network(HOST, "shop", "10.1.0.0/16");
+    lab.docker(HOST, "network create -d arpanet --ipam-driver arpanet shop");
     lab.docker_run_idle(HOST, "member", "--network shop");
     end_agent(lab, HOST, "TERM");
     lab.arpanet2(HOST, "start");

@@ -81,7 +81,7 @@ async fn call(
     match action {
         "json" => {
             PortDisplay::new(context).add_to_inspected(engine.node, &mut inspected);
-            original::restore_inspected(&engine, &mut inspected).await;
+            original::restore_inspected(&engine, &mut inspected, &request.headers).await;
             networks::translate_container(context, &mut inspected);
             images::translate_container(&engine, &mut inspected).await;
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use arpanet_core::label;
+use hyper::HeaderMap;
+use hyper::header::USER_AGENT;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -12,7 +14,14 @@ use crate::request::ApiRequest;
 use crate::{labels, mounts};
 
 /// The labels that only repeat the request.
-const HIDDEN_LABELS: [&str; 3] = [labels::REQUEST, labels::FILES, label::PUBLISHED];
+const HIDDEN_LABELS: [&str; 4] = [
+    labels::REQUEST,
+    labels::MEMORY,
+    labels::FILES,
+    label::PUBLISHED,
+];
+/// The start of the `User-Agent` of Ansible's `community.docker`, which can replace a container for each label that it has not set.
+const STRICT_CLIENT: &[u8] = b"ansible";
 
 /// The value of the label [`labels::REQUEST`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -62,8 +71,13 @@ pub(super) fn restore_listed(container: &mut Value) {
     }
 }
 
-pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value) {
-    let text = take_labels(container.field_mut("Config").field_mut("Labels"));
+/// Other clients than Ansible also get the labels of the placement, which their scripts can read.
+pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value, headers: &HeaderMap) {
+    let all = container.field_mut("Config").field_mut("Labels");
+    let text = take_labels(all);
+    if (headers.get(USER_AGENT)).is_some_and(|it| it.as_bytes().starts_with(STRICT_CLIENT)) {
+        (all.object_mut()).retain(|name, _| !name.starts_with(label::PLACEMENT));
+    }
     let Ok(request) = serde_json::from_str::<OriginalRequest>(text.text()) else {
         return;
     };

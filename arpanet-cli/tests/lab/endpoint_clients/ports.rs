@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 
+use arpanet_lab::IpFamily;
+
 use super::project::{Compose, Project};
 use super::wait_for_all_engines;
 use crate::ingress::server::{Flow, Server, connect, echo, greeting};
-use crate::test_lab::assert_contains;
+use crate::test_lab::{assert_contains, block_on};
 use crate::waiting::wait_for_eq;
 
 const HOME: &str = "192.168.8.120:8080";
+const HOME_IPV6: &str = "[2001:db8:8::120]:8080";
 const REFUSED: &str = "connection refused";
 
 fn project(settings: &str) -> Project {
@@ -38,14 +41,11 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     let project = project(&format!("ports: {ports}, labels: {{arpanet.node: node2}}"));
     let lab = &project.lab;
     let (home, client) = (lab.namespace("node1"), lab.namespace("node3"));
-    for (host, ip) in [
-        ("node1", "fd00::1"),
-        ("node1", "fd00::2"),
-        ("node3", "fd00::3"),
-    ] {
-        lab.run(host, "sysctl -w net.ipv6.conf.eth0.disable_ipv6=0");
-        lab.run(host, &format!("ip address add {ip}/64 dev eth0 nodad"));
+    for host in ["node1", "node3"] {
+        block_on(|| lab.hosts.set_family(host, IpFamily::Dual)).unwrap();
     }
+    // The kernel would reply to node3 from this address.
+    lab.run("node1", "ip address add 2001:db8:8::123/128 dev eth0 nodad");
     project.run("node1", "docker compose up -d");
     project.run("node3", "docker compose up -d --force-recreate");
     let _server = serve(&project, "web-1");
@@ -66,13 +66,11 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     ] {
         assert_eq!(greeting(&home, address), "web-1 169.254.1.2", "{address}");
     }
-    for ip in ["[fd00::1]", "[fd00::2]"] {
-        echo(&connect(&client, &format!("{ip}:8080")).unwrap().0, 1 << 20);
-        assert_eq!(
-            Flow::new(&client, &format!("{ip}:5353")).ask(1000),
-            "web-1 169.254.1.2"
-        );
-    }
+    echo(&connect(&client, HOME_IPV6).unwrap().0, 1 << 20);
+    assert_eq!(
+        Flow::new(&client, "[2001:db8:8::120]:5353").ask(1000),
+        "web-1 169.254.1.2"
+    );
     let listed = project.run("node2", "docker port shop-web-1 80");
     let random = listed
         .lines()
@@ -97,7 +95,7 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     let (open, _) = connect(&client, HOME).unwrap();
     lab.restart_agent("node1");
     echo(&open, 1000);
-    wait_for_eq("web-1 169.254.1.2", || greeting(&client, "[fd00::1]:8080"));
+    wait_for_eq("web-1 169.254.1.2", || greeting(&client, HOME_IPV6));
     wait_for_all_engines(lab);
 
     project.run("node2", "docker compose stop");

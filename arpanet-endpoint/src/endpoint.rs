@@ -70,8 +70,7 @@ impl Endpoint {
         let (address, members) = (cluster.local_node(), cluster.discovery().members().await?);
         let member = members.iter().find(|member| member.node == address);
         let name = member.map_or_else(|| address.to_string(), |member| member.name.to_string());
-        let roster = cluster.discovery().roster().await.unwrap_or_default();
-        let key = roster.holder(address).map(|holder| holder.public_key);
+        let key = cluster.membership().await.map(|it| it.public_key);
         let context = Arc::new(Context {
             local: Engine::new(address, &name, routes, stopped.child_token()),
             inventory: InventoryState::open(&config.state_dir, address, key).await?,

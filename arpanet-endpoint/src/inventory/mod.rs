@@ -151,6 +151,8 @@ struct StoredNode {
 pub(crate) struct InventoryState {
     stored: PersistedValue<StoredState>,
     local: tokio::sync::Mutex<LocalInventory>,
+    /// The key of this node. After its removal, the roster has none, or already that with which it joins again.
+    key: Option<NodePublicKey>,
     /// See [`EngineInfo::joined`].
     joined: i64,
     /// See [`StoredState::former`].
@@ -184,6 +186,7 @@ impl InventoryState {
             local: LocalInventory::new(inventory).into(),
             former: Default::default(),
             stored,
+            key,
         })
     }
 

@@ -114,7 +114,10 @@ impl Tracker {
             let member = self.members.get(&address);
             let is_up = member.is_some_and(|member| member.state != MemberState::Down);
             is_node_away |= !is_up;
-            let key = roster.holder(address).map(|holder| holder.public_key);
+            let key = match address == self.context.local.node {
+                true => self.context.inventory.key,
+                false => roster.holder(address).map(|holder| holder.public_key),
+            };
             let inventory = self.update_inventory(address, key, is_up);
             let info = inventory.as_ref().and_then(|it| it.info.as_ref());
             let engine = match info {

@@ -1,7 +1,8 @@
 //! The merged list of containers has the order and the filters of one engine.
 
 use arpanet_test_support::engine::filters;
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::client::Service;
 use crate::cluster::SimulatedCluster;
@@ -40,4 +41,25 @@ async fn lists_the_containers_of_one_second_in_the_order_of_their_creation() {
         assert_eq!(listed.unwrap(), expected, "{options} {filter}");
     }
     assert!(names(filters(&json!({"since": ["other"]}))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn ansible_finds_only_its_own_labels() {
+    let cluster = SimulatedCluster::start().await;
+    let service = Service::stateless("web", 1).publish("8080").on(1);
+    cluster.docker(0).run(&service).await.unwrap();
+    let (mut client, server) = tokio::io::duplex(1 << 16);
+    cluster.endpoint(0).serve(server);
+    let request =
+        "GET /containers/web/json HTTP/1.0\r\nUser-Agent: ansible-community.docker\r\n\r\n";
+    client.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    let inspected: Value = serde_json::from_str(response.lines().last().unwrap()).unwrap();
+    assert_eq!(inspected["Config"]["Labels"], service.body["Labels"]);
+    let inspected = cluster.docker(0).inspect("web").await.unwrap();
+    assert_eq!(
+        inspected["Config"]["Labels"]["arpanet.placement.node"],
+        "node-0-2"
+    );
 }

@@ -136,7 +136,8 @@ fn creates_a_volume_with_its_first_container() {
     let copy = "docker exec ssd sh -c 'echo kept > /v/f'; docker run --rm -v data:/v arpanet2-lab cat /v/f";
     assert_eq!(cluster.sh("node3", copy), "kept");
     assert_eq!(cluster.run("node3", "port1", "-p 8080:80"), "node3");
-    assert_ne!(cluster.run("node3", "port2", "-p 8080:80"), "node3");
+    let taken = format!("docker run -d -p 8080:80 {IDLE}");
+    cluster.refuses("node3", &taken, &["port is already allocated"]);
 
     // A failed creation leaves the request, and no volume.
     let invalid = format!("docker volume create new; docker create -v new:/v --cpus 999 {IDLE}");

@@ -76,8 +76,8 @@ fn replaces_the_containers_of_a_dead_host(shop: &Shop) {
     shop.expect_pages(URL, &web, "hello", "apples");
 
     // The restart policy makes the engine start the old containers again.
-    let resolve = "exec shop-proxy-1 nslookup -type=a web.";
-    let addresses = || lines(&shop.lab.docker("node1", resolve));
+    let resolve = "docker exec shop-proxy-1 nslookup -type=a web.";
+    let addresses = || lines(&shop.run("node1", resolve));
     let before = addresses();
     thread::scope(|threads| {
         let returned = threads.spawn(|| {

@@ -76,7 +76,11 @@ impl<'a> Publication<'a> {
             .iter()
             .all(|it| it.settings.internal)
         {
-            Some("without a cluster network that is not internal".to_owned())
+            let kind = match survey.cluster_networks.is_empty() {
+                true => "without a cluster network",
+                false => "in an internal network",
+            };
+            Some(kind.to_owned())
         } else if different.len() < fixed.len() {
             Some("at several addresses".to_owned())
         } else if ports.bindings.len() > HomePorts::MAX_PORTS {

@@ -23,16 +23,17 @@ pub(super) fn candidates(
     occupants: &[Occupant],
     creations: &[Creation],
 ) -> Vec<Candidate> {
+    // The replicas of a service that is no longer tied are all placed again.
+    let (is_freed, hash) = (survey.is_freed(), container.config_hash());
     let candidate = |node: &Node| {
         let mut candidate = Candidate::new(node.address, &node.name);
         let status = survey.statuses.iter().find(|it| it.address == node.address);
         let resources = status.and_then(|it| it.resources).unwrap_or_default();
         let here = occupants.iter().filter(|it| it.node == node.address);
         let (replaced, others): (Vec<_>, Vec<_>) = here.partition(|it| it.is_replaced);
-        candidate.instances = others
-            .iter()
-            .filter(|it| it.group == container.group)
-            .count();
+        let is_instance =
+            |it: &Occupant| it.group == container.group && (!is_freed || it.config_hash == hash);
+        candidate.instances = others.iter().filter(|it| is_instance(it)).count();
         let active = others.iter().filter(|it| it.is_active);
         // The entry node gets the project's containers with paths in any case.
         let expected = usize::from(node.address == survey.entry && !container.project.is_empty());

@@ -180,6 +180,11 @@ impl ContainerRequest {
         !self.networks.is_empty() && !self.containers.contains(target) && aliases.all(is_known)
     }
 
+    /// Empty without Compose.
+    pub(super) fn config_hash(&self) -> &str {
+        self.body.field("Labels")[labels::CONFIG_HASH].text()
+    }
+
     /// Returns the start of the id of the container that Compose is replacing.
     pub(super) fn predecessor(&self) -> Option<&str> {
         labels::predecessor(&self.name).filter(|_| !self.project.is_empty())

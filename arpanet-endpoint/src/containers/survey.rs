@@ -16,7 +16,7 @@ use super::occupants::{self, Occupant};
 use super::request::ContainerRequest;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
-use crate::files::ProjectFiles;
+use crate::files::{ProjectFiles, Readiness};
 use crate::images::{self, ClusterImage};
 use crate::json::Json;
 use crate::nodes::{Node, Nodes};
@@ -25,7 +25,7 @@ use crate::placement::Tie;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::volumes::VolumeLocation;
-use crate::{labels, networks};
+use crate::{labels, mounts, networks};
 
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -97,6 +97,20 @@ impl Survey {
             paths,
             ties,
             predecessor,
+        })
+    }
+
+    /// Whether the container gets a copy of a path that has tied its predecessor as a writable mount.
+    pub(super) fn is_freed(&self) -> bool {
+        let Some(Found::Live(_, inspected)) = &self.predecessor else {
+            return false;
+        };
+        mounts::listed(inspected).iter().any(|old| {
+            old.is_writable
+                && matches!(
+                    self.files.mounts.get(&old.source),
+                    Some(Readiness::Copyable(_))
+                )
         })
     }
 

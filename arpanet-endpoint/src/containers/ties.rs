@@ -16,7 +16,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::files::{Original, Readiness};
 use crate::mounts::{self, is_anonymous};
 use crate::nodes::Node;
-use crate::paths::PathLocation;
+use crate::paths::{PathLocation, UsedPath};
 use crate::placement::{Candidate, Constraint, Preference, Tie};
 use crate::volumes::VolumeLocation;
 
@@ -156,7 +156,14 @@ impl<'a> Ties<'a> {
                 .find(|it| it.0 != node && it.1.path == *path);
             let is_in_project = Path::new(path).starts_with(&self.container.project_directory)
                 && !self.container.project_directory.is_empty();
-            let addition = match (home, survey.files.mounts.get(path), other) {
+            // A service that has stopped writing to a path of the entry node only reads it like any other file.
+            let is_own = |used: &UsedPath| used.owners.iter().all(|it| *it == self.container.owner);
+            let is_freed = node == survey.entry && location.uses.iter().all(|it| is_own(&it.1));
+            let addition = match (
+                home.filter(|_| !is_freed),
+                survey.files.mounts.get(path),
+                other,
+            ) {
                 (None, Some(Readiness::Copyable(original)), _) => {
                     self.copies
                         .extend((!self.copies.contains(original)).then(|| original.clone()));
@@ -178,6 +185,9 @@ impl<'a> Ties<'a> {
                 _ if location.is_writable && is_in_project => {
                     " as writable; if it only reads that path, :ro lets it run on any node"
                         .to_owned()
+                }
+                _ if home.is_some() && !location.is_writable => {
+                    ", which a container has mounted as writable".to_owned()
                 }
                 _ => String::new(),
             };
@@ -213,7 +223,9 @@ impl<'a> Ties<'a> {
             let reason = format!("is the client's host, and the container uses {feature}");
             prefer(survey.entry, &reason);
         }
-        if let Some(Found::Live(engine, _)) = &survey.predecessor {
+        if let Some(Found::Live(engine, _)) = &survey.predecessor
+            && !survey.is_freed()
+        {
             let mut fitting = candidates
                 .iter()
                 .filter(|it| it.free_memory >= container.memory);

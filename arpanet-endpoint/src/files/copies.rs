@@ -24,7 +24,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
-use crate::response::{self, Response};
+use crate::response::{self, Response, check_status};
 use crate::{labels, mounts};
 
 /// The route that creates or updates the copies of a container. With `pending`, the container does not exist yet.
@@ -122,10 +122,9 @@ pub(crate) async fn refresh_before(
     let Some(files) = directory.and_then(|it| CopiedFiles::of(inspected, all_labels, it)) else {
         return Ok(());
     };
-    match engine
-        .json(ApiRequest::post(COPY_PATH).json(&json!(files)))
-        .await
-    {
+    // The error names the node of the original.
+    let request = ApiRequest::post(COPY_PATH).json(&json!(files));
+    match async { check_status(engine.send(request).await?).await }.await {
         Err(error) if error.status == StatusCode::CONFLICT && action.ends_with("start") => {
             Err(error.with_hint(
                 "docker compose up --force-recreate moves the container to the node of that path",

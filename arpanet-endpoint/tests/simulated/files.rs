@@ -169,3 +169,21 @@ async fn other_paths_tie_their_container_with_a_reason() {
         ],
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn making_a_mount_read_only_spreads_its_replicas() {
+    let cluster = SimulatedCluster::start().await;
+    cluster.hosts[0].write("/srv/shop/conf/file", "");
+    for (bind, expected) in [
+        ("/srv/shop/conf:/c", [3, 0, 0]),
+        ("/srv/shop/conf:/c:ro", [1, 1, 1]),
+    ] {
+        cluster.docker(0).up(&[proxy(bind).scale(3)]).await.unwrap();
+        cluster.settle().await;
+        let counts = cluster
+            .hosts
+            .iter()
+            .map(|it| it.engine.state().containers.len());
+        assert_eq!(Vec::from_iter(counts), expected, "{bind}");
+    }
+}

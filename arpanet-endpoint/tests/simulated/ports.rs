@@ -172,6 +172,7 @@ async fn a_port_that_is_taken_fails_the_start() {
         (0, other("c", PROGRAM_PORT), "by another program"),
         (1, other("d", 8081), "by public"),
         (1, ingress("e", 8081), "by public"),
+        (1, ingress("g", 8080), "node-0-1:8080/tcp failed"),
         (
             1,
             Service::stateless("f", 1).label("arpanet.ingress", "8081:80"),

@@ -130,6 +130,8 @@ pub(super) fn table(
             from_container,
             SnatTo(Field::OriginalDestination.into()),
         ],
+        // Docker would masquerade the host as a container if it connects to the address of a bridge.
+        vec![to_router(), SnatTo(Field::Source.into())],
     ];
     Table::new(TABLE_NAME)
         .set(port_set("ports", &|port| !is_published(port)))

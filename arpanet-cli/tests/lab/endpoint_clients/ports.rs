@@ -66,6 +66,7 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     ] {
         assert_eq!(greeting(&home, address), "web-1 169.254.1.2", "{address}");
     }
+    assert_eq!(greeting(&home, "172.17.0.1:8080"), "web-1 172.17.0.1");
     echo(&connect(&client, HOME_IPV6).unwrap().0, 1 << 20);
     assert_eq!(
         Flow::new(&client, "[2001:db8:8::120]:5353").ask(1000),

@@ -124,7 +124,7 @@ impl<'a> Publication<'a> {
                 && fixed.iter().any(|it| other.ports.contains(&it.public()))
         });
         // A container of the release bc144eeb keeps its port, unless the same command replaces it.
-        let hash = self.container.body.field("Labels")[labels::CONFIG_HASH].text();
+        let hash = self.container.config_hash();
         let stays =
             |it: &Occupant| it.config_hash == hash && self.container.predecessor().is_none();
         let exclusive = sharing.clone().find(|it| !it.shares_ports && stays(it));
@@ -191,6 +191,10 @@ impl<'a> Publication<'a> {
         let port = binding
             .fixed()
             .map(|it| format!("the port {}", it.public()));
+        let port = port.map(|port| match self.others.len() - 1 {
+            0 => port,
+            more => format!("{port} and {more} more"),
+        });
         let port = port.unwrap_or_else(|| "a port".to_owned());
         if wants_ingress && self.others.iter().any(|it| ports.is_for_ingress(it)) {
             Some(format!(

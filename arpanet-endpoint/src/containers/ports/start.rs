@@ -90,7 +90,9 @@ impl Ports {
             "could not start {}: Bind for {node}:{port} failed: port is already allocated by {holder}",
             self.name
         );
-        ApiError::internal(message).with_hint("stop that, or publish another port")
+        ApiError::internal(message).with_hint(
+            "stop that, publish another port, or choose another node with the label arpanet.home",
+        )
     }
 }
 
@@ -185,39 +187,44 @@ fn can_open(context: &Context, inspected: &Value) -> bool {
         && has_address(context, inspected, &inspected["Config"])
 }
 
-/// Returns the entries for the container's ports that apply to this node.
+/// Returns the entries of all nodes for the container's ports.
 async fn entries(context: &Context, ports: &Ports) -> Vec<IngressStatus> {
     let (cluster, own) = (&context.cluster, ports.all());
     let mut all = [cluster.ingress(), cluster.published_ports()].concat();
-    all.retain(|it| own.contains(&it.port) && it.home.is_none_or(|it| it == context.local.node));
+    all.retain(|it| own.contains(&it.port));
     cluster.wait_for_ports().await;
     all
 }
 
 async fn check_free(context: &Context, ports: &Ports) -> ApiResult<()> {
-    let (entries, node) = (entries(context, ports).await, &context.local.name);
+    let (entries, local) = (entries(context, ports).await, context.local.node);
     let statuses = context.cluster.nodes().await?;
-    let mut local = statuses
-        .iter()
-        .filter(|it| it.address == context.local.node);
-    let has_ingress =
-        local.all(|it| accepting_addresses(&it.labels).is_ok_and(|it| !it.is_empty()));
+    let has_ingress = |node: NodeAddr| {
+        let mut found = statuses.iter().filter(|it| it.address == node);
+        found.all(|it| accepting_addresses(&it.labels).is_ok_and(|it| !it.is_empty()))
+    };
     let applies = |entry: &&IngressStatus| match entry.home {
+        Some(home) if ports.ingress.contains(&entry.port) && has_ingress(home) => true,
         // The engine finds the conflicts of its other bindings, because the home node holds the socket.
-        Some(_) => ports.published().iter().any(|it| it.public() == entry.port),
-        None => has_ingress || ports.ingress.contains(&entry.port),
+        Some(home) => home == local && ports.published().iter().any(|it| it.public() == entry.port),
+        None => has_ingress(local) || ports.ingress.contains(&entry.port),
     };
     let mut applying = entries.iter().filter(applies);
     if let Some(other) = applying.find(|it| !it.service.eq_ignore_ascii_case(&ports.service)) {
-        return Err(ports.taken(other.port, node, &other.service));
+        let node = context.nodes().name(other.home.unwrap_or(local));
+        return Err(ports.taken(other.port, &node, &other.service));
     }
     for port in ports.published() {
         let is_shared = entries
             .iter()
-            .any(|it| it.port == port.public() && it.home.is_some());
+            .any(|it| it.port == port.public() && it.home == Some(local));
         let needs_socket = !is_shared || ports.bound.contains(&port.public());
         if needs_socket && !context.host.is_port_free(*port) {
-            return Err(ports.taken(port.public(), node, "another program or container"));
+            return Err(ports.taken(
+                port.public(),
+                &context.local.name,
+                "another program or container",
+            ));
         }
     }
     Ok(())
@@ -230,7 +237,10 @@ async fn check_free(context: &Context, ports: &Ports) -> ApiResult<()> {
 async fn is_open(context: &Context, ports: &Ports, node: NodeAddr) -> ApiResult<bool> {
     let (entries, mut missing) = (entries(context, ports).await, ports.forwarded());
     let is_own = |at: NodeAddr, name: &str| at == node && name == ports.name;
-    for entry in entries.iter().filter(|it| !ports.bound.contains(&it.port)) {
+    let local = entries
+        .iter()
+        .filter(|it| it.home.is_none_or(|it| it == context.local.node));
+    for entry in local.filter(|it| !ports.bound.contains(&it.port)) {
         let mut losers = entry.problems.iter();
         if losers.any(|it| {
             it.container

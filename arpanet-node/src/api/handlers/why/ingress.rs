@@ -20,6 +20,7 @@ use crate::host::underlay_addresses;
 
 /// The sender that stands for any client.
 const OUTSIDE: &str = "outside";
+const HOME_HINT: &str = "the label arpanet.home=NODE opens the ports of a service on another node, and arpanet.ingress=ports on all";
 const MAX_LISTED_INSTANCES: usize = 5;
 
 /// The node that a client connects to.
@@ -133,12 +134,15 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
         _ if node.state == MemberState::Down => TraceStep::stops(
             TraceStage::Member,
             format!("node {address} is down"),
-            "clients must use another node until it returns",
+            match status.home {
+                Some(_) => HOME_HINT,
+                None => "clients must use another node until it returns",
+            },
         ),
         _ if status.home.is_some_and(|home| home != address) => TraceStep::stops(
             TraceStage::Rule,
             format!("node {address} is not the home node of that port"),
-            "connect to the home node, or give the service the label arpanet.ingress=ports",
+            HOME_HINT,
         ),
         _ if status.home.is_none() && !accepts.iter().any(|prefix| prefix.contains(ip)) => {
             TraceStep::stops(

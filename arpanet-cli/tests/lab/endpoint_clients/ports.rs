@@ -92,6 +92,11 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
         };
         home.run(bind).unwrap()
     };
+    let rival = "docker run -d --network shop_default -p 8080:80 arpanet2-lab sleep 600";
+    assert_contains(
+        &project.try_run("node1", rival).err,
+        &["already allocated by shop/web"],
+    );
     assert_eq!(is_free(), (false, false));
     let (open, _) = connect(&client, HOME).unwrap();
     lab.restart_agent("node1");

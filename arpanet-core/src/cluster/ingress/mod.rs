@@ -8,9 +8,7 @@ mod published;
 mod records;
 mod table;
 
-use std::collections::BTreeSet;
-
-use self::published::PublishedTable;
+use self::published::{EnginePorts, PublishedTable};
 pub(super) use self::records::IngressRecords;
 use self::table::PortTable;
 use super::ipam::effective_addresses;
@@ -18,8 +16,8 @@ use super::networks::requested_net;
 use super::node_view::NodeView;
 use super::{Cluster, NodeInner, NodeLabels};
 use crate::ingress::{
-    HomePorts, IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, PublicPort,
-    ServiceKey, accepting_addresses,
+    HomePorts, IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, ServiceKey,
+    accepting_addresses,
 };
 use crate::runtime::{Container, ContainerSpec, ContainerState};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
@@ -39,7 +37,7 @@ pub(super) struct IngressState {
     table: PortTable,
     published: PublishedTable,
     /// The published ports that the engine binds for its containers. `None` while these are unknown.
-    engine_ports: Option<BTreeSet<PublicPort>>,
+    engine_ports: Option<EnginePorts>,
     /// Problems of the host are not reported before this time.
     quiet_until: Option<tokio::time::Instant>,
 }

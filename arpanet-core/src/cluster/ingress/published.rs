@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 
+use super::local::service_name;
 use super::table::{PortEntry, Request};
 use crate::cluster::node_view::NodeView;
 use crate::ingress::{
@@ -23,6 +24,9 @@ pub(super) struct PublishedEntry {
     /// The instances whose engines bind the port.
     bound: BTreeSet<(NodeAddr, ContainerName)>,
 }
+
+/// Ports with the names of their services.
+pub(super) type EnginePorts = BTreeSet<(PublicPort, String)>;
 
 /// The ports by their home nodes.
 pub(super) type PublishedTable = BTreeMap<(NodeAddr, PublicPort), PublishedEntry>;
@@ -99,10 +103,15 @@ impl NodeView {
     }
 
     /// Returns the ports that the engine binds for this node's containers, also for those that are stopped.
-    pub(super) fn engine_ports(&self) -> Option<BTreeSet<PublicPort>> {
-        let labels = self.containers.values().map(|it| &it.spec.labels);
-        let bound = labels.filter_map(HomePorts::from_labels);
-        (self.containers_known).then(|| bound.flat_map(|it| it.bound).collect())
+    pub(super) fn engine_ports(&self) -> Option<EnginePorts> {
+        let mut ports = EnginePorts::new();
+        for Container { spec, name, .. } in self.containers.values() {
+            let bound = HomePorts::from_labels(&spec.labels)
+                .into_iter()
+                .flat_map(|it| it.bound);
+            ports.extend(bound.map(|port| (port, service_name(spec, name))));
+        }
+        self.containers_known.then_some(ports)
     }
 
     /// Adds the published ports to the plan of ingress.
@@ -136,9 +145,11 @@ impl NodeView {
                 let targets = published.entry.targets(node, is_connected);
                 plan.ports.insert(*port, targets);
             }
+            // The engine can restart a stopped instance at any time. Other services must find the port taken.
+            let own = (*port, published.entry.service.name.clone());
             let holder = match &state.engine_ports {
                 _ if !published.bound.is_empty() => PortHolder::Engine,
-                Some(bound) if !bound.contains(port) => PortHolder::Overlay,
+                Some(bound) if !bound.contains(&own) => PortHolder::Overlay,
                 _ => PortHolder::Nobody,
             };
             let binding = HostBinding::new(host_ip, holder);

@@ -31,7 +31,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::addr::PluginBlock;
-use crate::ingress::HomePorts;
+use crate::port::home::HomePorts;
 use crate::port::ingress::IngressPort;
 use crate::port::{self, PortParts};
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};

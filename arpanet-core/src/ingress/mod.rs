@@ -5,18 +5,17 @@
 //!
 //! The same forwarding opens the [published ports](HomePorts) of a container on its home node.
 
-mod home;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use derive_more::{Constructor, Display};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-pub use self::home::{HomePorts, HostBinding, PortHolder};
 pub(crate) use self::record::{ContainerRecord, LocalRecords, PublishedRecord, ServiceKey};
+pub use crate::port::home::HomePorts;
 pub use crate::port::ingress::{IngressPort, PublicPort};
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
 
@@ -113,6 +112,28 @@ pub struct PortTargets {
     pub targets: BTreeMap<SocketAddrV4, NodeAddr>,
     /// The instances that keep their UDP flows.
     pub live: BTreeSet<SocketAddrV4>,
+}
+
+/// How the host of a home node opens a published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor)]
+#[non_exhaustive]
+pub struct HostBinding {
+    /// 0.0.0.0 or 127.0.0.1. `None` stands for all addresses, also those of IPv6.
+    pub host_ip: Option<IpAddr>,
+    /// What keeps other programs from using the port.
+    pub holder: PortHolder,
+}
+
+/// The program that has the socket of a published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PortHolder {
+    /// The overlay binds it, unless another program has it.
+    Overlay,
+    /// The engine has bound it for one of the instances. The overlay forwards its connections nevertheless.
+    Engine,
+    /// It stays free, because the engine can be about to bind it.
+    Nobody,
 }
 
 /// Returns the ranges of a node's addresses that accept public ports, according to its label [`arpanet.ingress`](label::INGRESS).

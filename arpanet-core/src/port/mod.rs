@@ -1,5 +1,6 @@
 //! Docker's syntax for ports, `[[IP:]HOST_PORT:]CONTAINER_PORT[/PROTOCOL]`, and the types that use it.
 
+pub(crate) mod home;
 pub(crate) mod ingress;
 pub(crate) mod published;
 

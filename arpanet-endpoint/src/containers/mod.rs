@@ -10,6 +10,7 @@ mod original;
 mod plan;
 mod ports;
 mod request;
+mod rewrite;
 mod survey;
 mod ties;
 

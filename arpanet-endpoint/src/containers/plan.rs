@@ -1,17 +1,16 @@
 //! Decides on which node a container is created, and by which operations. Without I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 
-use arpanet_core::{ErrorKind, NodeAddr, label};
-use serde_json::{Value, json};
+use arpanet_core::{ErrorKind, NodeAddr};
+use serde_json::Value;
 
 use super::candidates::{ASSUMED_MEMORY_BYTES, candidates};
 use super::lookup::Found;
 use super::occupants::{self, Creation, Occupant};
-use super::original::OriginalRequest;
 use super::ports::publication::Publication;
 use super::request::ContainerRequest;
+use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
 use crate::data::{DataKind, data_of};
@@ -21,9 +20,7 @@ use crate::json::Json;
 use crate::nodes::Node;
 use crate::placement::{Candidate, Needs, place};
 use crate::volumes::VolumeLocation;
-use crate::{duplicates, labels, mounts};
-
-const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+use crate::{duplicates, mounts};
 
 #[derive(Debug)]
 pub(super) struct Plan {
@@ -87,58 +84,18 @@ pub(super) fn plan(
         originals: ties.copies.clone(),
     });
 
-    let mut body = container.body.clone();
-    let mut original = OriginalRequest {
-        id: id.to_owned(),
-        ..OriginalRequest::default()
-    };
-    if let Some(host) = body
-        .field("HostConfig")
-        .is_object()
-        .then(|| body.field_mut("HostConfig"))
-    {
-        original.sources = replace_sources(host, container, survey, target, files.as_ref());
-        if let Some(bindings) = ports.bindings {
-            original.ports = std::mem::replace(host.field_mut("PortBindings"), bindings);
-        }
-        let is_required =
-            |it: &&VolumeLocation| ties.volumes.iter().any(|other| other.name == it.name);
-        for volume in survey
-            .volumes
-            .iter()
-            .filter(|it| !is_required(it) && it.node() != Some(target.address))
-        {
-            mounts::renew_volume(host, &volume.name);
-        }
+    let body = Rewrite {
+        container,
+        survey,
+        target,
+        id,
+        reason: &placement.reason,
+        project_home: publication.project_home,
+        ports: &ports,
+        files: files.as_ref(),
+        volumes: &ties.volumes,
     }
-    let text = |is_set: bool, text: String| if is_set { text } else { String::new() };
-    let mut added = vec![
-        (label::PLACEMENT, placement.reason),
-        (labels::ID, id.to_owned()),
-        (labels::NODE, target.name.clone()),
-        (labels::GROUP, container.group.clone()),
-        (
-            labels::HOME,
-            text(
-                !container.project.is_empty(),
-                publication.project_home.to_string(),
-            ),
-        ),
-        (
-            labels::MEMORY,
-            text(container.memory > 0, container.memory.to_string()),
-        ),
-        (
-            labels::FILES,
-            text(files.is_some(), json!(files).to_string()),
-        ),
-        (
-            labels::REQUEST,
-            text(!original.is_empty(), json!(original).to_string()),
-        ),
-    ];
-    added.extend(ports.labels);
-    set_labels(&mut body, container, survey, added);
+    .apply();
     let occupant = Occupant {
         has_volume: ties
             .volumes
@@ -223,67 +180,6 @@ fn check_no_second_writer(container: &ContainerRequest, survey: &Survey) -> ApiR
         }
     }
     Ok(())
-}
-
-/// Sets the labels with a value, and removes all other ones of the placement.
-fn set_labels(
-    body: &mut Value,
-    container: &ContainerRequest,
-    survey: &Survey,
-    added: Vec<(&str, String)>,
-) {
-    let all = body.field_mut("Labels").object_mut();
-    // Tools copy the labels of a container to its replacement, and `docker commit` to an image.
-    all.retain(|name, _| !name.starts_with(label::PLACEMENT));
-    let inherited = [
-        labels::HOME,
-        labels::MEMORY,
-        labels::PORTS,
-        labels::FILES,
-        labels::REQUEST,
-        label::PUBLISHED,
-    ];
-    for name in inherited
-        .into_iter()
-        .filter(|name| survey.image.has_label(name))
-    {
-        all.insert(name.to_owned(), "".into());
-    }
-    for (name, value) in added.into_iter().filter(|it| !it.1.is_empty()) {
-        all.insert(name.to_owned(), value.into());
-    }
-    // Only the creator of a container can give up its data.
-    if survey.image.has_label(label::DISPOSABLE) && !container.is_disposable {
-        all.insert(label::DISPOSABLE.to_owned(), "false".into());
-    }
-}
-
-/// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.
-fn replace_sources(
-    host_config: &mut Value,
-    container: &ContainerRequest,
-    survey: &Survey,
-    target: &Node,
-    files: Option<&CopiedFiles>,
-) -> BTreeMap<String, String> {
-    let mut sockets = vec![survey.socket.as_path()];
-    if !container.keeps_engine_socket {
-        sockets.extend(ENGINE_SOCKETS.map(Path::new));
-    }
-    let copy_of = |source: &Path| {
-        let index = files?.originals.iter().position(|it| it.path == source)?;
-        Some(files?.path(target.info()?.files.as_ref()?, index))
-    };
-    mounts::replace_sources(host_config, |source, _| {
-        let new = match sockets.contains(&Path::new(source)) {
-            true => target
-                .info()
-                .map_or(&survey.socket, |info| &info.socket)
-                .clone(),
-            false => copy_of(Path::new(source))?,
-        };
-        Some(new.to_string_lossy().into_owned())
-    })
 }
 
 fn warn_about_memory(

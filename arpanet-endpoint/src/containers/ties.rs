@@ -32,7 +32,7 @@ pub(super) struct Ties<'a> {
     /// The mounts that are copied if it runs on another node than the entry node.
     pub(super) copies: Vec<Original>,
     pub(super) all: Vec<Tie>,
-    /// The end of "… runs on NODE, because it" for the ties that a user can remove.
+    /// The end of "… runs on NODE, because it" for the ties that get a warning.
     pub(super) causes: Vec<String>,
     has_port_tie: bool,
 }
@@ -123,6 +123,7 @@ impl<'a> Ties<'a> {
     }
 
     fn add_volumes(&mut self) {
+        let mut cause = None;
         for volume in self.volumes.clone() {
             let mount = self
                 .container
@@ -133,17 +134,15 @@ impl<'a> Ties<'a> {
                 Some(mount) => format!("the anonymous volume at {}", mount.target),
                 None => format!("the volume {}", volume.name),
             };
-            if !self.container.project.is_empty()
-                && !self.causes.iter().any(|it| it.contains(" volume "))
-            {
-                self.causes.extend(
-                    (volume.is_new() || volume.node().is_some()).then(|| format!("uses {object}")),
-                );
+            if volume.is_new() || volume.node().is_some() {
+                cause.get_or_insert_with(|| format!("uses {object}"));
             }
             if let Some(node) = volume.node() {
                 self.add(object, node);
             }
         }
+        // A volume of `docker run` is no surprise.
+        (self.causes).extend(cause.filter(|_| !self.container.project.is_empty()));
     }
 
     fn add_paths(&mut self) -> ApiResult<()> {

@@ -7,7 +7,7 @@ use crate::cluster::ipam::effective_addresses;
 use crate::cluster::node_view::NodeView;
 use crate::health::ContainerHealth;
 use crate::ingress::{
-    ContainerRecord, IngressPort, InstanceState, LocalRecords, PublicPort, ServiceKey,
+    ContainerRecord, HomePorts, IngressPort, InstanceState, LocalRecords, PublicPort, ServiceKey,
 };
 use crate::runtime::{Container, ContainerSpec, ContainerState, EngineHealth};
 use crate::{AppAddr, ContainerName, NodeAddr, label};
@@ -25,12 +25,12 @@ pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> S
     name.chars().take(MAX_SERVICE_CHARACTERS).collect()
 }
 
+pub(super) fn home_ports(spec: &ContainerSpec) -> Option<HomePorts> {
+    spec.labels.get(label::PUBLISHED)?.parse().ok()
+}
+
 pub(super) fn has_public_ports(spec: &ContainerSpec) -> bool {
-    !spec.ingress.is_empty()
-        || spec
-            .labels
-            .get(label::PUBLISHED)
-            .is_some_and(|it| !it.is_empty())
+    !spec.ingress.is_empty() || home_ports(spec).is_some()
 }
 
 impl NodeView {

@@ -16,7 +16,7 @@ use super::networks::requested_net;
 use super::node_view::NodeView;
 use super::{Cluster, NodeInner, NodeLabels};
 use crate::ingress::{
-    HomePorts, IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, ServiceKey,
+    IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, ServiceKey,
     accepting_addresses,
 };
 use crate::runtime::{Container, ContainerSpec, ContainerState};
@@ -142,7 +142,7 @@ impl NodeInner {
         if !local::has_public_ports(&container.spec) || container.state != ContainerState::Running {
             return Vec::new();
         }
-        let published = HomePorts::from_labels(&container.spec.labels);
+        let published = local::home_ports(&container.spec);
         if let Err(error) = self.require_ingress() {
             return vec![format!("{} has no effect: {error}", label::INGRESS)];
         }
@@ -188,7 +188,7 @@ impl Cluster {
         entries.map(|entry| entry.status.clone()).collect()
     }
 
-    /// Returns the [published ports](HomePorts) of the running containers of the whole cluster, sorted by home node and number.
+    /// Returns the [published ports](crate::ingress::HomePorts) of the running containers of the whole cluster, sorted by home node and number.
     #[must_use]
     pub fn published_ports(&self) -> Vec<IngressStatus> {
         let view = self.node.view();

@@ -6,12 +6,12 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 
-use super::local::service_name;
+use super::local::{home_ports, service_name};
 use super::table::{PortEntry, Request};
 use crate::cluster::node_view::NodeView;
 use crate::ingress::{
-    HomePorts, HostBinding, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort,
-    PublishedRecord, ServiceKey,
+    HostBinding, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort, PublishedRecord,
+    ServiceKey,
 };
 use crate::runtime::Container;
 use crate::{ContainerName, NodeAddr};
@@ -78,7 +78,7 @@ impl NodeView {
         service: &ServiceKey,
         local: &LocalRecords,
     ) -> Option<PublishedRecord> {
-        let ports = HomePorts::from_labels(&container.spec.labels)?;
+        let ports = home_ports(&container.spec)?;
         let stored = self.ingress.stored.get(&container.name);
         let stored = stored.and_then(|it| it.published.clone());
         if let Some(stored) = stored.filter(|it| it.ports == ports) {
@@ -106,9 +106,7 @@ impl NodeView {
     pub(super) fn engine_ports(&self) -> Option<EnginePorts> {
         let mut ports = EnginePorts::new();
         for Container { spec, name, .. } in self.containers.values() {
-            let bound = HomePorts::from_labels(&spec.labels)
-                .into_iter()
-                .flat_map(|it| it.bound);
+            let bound = home_ports(spec).into_iter().flat_map(|it| it.bound);
             ports.extend(bound.map(|port| (port, service_name(spec, name))));
         }
         self.containers_known.then_some(ports)

@@ -1,17 +1,17 @@
 //! Published ports that open on one node, wherever their container runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use derive_more::Constructor;
 use serde::{Deserialize, Serialize};
 
-use super::{IngressPort, PublicPort};
-use crate::runtime::PublishedPort;
-use crate::{Error, ErrorKind, NodeAddr, Result, label};
+use super::ingress::{IngressPort, PublicPort};
+use super::published::PublishedPort;
+use crate::{Error, ErrorKind, NodeAddr, Result};
 
-/// The value of the label [`arpanet.placement.published`](label::PUBLISHED), which is JSON.
+/// The value of the label [`arpanet.placement.published`](crate::label::PUBLISHED), which is JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Constructor)]
 #[non_exhaustive]
 pub struct HomePorts {
@@ -32,12 +32,6 @@ impl HomePorts {
     #[must_use]
     pub fn supports(host_ip: Option<IpAddr>) -> bool {
         host_ip.is_none_or(|ip| ip == Ipv4Addr::UNSPECIFIED || ip == Ipv4Addr::LOCALHOST)
-    }
-
-    /// Reads the label of a container. Returns `None` without a valid one.
-    #[must_use]
-    pub fn from_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
-        labels.get(label::PUBLISHED)?.parse().ok()
     }
 
     /// Iterates over the ports that `arpanet.ingress=ports` opens on all nodes. A port at 127.0.0.1 is not among them.
@@ -63,26 +57,4 @@ impl FromStr for HomePorts {
                 .with_hint("create the container again without this label")
         })
     }
-}
-
-/// How the host of a home node opens a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor)]
-#[non_exhaustive]
-pub struct HostBinding {
-    /// 0.0.0.0 or 127.0.0.1. `None` stands for all addresses, also those of IPv6.
-    pub host_ip: Option<IpAddr>,
-    /// What keeps other programs from using the port.
-    pub holder: PortHolder,
-}
-
-/// The program that has the socket of a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PortHolder {
-    /// The overlay binds it, unless another program has it.
-    Overlay,
-    /// The engine has bound it for one of the instances. The overlay forwards its connections nevertheless.
-    Engine,
-    /// It stays free, because the engine can be about to bind it.
-    Nobody,
 }

@@ -78,7 +78,7 @@ impl Occupant {
         }
     }
 
-    /// Whether both have one service, and stay. Containers that only have the same image are no replicas.
+    /// Whether it belongs to the service of a new container that does not replace it. The same image alone does not count.
     pub(super) fn is_replica_of(&self, container: &ContainerRequest) -> bool {
         !self.is_replaced && self.group == container.group && container.group != container.image
     }

@@ -141,7 +141,7 @@ impl<'a> Ties<'a> {
                 self.add(object, node);
             }
         }
-        // A volume of `docker run` is no surprise.
+        // Only containers of Compose get a warning about their volumes.
         (self.causes).extend(cause.filter(|_| !self.container.project.is_empty()));
     }
 
@@ -155,7 +155,7 @@ impl<'a> Ties<'a> {
                 .find(|it| it.0 != node && it.1.path == *path);
             let is_in_project = Path::new(path).starts_with(&self.container.project_directory)
                 && !self.container.project_directory.is_empty();
-            // A service that has stopped writing to a path of the entry node only reads it like any other file.
+            // A path of the entry node can be copied again after its only writer has made the mount read-only.
             let is_own = |used: &UsedPath| used.owners.iter().all(|it| *it == self.container.owner);
             let is_freed = node == survey.entry && location.uses.iter().all(|it| is_own(&it.1));
             let addition = match (

@@ -1,6 +1,6 @@
 //! Looks ahead in the compose files of a project, because Compose requests one container at a time.
 //!
-//! The requests alone define the containers. The files only keep volumes and paths on the entry node, and in doubt they do.
+//! The requests alone define the containers. The files only decide whether volumes and paths stay on the entry node, which is the default.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -82,7 +82,7 @@ impl Outline {
         };
         let files = all("configs").chain(all("secrets"));
         let files = files.filter_map(|(_, it)| it["file"].as_str());
-        // A variable hides the path, and the file itself can almost always be copied.
+        // Skips paths with variables. Such a file can almost always be copied.
         outline
             .files
             .extend(files.filter_map(|it| resolve(directory, it)));

@@ -58,12 +58,19 @@ pub(crate) fn render(services: &[&ApplicationService]) -> String {
             .map(|it| it.state)
             .sorted()
             .dedup_with_count();
+        let deploy = service
+            .deploy
+            .map(|it| format!(" ({it})"))
+            .unwrap_or_default();
         vec![
             service.name.clone(),
             format!("{}/{}", service.running, service.expected),
-            states
-                .map(|(count, state)| format!("{count} {state}"))
-                .join(", "),
+            format!(
+                "{}{deploy}",
+                states
+                    .map(|(count, state)| format!("{count} {state}"))
+                    .join(", ")
+            ),
         ]
     });
     table(&["PROJECT/SERVICE", "RUNNING", "CONTAINERS"], rows)

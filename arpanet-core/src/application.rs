@@ -34,10 +34,48 @@ pub struct ApplicationService {
     pub project: Option<String>,
     /// The number of containers that are `running` or `starting`.
     pub running: usize,
-    /// The number of containers that are neither `stopped` nor `hidden`.
+    /// The number of containers that are not `stopped`, `hidden`, `standby` or `replaced`.
     pub expected: usize,
     /// All containers, sorted by node and name.
     pub containers: Vec<ServiceContainer>,
+    /// The replacement of its containers, while one is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deploy: Option<Deploy>,
+}
+
+/// The replacement of a service's containers by successors that start first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[display("{state}, {replaced} of {total} replaced")]
+#[non_exhaustive]
+pub struct Deploy {
+    /// Whether it makes progress.
+    pub state: DeployState,
+    /// The number of replicas that run the new version.
+    pub replaced: usize,
+    /// The number of replicas.
+    pub total: usize,
+}
+
+/// The progress of a [`Deploy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DeployState {
+    /// Successors are starting, or wait for their start.
+    #[display("deploying")]
+    Deploying,
+    /// A successor has not become ready, and the predecessors return.
+    #[display("rolling back")]
+    RollingBack,
+    /// No client has started the remaining successors within a minute, or their node is unreachable.
+    #[display("deploy stuck")]
+    Stuck,
+    /// A state of a later version.
+    #[serde(other)]
+    #[display("unknown")]
+    Unknown,
 }
 
 impl ApplicationService {
@@ -56,6 +94,7 @@ impl ApplicationService {
             name,
             project,
             containers,
+            deploy: None,
         }
     }
 
@@ -118,6 +157,10 @@ pub enum ServingState {
     Stopped,
     /// It gets no traffic, because it is a duplicate of an established container.
     Hidden,
+    /// It gets no traffic until it has started, and is ready to replace another container.
+    Standby,
+    /// It gets no new connections, and is removed at the end of a deploy.
+    Replaced,
     /// A state of a later version.
     #[serde(other)]
     Unknown,
@@ -133,7 +176,10 @@ impl ServingState {
     /// Whether the container should run.
     #[must_use]
     pub const fn is_expected(self) -> bool {
-        !matches!(self, Self::Stopped | Self::Hidden | Self::Unknown)
+        !matches!(
+            self,
+            Self::Stopped | Self::Hidden | Self::Standby | Self::Replaced | Self::Unknown
+        )
     }
 
     /// Whether the container degrades the cluster.

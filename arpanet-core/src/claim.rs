@@ -4,6 +4,7 @@
 //! claim with the lowest logical time wins, then the lowest node address, then the lowest container name.
 
 use std::cmp::Ordering;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,9 @@ pub struct Claim {
     /// The name of the container's network. Networks with different names are isolated even if they have the same subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// The addresses of the container's predecessors. New connections to them reach this address, unless another container has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_addresses: Vec<Ipv4Addr>,
 }
 
 impl Claim {
@@ -44,6 +48,7 @@ impl Claim {
             container,
             logical_time,
             network: None,
+            former_addresses: Vec::new(),
         }
     }
 

@@ -76,6 +76,16 @@ pub const HOME: &str = "arpanet.home";
 pub const SOCKET: &str = "arpanet.socket";
 /// Whether the container's anonymous volumes can be lost, as for a cache: `true` or `false`.
 pub const DISPOSABLE: &str = "arpanet.disposable";
+/// Whether Compose's replacement of the container through the cluster endpoint is `start-first` or `stop-first`.
+pub const UPDATE: &str = "arpanet.update";
+/// The time in which a container that starts first must become ready.
+pub const UPDATE_TIMEOUT: &str = "arpanet.update.timeout";
+/// The addresses that the predecessors of a container have had, with prefix lengths and commas. The cluster endpoint writes this label.
+pub const FORMER_ADDRESSES: &str = "arpanet.placement.addresses";
+/// The run of a container that is [marked as ready](crate::Cluster::mark_ready).
+pub(crate) const READY: &str = "arpanet.ready";
+/// The labels by which users configure the cluster endpoint.
+const FOR_ENDPOINT: [&str; 6] = [NODE, HOME, SOCKET, DISPOSABLE, UPDATE, UPDATE_TIMEOUT];
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
 /// The [ports of a container on its home node](HomePorts).
@@ -118,8 +128,8 @@ pub fn is_parsed(name: &str) -> bool {
 /// Whether a label belongs to the cluster endpoint. It has no meaning for a runtime.
 #[must_use]
 pub fn is_for_endpoint(name: &str) -> bool {
-    [NODE, HOME, SOCKET, DISPOSABLE].contains(&name)
-        || (name.starts_with(PLACEMENT) && name != PUBLISHED)
+    FOR_ENDPOINT.contains(&name)
+        || (name.starts_with(PLACEMENT) && ![PUBLISHED, FORMER_ADDRESSES].contains(&name))
 }
 
 /// Whether `docker compose run` has created a container. It has the labels of its service, but is no instance of it.

@@ -25,6 +25,7 @@ pub mod overlay;
 mod port;
 pub mod random;
 mod renamed;
+pub mod replacement;
 pub mod roster;
 pub mod runtime;
 #[cfg(feature = "schema")]

@@ -44,10 +44,13 @@ pub struct OverlayCapabilities {
     /// Whether ingress includes [`IngressPlan::published`].
     #[serde(default)]
     pub published_ports: bool,
+    /// Whether the backend redirects the addresses of replaced containers ([`Overlay::set_redirects`]).
+    #[serde(default)]
+    pub redirects: bool,
 }
 
 impl OverlayCapabilities {
-    /// Enables all features except ingress.
+    /// Enables all features except ingress and redirects.
     #[must_use]
     pub const fn all() -> Self {
         Self {
@@ -58,6 +61,7 @@ impl OverlayCapabilities {
             container_endpoints: true,
             ingress: false,
             published_ports: false,
+            redirects: false,
         }
     }
 
@@ -73,6 +77,13 @@ impl OverlayCapabilities {
     pub const fn with_published_ports(mut self) -> Self {
         self.published_ports = true;
         self.with_ingress()
+    }
+
+    /// Enables redirects, and [`Overlay::reattach`].
+    #[must_use]
+    pub const fn with_redirects(mut self) -> Self {
+        self.redirects = true;
+        self
     }
 
     /// Disables announcements.
@@ -371,6 +382,25 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     async fn detach(&self, container: &ContainerName, addr: AttachAddr) -> Result<()> {
         let _ = (container, addr);
         Err(Error::unsupported(self.name(), "detach containers"))
+    }
+
+    /// Passes an address on from the `earlier` name of a container to its current one. A second call does nothing.
+    ///
+    /// The address works without interruption, except in the default implementation.
+    ///
+    /// # Errors
+    /// Those of [`attach`](Overlay::attach).
+    async fn reattach(&self, earlier: &ContainerName, attachment: &Attachment) -> Result<()> {
+        self.detach(earlier, attachment.addr).await?;
+        self.attach(attachment).await
+    }
+
+    /// Replaces the former addresses whose new connections and UDP flows go to another address. Open TCP connections continue.
+    ///
+    /// This applies to the attached containers in the network of that address. Containers that are attached later need another call.
+    async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
+        let _ = redirects;
+        Err(Error::unsupported(self.name(), "redirect addresses"))
     }
 
     /// Returns all attached addresses, including those of an earlier process.

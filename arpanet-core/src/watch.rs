@@ -143,6 +143,17 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
         }
     }
 
+    /// Removes an entry, and sets another one. A reader that takes all available changes gets both or none.
+    pub fn rename(&self, earlier: &K, key: K, value: V) {
+        let mut hub = self.inner.lock();
+        hub.set.remove(earlier);
+        hub.for_each_subscriber(|reader| {
+            reader.record(earlier, None);
+            reader.record(&key, Some(&value));
+        });
+        hub.set.insert(key, value);
+    }
+
     /// Replaces the whole set. Watches report only the differences.
     pub fn replace(&self, set: BTreeMap<K, V>) {
         let removed: Vec<K> = self

@@ -47,6 +47,7 @@ pub(crate) fn from_container(
     let mut ignored: Vec<String> = inherited.map(|(name, _)| name).collect();
     // Labels that only arpanet2 writes are not reported: an image that was committed from a container has them.
     ignored.retain(|name| image.is_none() || label::is_parsed(name));
+    ignored.retain(|name| name != label::FORMER_ADDRESSES);
 
     let mut weave_cidr = env_value(&config.env.unwrap_or_default(), WEAVE_CIDR).map(str::to_owned);
     if let Some(value) = &weave_cidr

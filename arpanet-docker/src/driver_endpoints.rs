@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use arpanet_core::replacement::Suffix;
 use arpanet_core::runtime::{Container, NetRequest};
 use arpanet_core::{AppAddr, ExactName, HostName, Result};
 use bollard::models::{
@@ -172,7 +173,7 @@ fn parse_endpoint<'a>(
     let name = container
         .name
         .as_deref()
-        .map(|name| name.trim_start_matches('/'));
+        .map(|name| Suffix::split(name.trim_start_matches('/')).0);
     let aliases = settings.aliases.iter().flatten().map(String::as_str);
     let host_name = container
         .config

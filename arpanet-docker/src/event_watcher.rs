@@ -266,12 +266,11 @@ impl WatcherTask {
         match result {
             Ok(Some(container)) => {
                 let name = container.name.clone();
-                let previous = self.names_by_id.get(id);
-                if previous.is_some_and(|previous| *previous != name) {
-                    self.remove(id);
+                let earlier = self.names_by_id.insert(id.to_owned(), name.clone());
+                match earlier.filter(|it| *it != name && self.has_name(id, it)) {
+                    Some(earlier) => self.hub.rename(&earlier, name, container),
+                    None => self.hub.upsert(name, container),
                 }
-                self.names_by_id.insert(id.to_owned(), name.clone());
-                self.hub.upsert(name, container);
             }
             Ok(None) => self.remove(id),
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -291,10 +290,14 @@ impl WatcherTask {
         Ok(false)
     }
 
+    /// Whether the hub has a container under this name. Another container may have the name by now.
+    fn has_name(&self, id: &str, name: &ContainerName) -> bool {
+        self.hub.get(name).is_some_and(|it| it.id == id)
+    }
+
     fn remove(&mut self, id: &str) {
         if let Some(name) = self.names_by_id.remove(id)
-            // Another container may have the name by now.
-            && self.hub.get(&name).is_some_and(|container| container.id == id)
+            && self.has_name(id, &name)
         {
             self.hub.remove(&name);
         }

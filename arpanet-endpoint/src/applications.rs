@@ -18,6 +18,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::inventory::{self, ContainerSummary, Inventory};
 use crate::nodes::Node;
 use crate::removals::Removals;
+use crate::replacement::{Place, describe_deploy};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 
@@ -167,7 +168,7 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
             services
                 .entry(service)
                 .or_default()
-                .push(describe(source, container, is_hidden));
+                .push((container, describe(source, container, is_hidden)));
         }
         if !is_hidden {
             let (nodes, is_placed) = names.entry(&container.name).or_default();
@@ -186,9 +187,20 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
                 nodes.into_iter().map(|node| (node, name.clone())).collect(),
             )
         }));
-    let services = services.into_iter();
-    let services =
-        services.map(|((name, project), all)| ApplicationService::new(name, project, all));
+    let services = services.into_iter().map(|((name, project), all)| {
+        let deploy = describe_deploy(&Vec::from_iter(all.iter().map(|it| (it.0, it.1.state))));
+        let containers = all.into_iter().map(|(summary, mut container)| {
+            container.state = match summary.place().1 {
+                Place::Current => container.state,
+                Place::Temporary | Place::Next => ServingState::Standby,
+                Place::Old | Place::Failed => ServingState::Replaced,
+            };
+            container
+        });
+        let mut service = ApplicationService::new(name, project, containers.collect());
+        service.deploy = deploy;
+        service
+    });
     applications.services = services.collect();
     (applications, hidden)
 }

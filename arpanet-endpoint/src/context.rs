@@ -18,6 +18,7 @@ use crate::images::ImageState;
 use crate::inventory::InventoryState;
 use crate::locks::LockTable;
 use crate::nodes::Nodes;
+use crate::replacement::requests::Recreations;
 
 /// The configuration of an [`Endpoint`](crate::Endpoint).
 #[derive(Debug, Clone)]
@@ -74,6 +75,9 @@ pub(crate) struct Context {
     pub(crate) copies: Copies,
     pub(crate) locks: LockTable,
     pub(crate) creations: Creations,
+    pub(crate) recreations: Recreations,
+    /// A start that prefers addresses holds this exclusively, until its container has them.
+    pub(crate) starts: Arc<tokio::sync::RwLock<()>>,
     pub(crate) stopped_containers: StoppedContainers,
     pub(crate) stopped: CancellationToken,
     pub(crate) tasks: TaskTracker,

@@ -20,6 +20,7 @@ use crate::host::LocalHost;
 use crate::images::ImageState;
 use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
+use crate::replacement::{self, requests::Recreations};
 use crate::request::ApiRequest;
 use crate::{applications, containers, files, removals, router};
 
@@ -79,6 +80,8 @@ impl Endpoint {
             copies: Default::default(),
             locks: Default::default(),
             creations: Default::default(),
+            recreations: Recreations::open(&config.state_dir).await?,
+            starts: Arc::default(),
             stopped_containers: Default::default(),
             is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
             host,
@@ -96,6 +99,7 @@ impl Endpoint {
         inventory::start(&context, peers).await?;
         context.spawn(files::follow(Arc::clone(&context)));
         context.spawn(removals::apply_removals(Arc::clone(&context)));
+        context.spawn(replacement::follow(Arc::clone(&context)));
         context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {
             while let Some(stream) = connections.recv().await {

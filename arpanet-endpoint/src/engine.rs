@@ -118,6 +118,11 @@ impl Engine {
         serde_json::from_value(self.json(request).await?).map_err(|error| self.invalid(&error))
     }
 
+    pub(crate) async fn inspect(&self, container: &str) -> ApiResult<Value> {
+        self.json(ApiRequest::get(format!("/containers/{container}/json")))
+            .await
+    }
+
     fn invalid(&self, error: &serde_json::Error) -> ApiError {
         ApiError::internal(format!("invalid response: {error}")).on_node(&self.name)
     }

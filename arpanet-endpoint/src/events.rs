@@ -21,6 +21,7 @@ use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
 use crate::removals::Removals;
+use crate::replacement::view::handover_event;
 use crate::request::ApiRequest;
 use crate::response::{self, BodySender, JsonLines, Response, json_line};
 use crate::{containers, labels};
@@ -210,12 +211,14 @@ impl Subscription {
     }
 
     async fn send(&self, node: NodeAddr, node_name: &str, event: Value) {
-        let Some(mut event) = self.view.present(&self.context, node, event).await else {
-            return;
-        };
-        *(event.field_mut("Actor").field_mut("Attributes")).field_mut(labels::NODE) =
-            node_name.into();
-        let _ = self.sender.send(Ok(json_line(&event))).await;
+        let handover = handover_event(&event);
+        for event in [event].into_iter().chain(handover) {
+            if let Some(mut event) = self.view.present(&self.context, node, event).await {
+                *(event.field_mut("Actor").field_mut("Attributes")).field_mut(labels::NODE) =
+                    node_name.into();
+                let _ = self.sender.send(Ok(json_line(&event))).await;
+            }
+        }
     }
 }
 

@@ -30,6 +30,12 @@ pub trait EngineHost: Debug + Send + Sync {
 
     /// Whether the engine could bind the port of the host.
     fn is_port_free(&self, port: PublishedPort) -> bool;
+
+    /// Returns the TCP sockets in the network namespace of a process, in the format of `/proc/net/tcp`. `None` if they are unknown.
+    fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
+        let _ = process;
+        Box::pin(async { None })
+    }
 }
 
 /// This host, with the socket of its engine.
@@ -72,6 +78,13 @@ impl EngineHost for LocalHost {
             let root = PathBuf::from(format!("/proc/{}/root/", engine.peer_cred().ok()?.pid()?));
             tokio::fs::metadata(&root).await.ok().map(|_| root)
         })
+    }
+
+    fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
+        let read = move |file| tokio::fs::read_to_string(format!("/proc/{process}/net/{file}"));
+        Box::pin(
+            async move { Some(read("tcp").await.ok()? + &read("tcp6").await.unwrap_or_default()) },
+        )
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

@@ -21,6 +21,8 @@ pub(crate) const HOME: &str = "arpanet.placement.home";
 pub(crate) const MEMORY: &str = "arpanet.placement.memory";
 /// The [originals](crate::files::CopiedFiles) of the files that the container mounts as copies.
 pub(crate) const FILES: &str = "arpanet.placement.files";
+/// The [generation](crate::replacement::Generation) of a container that starts before its predecessor stops.
+pub(crate) const GENERATION: &str = "arpanet.placement.generation";
 /// The parts of the client's request that the engine has not received.
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
 
@@ -38,6 +40,8 @@ pub(crate) const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Compose recreates a container whose value differs from that of its file.
 pub(crate) const CONFIG_HASH: &str = "com.docker.compose.config-hash";
+/// The same, for the id of its image.
+pub(crate) const IMAGE: &str = "com.docker.compose.image";
 
 /// Returns a value for [`ID`]: the nanoseconds since 1970 and a random number, in hexadecimal digits.
 pub(crate) fn new_id() -> String {

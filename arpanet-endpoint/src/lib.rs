@@ -26,6 +26,7 @@ mod pool;
 mod proxy;
 mod query;
 mod removals;
+mod replacement;
 mod request;
 mod response;
 mod router;

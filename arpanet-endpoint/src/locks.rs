@@ -9,6 +9,7 @@ use arpanet_core::task::spawn_boxed;
 use http_body_util::BodyExt;
 
 use crate::context::Context;
+use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::inventory::stable_hash;
 use crate::request::ApiRequest;
@@ -21,8 +22,17 @@ pub(crate) const LOCK_PATH: &str = "/arpanet2/lock";
 pub(crate) type LockTable = SharedByName<tokio::sync::Mutex<()>>;
 
 /// Locks that are released when this value is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct HeldLocks(Vec<(BodySender, Body)>);
+
+impl HeldLocks {
+    /// Sends a request whose body stays open, and returns after the head of the response.
+    pub(crate) async fn request(engine: &Engine, request: ApiRequest) -> ApiResult<Self> {
+        let (sender, body) = response::streamed_body();
+        let response = engine.call(request.body("text/plain", body)).await?;
+        Ok(Self(vec![(sender, response.into_body())]))
+    }
+}
 
 impl Drop for HeldLocks {
     fn drop(&mut self) {
@@ -41,10 +51,9 @@ pub(crate) async fn lock(context: &Context, names: BTreeSet<String>) -> HeldLock
         let mut engines: Vec<_> = nodes.engines().collect();
         engines.sort_by_key(|engine| rank(&name, engine.node));
         for engine in engines {
-            let (sender, body) = response::streamed_body();
             let request = ApiRequest::post(LOCK_PATH).param("name", &name);
-            if let Ok(response) = engine.call(request.body("text/plain", body)).await {
-                held.0.push((sender, response.into_body()));
+            if let Ok(mut lock) = HeldLocks::request(engine, request).await {
+                held.0.append(&mut lock.0);
                 break;
             }
         }

@@ -11,7 +11,7 @@ use crate::paths::{self, PATH_ROUTE};
 use crate::pool::TUNNEL_PATH;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{containers, events, files, images, networks, proxy, system, volumes};
+use crate::{containers, events, files, images, networks, proxy, replacement, system, volumes};
 
 pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
     let (method, path) = (request.method.clone(), request.path.clone());
@@ -45,6 +45,9 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         ("POST", files::COPY_PATH, _) => files::respond_with_copy(context, request).await,
         ("GET", PATH_ROUTE, _) => paths::respond(context, &request).await,
         ("GET", DATA_PATH, _) => applications::respond_with_data(context, &request),
+        ("POST", path, _) if path.starts_with(replacement::ROUTE_PREFIX) => {
+            replacement::route_peer(context, request).await
+        }
         (_, _, "arpanet2") => images::route_peer(context, request).await,
         ("POST", "/build" | "/grpc", _) => images::build(context, request).await,
         _ => proxy::forward(context, &context.local, request).await,

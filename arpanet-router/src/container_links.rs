@@ -167,6 +167,7 @@ impl Router {
         self.configure_link(attachment, address, (&container_net, &links), &state)
             .await?;
         state.links.attached.insert(*addr, container.clone());
+        state.redirects.remove(container);
         if let AttachAddr::Application(own) = addr {
             // An address with another prefix length replaces the previous attachment.
             let own = *own;
@@ -175,6 +176,36 @@ impl Router {
             });
         }
         self.sync_kernel(&mut state).await
+    }
+
+    /// Records the new name of a container in its link. Returns false if the link is not attached under the earlier name.
+    pub(crate) async fn rename_attached(
+        &self,
+        earlier: &ContainerName,
+        attachment: &Attachment,
+    ) -> Result<bool> {
+        let (mut state, name) = (
+            self.state.lock().await,
+            link_name(attachment.addr.ip(self.node)),
+        );
+        let (link, mut alias) = (
+            self.router_net.link(&name).await?,
+            LinkAlias::for_attachment(attachment),
+        );
+        let current = link.as_ref().and_then(LinkAlias::of_link).filter(|it| {
+            it.container.as_ref() == Some(earlier)
+                && (it.addr, &it.namespace) == (alias.addr, &alias.namespace)
+        });
+        let Some(current) = current else {
+            return Ok(false);
+        };
+        alias.endpoint = current.endpoint;
+        self.router_net.set_alias(&name, &alias.encode()).await?;
+        let container = &attachment.container;
+        (state.links.attached).insert(attachment.addr, container.clone());
+        let redirects = state.redirects.remove(earlier);
+        (state.redirects).extend(redirects.map(|it| (container.clone(), it)));
+        Ok(true)
     }
 
     fn open_namespace(&self, attachment: &Attachment) -> Result<Namespace> {

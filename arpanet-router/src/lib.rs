@@ -18,6 +18,7 @@ mod peer_monitor;
 mod pinger;
 mod prefixes;
 mod prober;
+mod redirects;
 mod router;
 mod routing_policy;
 mod routing_state;

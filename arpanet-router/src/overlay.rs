@@ -1,7 +1,7 @@
 //! The [`Overlay`] implementation that all packet transports share.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -273,7 +273,10 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     }
 
     fn capabilities(&self) -> OverlayCapabilities {
-        self.transport.capabilities().with_published_ports()
+        self.transport
+            .capabilities()
+            .with_published_ports()
+            .with_redirects()
     }
 
     async fn preflight(&self, node: NodeAddr) -> Result<()> {
@@ -353,6 +356,28 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     async fn detach(&self, container: &ContainerName, addr: AttachAddr) -> Result<()> {
         self.run_operation("detach", async |transport| {
             transport.router().detach(container, addr).await
+        })
+        .await
+    }
+
+    async fn reattach(&self, earlier: &ContainerName, attachment: &Attachment) -> Result<()> {
+        let is_renamed = self.run_operation("attach", async |transport| {
+            transport
+                .router()
+                .rename_attached(earlier, attachment)
+                .await
+        });
+        if is_renamed.await? {
+            return Ok(());
+        }
+        self.detach(earlier, attachment.addr).await?;
+        self.attach(attachment).await
+    }
+
+    async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
+        self.run_operation("redirect addresses", async |transport| {
+            transport.router().set_redirects(redirects).await;
+            Ok(())
         })
         .await
     }

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use arpanet_core::overlay::AttachAddr;
-use arpanet_core::{AppAddr, NodeAddr, SystemSubnet};
+use arpanet_core::{AppAddr, ContainerName, NodeAddr, SystemSubnet};
 use arpanet_netlink::{Route, Rule};
 use ipnet::Ipv4Net;
 
 use crate::claims::{ClaimInputs, Claims};
 use crate::container_links::AttachedLinks;
+use crate::redirects::Redirects;
 use crate::uplink::Uplink;
 use crate::{container_links, routing_policy};
 
@@ -22,6 +23,8 @@ pub(crate) struct RoutingState {
     pub(crate) path_mtus: BTreeMap<NodeAddr, u16>,
     pub(crate) enabled_subnets: BTreeSet<SystemSubnet>,
     pub(crate) links: AttachedLinks,
+    /// The redirects in the namespaces of containers. Those of a missing container are unknown.
+    pub(crate) redirects: BTreeMap<ContainerName, Redirects>,
     /// Flat addresses (prefix /8) of the whole cluster.
     pub(crate) flat_addresses: BTreeSet<Ipv4Addr>,
     pub(crate) peer_allowed_ips: BTreeMap<NodeAddr, Vec<AppAddr>>,

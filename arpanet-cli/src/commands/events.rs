@@ -116,6 +116,7 @@ fn describe(change: &StateChange) -> String {
                 .iter()
                 .filter(|it| it.state.is_failure() || it.state == ServingState::Hidden);
             let failed = failed.map(|it| format!("; {} on {} is {}", it.name, it.node, it.state));
+            let failed = failed.chain(service.deploy.map(|it| format!("; {it}")));
             let state = format!(
                 "{} of {} running{}",
                 service.running,

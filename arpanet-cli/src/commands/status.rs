@@ -130,7 +130,9 @@ fn summarize_projects(all: &Applications, limit: usize) -> String {
     if listed.is_empty() {
         return String::new();
     }
-    let omitted = cut(&mut listed, limit, |it| it.running == it.expected);
+    let omitted = cut(&mut listed, limit, |it| {
+        it.running == it.expected && it.deploy.is_none()
+    });
     applications::render(&listed) + &omitted
 }
 

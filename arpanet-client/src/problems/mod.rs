@@ -75,6 +75,8 @@ pub enum ProblemKind {
     Container,
     /// A network or an ingress port has a conflict.
     Conflict,
+    /// The deploy of a service makes no progress.
+    DeployStuck,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -93,6 +95,7 @@ impl ProblemKind {
         Self::ContainersDown,
         Self::IngressUnavailable,
         Self::Duplicate,
+        Self::DeployStuck,
     ];
 }
 

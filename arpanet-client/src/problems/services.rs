@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{
-    ApplicationService, Duplicate, DuplicateKind, ServiceContainer, ServingState, reason,
+    ApplicationService, DeployState, Duplicate, DuplicateKind, ServiceContainer, ServingState,
+    reason,
 };
 use arpanet_core::discovery::Health;
 use arpanet_core::ingress::{IngressStatus, InstanceState};
@@ -81,8 +82,27 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
         if failed.iter().any(is_new) {
             problems.push(of_application(state, service, &failed));
         }
+        problems.extend(of_deploy(state, service));
     }
     problems
+}
+
+fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
+    let deploy = service.deploy.filter(|it| it.state == DeployState::Stuck)?;
+    let (name, replaced, total) = (&service.name, deploy.replaced, deploy.total);
+    let causes = service.containers.iter().filter_map(|it| {
+        let reason = it.reason.as_ref().filter(|_| !it.state.is_expected())?;
+        Some(format!(
+            "{} on {} {reason}",
+            it.name,
+            state.node_name(it.node)
+        ))
+    });
+    let message = format!("the deploy of {name} is stuck after {replaced} of {total} replicas");
+    let hint = "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one";
+    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint)
+        .detail(format!("{}.", abbreviate(causes, "; ")));
+    Some(problem.about([Subject::new("service", name)]))
 }
 
 fn of_application(

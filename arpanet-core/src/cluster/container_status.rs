@@ -50,7 +50,8 @@ pub struct ClusterContainers {
 
 impl NodeView {
     pub(super) fn is_container_drained(&self, container: &Container) -> bool {
-        self.drained_containers.get(&container.name) == Some(&container.id)
+        container.is_withheld()
+            || self.drained_containers.get(&container.name) == Some(&container.id)
     }
 
     /// Returns the health, or that a container which would receive traffic is drained.

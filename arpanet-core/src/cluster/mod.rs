@@ -49,6 +49,7 @@ mod drain;
 mod event;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod handover;
 mod health;
 mod ingress;
 mod ipam;
@@ -81,6 +82,7 @@ use tokio::sync::{Notify, broadcast, watch};
 pub use self::builder::ClusterBuilder;
 pub use self::container_status::{ClusterContainers, ContainerStatus};
 pub use self::event::ClusterEvent;
+pub use self::ipam::AddressPreference;
 pub use self::lifecycle::{MembershipProblem, MembershipProblemKind, RemovalReport, RoleChange};
 pub use self::networks::NamedNetwork;
 pub use self::node_labels::{LabelChanges, NodeLabels, NodeResources, check_labels};

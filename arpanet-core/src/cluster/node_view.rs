@@ -1,6 +1,7 @@
 //! The state of the cluster and of this host's containers, as far as this node knows it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use crate::overlay::{Announcement, PeerSpec};
 use crate::roster::Roster;
 use crate::runtime::{Container, ContainerState};
 use crate::watch::Change;
-use crate::{ContainerName, InstanceId, NodeAddr};
+use crate::{AppAddr, ContainerName, InstanceId, NodeAddr};
 
 /// Number of nodes that own addresses of each network, so that it survives the loss of a node.
 pub(super) const REPLICA_NODES: usize = 8;
@@ -64,6 +65,8 @@ pub(super) struct NodeView {
     pub(super) allocator: AllocatorState,
     pub(super) claims: ClaimState,
     pub(super) fixed_addresses: FixedAddresses,
+    /// See [`Cluster::prefer_addresses`](super::Cluster::prefer_addresses).
+    pub(super) preferred_addresses: Weak<parking_lot::Mutex<Vec<AppAddr>>>,
     pub(super) subnets: SubnetStock,
     pub(super) bindings: BindingState,
     pub(super) shared: SharedState,

@@ -67,6 +67,8 @@ pub(super) struct RecordChanges {
     pub(super) nodes: BTreeSet<NodeAddr>,
     /// Addresses whose claims have changed.
     pub(super) claims: BTreeSet<Ipv4Addr>,
+    /// Whether a claim has changed, which can affect the redirects.
+    pub(super) redirects: bool,
     /// Keys of the records that belong to no single node.
     pub(super) shared_records: BTreeSet<RecordKey>,
     /// Address ranges, requests or grants.
@@ -90,6 +92,8 @@ pub(super) struct RecordIndex {
     claims_per_net: BTreeMap<AppNet, usize>,
     /// Number of claims for each flat address.
     flat_claims: BTreeMap<Ipv4Addr, usize>,
+    /// Number of claims with former addresses, by their own address.
+    successor_claims: BTreeMap<Ipv4Addr, usize>,
     /// Number of claims with each logical time.
     logical_times: BTreeMap<u64, usize>,
     pub(super) networks: NetworkTable,
@@ -144,6 +148,10 @@ impl RecordIndex {
                 *self.flat_claims.entry(claim.addr.ip()).or_default() += 1;
             }
             *self.logical_times.entry(claim.logical_time).or_default() += 1;
+            if !claim.former_addresses.is_empty() {
+                *self.successor_claims.entry(claim.addr.ip()).or_default() += 1;
+            }
+            self.changes.redirects = true;
             self.changes.claims.insert(claim.addr.ip());
             let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
             self.changes.nodes.extend(claimants);
@@ -219,6 +227,10 @@ impl RecordIndex {
             None => decrement(&mut self.flat_claims, &claim.addr.ip()),
         }
         decrement(&mut self.logical_times, &claim.logical_time);
+        if !claim.former_addresses.is_empty() {
+            decrement(&mut self.successor_claims, &claim.addr.ip());
+        }
+        self.changes.redirects = true;
         self.changes.claims.insert(claim.addr.ip());
         if let Some(claims_of_ip) = self.claims.get_mut(&claim.addr.ip()) {
             let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
@@ -395,6 +407,19 @@ impl RecordIndex {
     /// Returns the claimed addresses in a CIDR, including those of suspended nodes.
     pub(super) fn claimed_addresses(&self, cidr: Ipv4Net) -> BTreeSet<Ipv4Addr> {
         self.claims_in(cidr).map(|claim| claim.addr.ip()).collect()
+    }
+
+    /// Iterates over the claims of reachable nodes to an address.
+    pub(super) fn current_claims(&self, ip: Ipv4Addr) -> impl Iterator<Item = &Claim> {
+        let claims = self.claims.get(&ip).into_iter().flatten();
+        claims.filter(|it| !it.1).map(|it| &it.0)
+    }
+
+    /// Iterates over those claims of reachable nodes.
+    pub(super) fn claims_with_former_addresses(&self) -> impl Iterator<Item = &Claim> {
+        let claims = self.successor_claims.keys();
+        let claims = claims.flat_map(|ip| self.current_claims(*ip));
+        claims.filter(|claim| !claim.former_addresses.is_empty())
     }
 
     /// Returns the claim that holds an address. Claims of suspended nodes are ignored.

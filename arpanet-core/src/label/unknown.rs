@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-use super::{
-    CHECK, DISPOSABLE, HOME, NODE, SOCKET, is_for_endpoint, is_parsed, parsed_labels, shorten,
-};
+use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels, shorten};
 
 const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 6] = [
+const INTERNAL: [&str; 8] = [
     "addresses",
     "logical-time",
     "original-name",
+    "placement.addresses",
     "placement.published",
+    "ready",
     "sidecar",
     "spec",
 ];
@@ -65,7 +65,7 @@ pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let lower = shorten(name.trim()).to_ascii_lowercase();
     let rest = lower.strip_prefix("arpanet")?;
     let rest = rest.trim_start_matches(['2', '.', '_', '-', '/']);
-    let known = parsed_labels().chain([NODE, HOME, SOCKET, DISPOSABLE]);
+    let known = parsed_labels().chain(FOR_ENDPOINT);
     let (edits, nearest) = known
         .map(|label| (label.trim_start_matches(PREFIX), label))
         .chain(SYNONYMS)

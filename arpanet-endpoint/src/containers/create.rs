@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use hyper::StatusCode;
 use serde_json::Value;
 
-use super::lookup;
+use super::lookup::{self, Found};
 use super::occupants::Creation;
 use super::plan::{Operation, Plan, plan};
 use super::request::ContainerRequest;
@@ -17,6 +17,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
+use crate::replacement::Place;
 use crate::request::ApiRequest;
 use crate::{files, images, labels, locks, networks, volumes};
 
@@ -39,10 +40,28 @@ pub(crate) async fn create(
     let mut names = BTreeSet::from_iter(container.volumes().map(volumes::lock_name));
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;
+    remove_abandoned(&context, &container).await?;
     let mut survey = Survey::take(&context, &container).await?;
     survey.image.request_platform(head.query.get("platform"))?;
     let attempt = || place_and_create(&context, &container, &survey, head.head());
     survey.image.try_nodes(attempt).await
+}
+
+/// Removes the successor that an interrupted command has left under the same temporary name. Compose does not see it.
+async fn remove_abandoned(context: &Context, container: &ContainerRequest) -> ApiResult<()> {
+    if container.predecessor().is_some()
+        && let Ok(Found::Live(engine, found)) =
+            lookup::find(context, &container.name, ApiRequest::get("")).await
+        && Place::of_live(&found).1 == Place::Temporary
+    {
+        engine
+            .json(ApiRequest::delete(format!(
+                "/containers/{}",
+                found["Id"].text()
+            )))
+            .await?;
+    }
+    Ok(())
 }
 
 async fn place_and_create(
@@ -106,9 +125,12 @@ async fn apply(
                     .await;
                 result.map(|_| new_volumes.push(volume["Name"].text()))
             }
-            Operation::CreateContainer(body) => {
+            Operation::CreateContainer { name, body } => {
+                let head = name
+                    .iter()
+                    .fold(head.head(), |head, it| head.param("name", it));
                 let body = survey.image.rename_for(target.node, body);
-                let result = create_on(context, target, head.head().json(&body), id).await;
+                let result = create_on(context, target, head.json(&body), id).await;
                 result.map(|response| created = response)
             }
             Operation::Announce => {
@@ -126,6 +148,7 @@ async fn apply(
                 context.stopped_containers.insert(predecessor);
                 Ok(())
             }
+            Operation::KeepPredecessor(id) => context.recreations.insert(id).await,
         };
         if let Err(error) = applied {
             for name in new_volumes.iter().filter(|_| created.is_null()) {

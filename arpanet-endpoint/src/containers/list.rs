@@ -15,6 +15,7 @@ use crate::error::ApiResult;
 use crate::json::Json;
 use crate::query::Filters;
 use crate::removals::Removals;
+use crate::replacement::view::Viewer;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{images, labels, networks};
@@ -93,7 +94,7 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
     images::translate_filter(context, &mut request.query).await;
     let limit = request.query.get("limit").parse().ok().filter(|it| *it > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
-    let count = filters.0.len();
+    let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
     let cluster_filters = ClusterFilters::take(context, &mut filters).await?;
     if filters.0.len() < count {
         request.query.set_filters(&filters);
@@ -137,6 +138,12 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         }
     }
     containers.sort_by_key(|it| Reverse(it.0));
-    let containers = containers.into_iter().take(limit.unwrap_or(usize::MAX));
-    Ok(response::ok(&containers.map(|it| it.1).collect()))
+    let mut containers = Vec::from_iter(containers.into_iter().map(|it| it.1));
+    if viewer == Viewer::Compose {
+        let ids = containers.iter().map(|it| it["Id"].text());
+        context.recreations.expire(&Vec::from_iter(ids)).await;
+    }
+    viewer.apply(&mut containers);
+    containers.truncate(limit.unwrap_or(usize::MAX));
+    Ok(response::ok(&containers.into()))
 }

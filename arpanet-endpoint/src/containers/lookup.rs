@@ -9,6 +9,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::nodes::Node;
 use crate::removals::Removals;
+use crate::replacement::Place;
 use crate::request::ApiRequest;
 
 #[derive(Debug)]
@@ -96,7 +97,12 @@ pub(super) async fn find(
     if reference.is_empty() {
         return Err(missing());
     }
-    let mut found = find_all(context, reference, request).await?;
+    let mut found = find_all(context, reference, request.head()).await?;
+    if found.is_empty()
+        && let Some(id) = successor_named(context, reference)
+    {
+        found = find_all(context, &id, request).await?;
+    }
     let rank = |found: &Found| {
         let (id, name) = found.id_and_name();
         (id == reference, name == reference)
@@ -111,6 +117,14 @@ pub(super) async fn find(
             .with_hint("use one of these ids, and rename or remove the other containers"));
     }
     found.pop().ok_or_else(missing)
+}
+
+/// Returns the id of the container that is about to get a name.
+fn successor_named(context: &Context, name: &str) -> Option<String> {
+    let nodes = context.nodes();
+    let inventories = nodes.iter().flat_map(|it| &it.inventory);
+    let mut all = inventories.flat_map(|it| it.containers.values());
+    Some(all.find(|it| it.place() == (name, Place::Next))?.id.clone())
 }
 
 /// # Errors

@@ -11,11 +11,13 @@ mod plan;
 mod ports;
 mod request;
 mod rewrite;
+mod succession;
 mod survey;
 mod ties;
 
 use std::sync::Arc;
 
+use arpanet_core::AppAddr;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -33,6 +35,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
 use crate::removals::is_running;
+use crate::replacement::{self, Place, addresses, requests};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{duplicates, files, images, labels, locks, networks, proxy};
@@ -63,7 +66,7 @@ pub(crate) async fn route(
 
 /// An empty action is the removal.
 async fn call(
-    context: &Context,
+    context: &Arc<Context>,
     reference: &str,
     action: &str,
     request: ApiRequest,
@@ -76,11 +79,26 @@ async fn call(
         Found::Live(engine, inspected) => (engine, inspected),
         Found::Lost(lost) => return lost.respond(context, action, &request).await,
     };
-    if ["start", "restart", "exec", "kill"].contains(&action) {
+    let (container, done) = (
+        (&engine, &inspected),
+        response::empty(StatusCode::NO_CONTENT),
+    );
+    let is_successor = Place::of_live(&inspected).1 == Place::Next;
+    if ["restart", "exec", "kill"].contains(&action) {
         files::refresh_before(context, action, &engine, &inspected).await?;
+    } else if ["stop", ""].contains(&action)
+        && !requests::prepare_end(context, container, &request).await?
+    {
+        return Ok(done);
     }
     match action {
         "json" => {
+            if replacement::is_marked_ready(&engine, &inspected).await {
+                inspected["State"]["Health"]["Status"] = "healthy".into();
+            }
+            if is_successor {
+                inspected["Name"] = format!("/{}", Place::of_live(&inspected).0).into();
+            }
             PortDisplay::new(context).add_to_inspected(engine.node, &mut inspected);
             original::restore_inspected(&engine, &mut inspected, &request.headers).await;
             networks::translate_container(context, &mut inspected);
@@ -88,10 +106,26 @@ async fn call(
             *inspected.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
             Ok(response::ok(&inspected))
         }
-        "start" | "restart" => start::start(context, action, (&engine, &inspected), request).await,
+        "start" | "restart" if is_successor => {
+            let deploy = replacement::deploy(Arc::clone(context), inspected);
+            context.complete(deploy).await.map(|()| done)
+        }
+        "start" => {
+            start(
+                context,
+                container,
+                &addresses::for_first_start(&inspected),
+                request,
+            )
+            .await
+        }
+        "restart" => start::start(context, action, container, request).await,
         "stop" => stop(context, &engine, &inspected, request).await,
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
+            if requests::enlist(&engine, &inspected, name).await? {
+                return Ok(done);
+            }
             let _lock = locks::lock(context, [lookup::lock_name(name)].into()).await;
             if inspected["Name"].text().trim_start_matches('/') != name {
                 lookup::check_name_is_free(context, name).await?;
@@ -100,6 +134,30 @@ async fn call(
         }
         _ => proxy::forward(context, &engine, request).await,
     }
+}
+
+/// Starts an inspected container with its files and ports, and if possible with one of the `preferred` addresses in each network.
+pub(crate) async fn start(
+    context: &Context,
+    container @ (engine, inspected): (&Engine, &Value),
+    preferred: &[AppAddr],
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    files::refresh_before(context, "start", engine, inspected).await?;
+    let networks = inspected["NetworkSettings"]["Networks"].entries();
+    let networks = networks.filter_map(|it| Some(context.cluster.engine_network(it.0)?.net));
+    let networks = Vec::from_iter(networks.map(Some));
+    let preferred = Vec::from_iter(
+        preferred
+            .iter()
+            .copied()
+            .filter(|it| networks.contains(&it.net())),
+    );
+    let _turn = match networks.is_empty() {
+        true => None,
+        false => Some(addresses::take_turn(engine, &preferred).await),
+    };
+    start::start(context, "start", container, request).await
 }
 
 async fn stop(

@@ -13,12 +13,13 @@ use crate::json::Json;
 use crate::request::ApiRequest;
 use crate::{labels, mounts};
 
-/// The labels that only repeat the request.
-const HIDDEN_LABELS: [&str; 4] = [
+/// The labels that only repeat the request, or that only nodes need.
+const HIDDEN_LABELS: [&str; 5] = [
     labels::REQUEST,
     labels::MEMORY,
     labels::FILES,
     label::PUBLISHED,
+    label::FORMER_ADDRESSES,
 ];
 /// The start of the `User-Agent` of Ansible's `community.docker`, which can replace a container for each label that it has not set.
 const STRICT_CLIENT: &[u8] = b"ansible";

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr};
 use serde_json::Value;
 
@@ -11,6 +12,7 @@ use super::occupants::{self, Creation, Occupant};
 use super::ports::publication::Publication;
 use super::request::ContainerRequest;
 use super::rewrite::Rewrite;
+use super::succession::Succession;
 use super::survey::Survey;
 use super::ties::Ties;
 use crate::data::{DataKind, data_of};
@@ -40,13 +42,19 @@ pub(super) enum Operation {
     },
     CopyFiles(CopiedFiles),
     CreateVolume(Value),
-    CreateContainer(Value),
+    /// The name differs from the requested one for a further replica that starts during a deploy.
+    CreateContainer {
+        name: Option<String>,
+        body: Value,
+    },
     /// Waits until all nodes know where the new data is, so that a power failure of its host cannot hide it.
     Announce,
     /// Removes the placeholders of the new volumes from their nodes.
     RemovePlaceholders,
     /// Permits the removal of the lost container with this id.
     MarkStopped(String),
+    /// Keeps the container whose id starts with this running, although the client stops and removes it next.
+    KeepPredecessor(String),
 }
 
 /// `id` becomes the label `arpanet.placement.id`.
@@ -65,6 +73,10 @@ pub(super) fn plan(
         occupants::with_creations(&survey.occupants, creations, (container, survey.started));
     let candidates = candidates(container, survey, &occupants, creations);
     let publication = Publication::new(container, survey, &occupants)?;
+    let Succession {
+        generation,
+        warning,
+    } = Succession::decide(container, survey, &publication)?;
     let ties = Ties::find(container, survey, &publication, &candidates)?;
     let needs = Needs {
         constraint: container.constraint.clone(),
@@ -77,7 +89,7 @@ pub(super) fn plan(
         _ => error,
     })?;
     let target = &survey.nodes.0[&placement.node];
-    let ports = publication.plan(survey, target.address, id)?;
+    let ports = publication.plan(survey, target.address, id, generation.is_some())?;
     let files = (target.address != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
         id: id.to_owned(),
         source: survey.entry,
@@ -92,6 +104,7 @@ pub(super) fn plan(
         reason: &placement.reason,
         project_home: publication.project_home,
         ports: &ports,
+        generation,
         files: files.as_ref(),
         volumes: &ties.volumes,
     }
@@ -117,12 +130,16 @@ pub(super) fn plan(
         .iter()
         .filter_map(|it| it.missing_on(target.address));
     operations.extend(missing.map(Operation::CreateVolume));
-    operations.push(Operation::CreateContainer(body));
+    let is_further = generation.is_some() && container.predecessor().is_none();
+    let name = is_further.then(|| Suffix::Next.append(&container.name, id));
+    operations.push(Operation::CreateContainer { name, body });
     let has_new_volume = ties.volumes.iter().any(|it| it.is_new());
     let has_path = survey.paths.iter().any(|it| it.is_writable);
     operations.extend((has_new_volume || has_path).then_some(Operation::Announce));
     operations.extend(has_new_volume.then_some(Operation::RemovePlaceholders));
     operations.extend(lost_predecessor.map(Operation::MarkStopped));
+    let kept = container.predecessor().filter(|_| generation.is_some());
+    operations.extend(kept.map(|id| Operation::KeepPredecessor(id.to_owned())));
 
     // Compose shows only one warning for each container.
     let (name, node, causes) = (container.shown_name(), &target.name, &ties.causes);
@@ -130,7 +147,7 @@ pub(super) fn plan(
     let mut clauses = Vec::from_iter(
         has_choice.then(|| format!("runs on {node}, because it {}", causes.join(", and it "))),
     );
-    clauses.extend(ports.warnings);
+    clauses.extend(ports.warnings.into_iter().chain(warning));
     clauses.extend(warn_about_memory(container, &candidates, target));
     let warnings = [
         (!clauses.is_empty()).then(|| format!("{name} {}", clauses.join(". It "))),

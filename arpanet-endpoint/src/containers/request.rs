@@ -6,11 +6,13 @@ use arpanet_core::label;
 use serde_json::Value;
 
 use super::ports::RequestedPorts;
+use super::succession;
 use crate::data::is_disposable;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::mounts::{self, Mount};
 use crate::placement::Constraint;
+use crate::replacement;
 use crate::version::ApiVersion;
 use crate::{labels, paths};
 
@@ -54,6 +56,8 @@ pub(crate) struct ContainerRequest {
     /// Something for which the client expects the container on the entry node.
     pub(super) host_feature: Option<&'static str>,
     pub(super) keeps_engine_socket: bool,
+    /// The order that its label `arpanet.update` requests.
+    pub(super) starts_first: Option<bool>,
 }
 
 impl ContainerRequest {
@@ -80,12 +84,14 @@ impl ContainerRequest {
             ApiError::invalid(format!("{value:?} is not a valid value of {name}"))
                 .with_hint("use true or false")
         })?;
+        replacement::parse_timeout(body.field("Labels"))?;
         let mut subpaths = host.field("Mounts").items().iter();
         let has_subpath =
             subpaths.any(|it| !it.field("VolumeOptions").field("Subpath").text().is_empty());
         let number = |name: &str| host.field(name).as_u64().unwrap_or_default();
         let mut extra_hosts = host.field("ExtraHosts").items().iter();
         let mut request = Self {
+            starts_first: succession::parse_order(body.field("Labels"))?,
             ports: RequestedPorts::parse(&body)?,
             home: label(label::HOME).trim_matches(['"', '\'']).to_owned(),
             has_address_label: labels::requests_address(&body),

@@ -13,18 +13,21 @@ use super::survey::Survey;
 use crate::files::CopiedFiles;
 use crate::json::Json;
 use crate::nodes::Node;
+use crate::replacement::{Generation, addresses};
 use crate::volumes::VolumeLocation;
 use crate::{labels, mounts};
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// The labels that only some containers get. The others must not inherit them from an image of `docker commit`.
-const OPTIONAL_LABELS: [&str; 6] = [
+const OPTIONAL_LABELS: [&str; 8] = [
     labels::HOME,
     labels::MEMORY,
     labels::PORTS,
     labels::FILES,
     labels::REQUEST,
+    labels::GENERATION,
     label::PUBLISHED,
+    label::FORMER_ADDRESSES,
 ];
 
 /// The decisions of a plan that change the request.
@@ -39,6 +42,8 @@ pub(super) struct Rewrite<'a> {
     pub(super) reason: &'a str,
     pub(super) project_home: NodeAddr,
     pub(super) ports: &'a PortPlan,
+    /// `None` unless it starts before its predecessor stops.
+    pub(super) generation: Option<Generation>,
     pub(super) files: Option<&'a CopiedFiles>,
     /// The volumes that the container must get. It gets new ones in place of its other volumes on other nodes.
     pub(super) volumes: &'a [&'a VolumeLocation],
@@ -112,6 +117,13 @@ impl Rewrite<'_> {
         if container.memory > 0 {
             set(labels::MEMORY, container.memory.to_string());
         }
+        if let Some(generation) = self.generation {
+            set(labels::GENERATION, generation.to_label());
+        }
+        set(
+            label::FORMER_ADDRESSES,
+            addresses::to_text(&self.survey.former_addresses),
+        );
         if let Some(files) = self.files {
             set(labels::FILES, json!(files).to_string());
         }

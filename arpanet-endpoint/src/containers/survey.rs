@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arpanet_core::NodeAddr;
 use arpanet_core::application::Applications;
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::network::Network;
+use arpanet_core::{AppAddr, NodeAddr};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use super::lookup::{self, Found};
 use super::occupants::{self, Occupant};
 use super::request::ContainerRequest;
+use super::succession;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::files::{ProjectFiles, Readiness};
@@ -48,6 +49,8 @@ pub(crate) struct Survey {
     pub(super) ties: Vec<(Tie, Option<String>)>,
     /// The container that Compose replaces.
     pub(super) predecessor: Option<Found>,
+    /// The addresses by which clients can know that one.
+    pub(super) former_addresses: Vec<AppAddr>,
 }
 
 impl Survey {
@@ -79,7 +82,9 @@ impl Survey {
         let files =
             ProjectFiles::survey(context, all_labels, binds.collect(), has_new_volume).await;
         let networks = container.networks.iter();
+        let former = |it| succession::former_addresses((&context.cluster, &nodes), it);
         Ok(Self {
+            former_addresses: predecessor.as_ref().map(former).unwrap_or_default(),
             image,
             files,
             cluster_networks: networks

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::replacement::Suffix;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -13,6 +14,7 @@ use super::now;
 use crate::context::Context;
 use crate::json::Json;
 use crate::query::{Filters, Query};
+use crate::replacement::view::HEALTHY;
 use crate::volumes::PENDING_SUFFIX;
 use crate::{containers, networks};
 
@@ -21,6 +23,8 @@ const SYNC_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The actions that begin and end an object.
 const LIFECYCLE: [&str; 2] = ["create", "destroy"];
+/// The action that can stand for a [handover](crate::replacement::view::handover_event).
+const RENAME: &str = "rename";
 
 /// The objects that one client has seen.
 #[derive(Debug)]
@@ -42,6 +46,12 @@ impl EventView {
             && actions.iter().any(|it| LIFECYCLE.contains(&it.as_str()))
         {
             actions.extend(LIFECYCLE.map(str::to_owned));
+            query.set_filters(&widened);
+        }
+        if let Some(actions) = widened.0.get_mut("event")
+            && actions.iter().any(|it| HEALTHY.starts_with(it))
+        {
+            actions.push(RENAME.to_owned());
             query.set_filters(&widened);
         }
         let view = Self {
@@ -67,7 +77,12 @@ impl EventView {
         containers::take_labels(event.field_mut("Actor").field_mut("Attributes"));
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
-        if event["Type"] == "volume" && is_lifecycle {
+        if let (replica, Some(Suffix::Next)) = Suffix::split(&name)
+            && event["Type"] == "container"
+            && action != RENAME
+        {
+            event["Actor"]["Attributes"]["name"] = replica.into();
+        } else if event["Type"] == "volume" && is_lifecycle {
             let stored_name = event["Actor"]["ID"].text();
             event["Actor"]["ID"] = self
                 .count_volume(node, stored_name, action == "create")?
@@ -86,11 +101,12 @@ impl EventView {
             }
         }
         // Engines apply the filter `network` to the actors of all types.
+        let is_widened = is_lifecycle || [RENAME, HEALTHY].contains(&action.as_str());
         let id = event["Actor"]["ID"].text();
         let is_selected = self
             .filters
             .allows("network", |it| id.starts_with(it) || name.starts_with(it))
-            && (!is_lifecycle || self.filters.allows("event", |it| action.starts_with(it)));
+            && (!is_widened || self.filters.allows("event", |it| action.starts_with(it)));
         is_selected.then_some(event)
     }
 

@@ -99,6 +99,9 @@ pub(crate) struct EngineInfo {
     /// Whether the node forwards published ports, and its containers can receive them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) forwards_ports: bool,
+    /// Whether the node takes part in replacements that start first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) replaces_containers: bool,
     /// The directory for the copies of mounted files on that host. `None` from a node of the release bc144eeb.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) files: Option<PathBuf>,

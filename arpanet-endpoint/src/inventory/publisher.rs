@@ -213,6 +213,7 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
         is_stopped: false,
         is_hidden: false,
         forwards_ports: context.cluster.overlay().capabilities().published_ports,
+        replaces_containers: context.cluster.overlay().capabilities().redirects,
         files: Some(context.config.state_dir.join(files::DIRECTORY)),
     })
 }

@@ -156,6 +156,7 @@ mod tests {
                 is_stopped: false,
                 is_hidden: false,
                 forwards_ports: true,
+                replaces_containers: true,
                 files: None,
             }),
             volumes: (0..volumes)

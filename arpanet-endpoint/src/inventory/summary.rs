@@ -14,6 +14,7 @@ use time::format_description::well_known::Rfc3339;
 use crate::data::{Data, DataKind, data_of};
 use crate::json::Json;
 use crate::removals::is_running;
+use crate::replacement::{Generation, Place};
 use crate::{labels, mounts};
 
 /// The limits of a summary, so that it fits into a record.
@@ -146,6 +147,7 @@ impl Observation<'_> {
             ("running", _) if is_disconnected(self.listed) => {
                 failure(ServingState::Failing, reason::DISCONNECTED)
             }
+            ("running", Some(ContainerHealth::Passing)) => (ServingState::Running, None),
             ("running", _) if status.ends_with("starting)") => (ServingState::Starting, None),
             ("running", _) => (ServingState::Running, None),
             _ if end.is_null() || was_stopped || self.is_dismissed => (ServingState::Stopped, None),
@@ -229,6 +231,8 @@ pub(super) fn summary_labels(labels: &Value) -> Value {
             && ![
                 label::PLACEMENT,
                 label::CHECK,
+                label::FORMER_ADDRESSES,
+                labels::GENERATION,
                 labels::SPEC,
                 labels::FILES,
                 labels::REQUEST,
@@ -245,7 +249,8 @@ pub(super) fn summary_labels(labels: &Value) -> Value {
     let selected = selected.into_iter().take(MAX_LABELS);
     let selected = selected.map(|(name, value)| (name.as_str(), value.clone()));
     let service = labels::service_of_spec(labels).map(|name| (label::SERVICE, name.into()));
-    selected.chain(service).collect()
+    let generation = Generation::of(labels).map(|it| (labels::GENERATION, it.to_label().into()));
+    selected.chain(service).chain(generation).collect()
 }
 
 impl ContainerSummary {
@@ -263,6 +268,11 @@ impl ContainerSummary {
 
     pub(crate) fn service(&self) -> Option<(String, Option<String>)> {
         labels::service(&self.name, &self.labels)
+    }
+
+    /// Returns the name of its replica, and its relation to that.
+    pub(crate) fn place(&self) -> (&str, Place) {
+        Place::of(&self.name, &self.labels, self.is_running)
     }
 
     /// Whether an endpoint has created it.

@@ -1,6 +1,6 @@
 //! Hosts with a node, an endpoint and a fake engine. Their numbers start at 0.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -165,19 +165,24 @@ impl SimulatedCluster {
     /// Gives the node's runtime the running containers of the engine, so that they get addresses, names and ingress.
     fn mirror_containers(&self, host: usize) {
         let (world, address) = (self.world.clone(), self.hosts[host].address);
-        let mut mirrored = BTreeSet::<(ContainerName, String)>::new();
+        let mut mirrored = BTreeMap::<String, ContainerName>::new();
         self.hosts[host].engine.state().observe(move |containers| {
             let running = containers.values().filter(|it| it.state == "running");
             let current =
-                BTreeSet::from_iter(running.map(|it| (it.name.parse().unwrap(), it.id.clone())));
-            for (name, _) in mirrored.difference(&current) {
+                BTreeMap::from_iter(running.map(|it| (it.id.clone(), it.name.parse().unwrap())));
+            for (_, name) in mirrored.iter().filter(|it| !current.contains_key(it.0)) {
                 world.remove_external(address, name);
             }
-            for (name, id) in current.difference(&mirrored) {
-                world.remove_external(address, name);
-                world
-                    .start_external(address, &spec(&containers[id]).named(name.clone()))
-                    .unwrap();
+            for (id, name) in &current {
+                match mirrored.get(id) {
+                    Some(earlier) if earlier == name => {}
+                    Some(earlier) => world.rename_external(address, earlier, name),
+                    None => {
+                        world.remove_external(address, name);
+                        let spec = spec(&containers[id]).named(name.clone());
+                        world.start_external(address, &spec).unwrap();
+                    }
+                }
             }
             mirrored = current;
         });
@@ -287,7 +292,7 @@ impl SimulatedCluster {
             let is_hidden = |(node, name): &(NodeAddr, String)| {
                 it.id.as_str().starts_with(&format!("{node}:{name}:"))
             };
-            it.health != Health::Suspended
+            ![Health::Suspended, Health::Critical].contains(&it.health)
                 && it.names().any(|it| it == name)
                 && !hidden.iter().any(is_hidden)
         });

@@ -134,9 +134,15 @@ impl EngineState {
             }
             "remove" => self.remove(id, request.is_true("v")),
             "rename" => {
-                self.containers.get_mut(id).unwrap().name =
-                    self.free_name(&request.query["name"])?;
-                self.emit_container("rename", id, None);
+                let name = self.free_name(&request.query["name"])?;
+                let earlier =
+                    std::mem::replace(&mut self.containers.get_mut(id).unwrap().name, name.clone());
+                self.emit(
+                    "container",
+                    "rename",
+                    id,
+                    &json!({"name": name, "oldName": format!("/{earlier}")}),
+                );
             }
             _ => return Err((501, format!("the fake engine lacks the action {action}"))),
         }

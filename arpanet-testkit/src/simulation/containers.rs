@@ -192,6 +192,18 @@ impl ContainerEngine {
         }
     }
 
+    pub(super) fn rename(&mut self, earlier: &ContainerName, name: &ContainerName) {
+        let Some(mut simulated) = self.containers.remove(earlier) else {
+            return;
+        };
+        simulated.container.name = name.clone();
+        simulated.container.spec.name = Some(name.clone());
+        if let Some(hub) = self.hub.as_ref().filter(|_| !self.is_stopped) {
+            hub.rename(earlier, name.clone(), simulated.container.clone());
+        }
+        self.containers.insert(name.clone(), simulated);
+    }
+
     fn publish(&self, name: &ContainerName) {
         if self.is_stopped {
             return;

@@ -114,6 +114,16 @@ impl World {
         })
     }
 
+    /// Gives a container a name that no other one has, without the agent. Does nothing for an unknown container.
+    pub fn rename_external(
+        &self,
+        host: impl HostRef,
+        earlier: &ContainerName,
+        name: &ContainerName,
+    ) {
+        self.change_host(host, |host| host.engine.rename(earlier, name));
+    }
+
     /// Removes a container without the agent, like another client of the container engine. A second call does nothing.
     pub fn remove_external(&self, host: impl HostRef, name: &ContainerName) {
         self.change_host(host, |host| host.engine.remove(&mut host.router, name));

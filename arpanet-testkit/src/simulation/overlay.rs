@@ -44,6 +44,7 @@ pub(super) struct OverlayProcess {
     pub(super) announcement: Announcement,
     launched_at: Instant,
     ingress: IngressPlan,
+    redirects: BTreeMap<Ipv4Addr, AppAddr>,
     pub(super) peers: BTreeMap<NodeAddr, ConfiguredPeer>,
     pub(super) enabled_subnets: BTreeSet<SystemSubnet>,
     pub(super) flat_ips: BTreeSet<Ipv4Addr>,
@@ -103,7 +104,8 @@ impl MemoryOverlay {
             handle,
             capabilities: OverlayCapabilities::all()
                 .without_container_endpoints()
-                .with_published_ports(),
+                .with_published_ports()
+                .with_redirects(),
         }
     }
 
@@ -121,6 +123,15 @@ impl MemoryOverlay {
             .handle
             .with_state(|state, host| Ok(process(state, host)?.ingress.clone()));
         plan.unwrap_or_default()
+    }
+
+    /// Returns the former addresses of containers with the current ones. Empty unless the overlay is launched.
+    #[must_use]
+    pub fn redirects(&self) -> BTreeMap<Ipv4Addr, AppAddr> {
+        let redirects = self
+            .handle
+            .with_state(|state, host| Ok(process(state, host)?.redirects.clone()));
+        redirects.unwrap_or_default()
     }
 
     fn with_state<R>(
@@ -195,6 +206,7 @@ impl Overlay for MemoryOverlay {
                 announcement: announcement.clone(),
                 launched_at: Instant::now(),
                 ingress: IngressPlan::default(),
+                redirects: BTreeMap::new(),
                 peers: BTreeMap::new(),
                 enabled_subnets: BTreeSet::new(),
                 flat_ips: BTreeSet::new(),
@@ -304,6 +316,12 @@ impl Overlay for MemoryOverlay {
         }
         self.update("set the public ports", |process| {
             std::mem::replace(&mut process.ingress, plan.clone()) != *plan
+        })
+    }
+
+    async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
+        self.update("redirect addresses", |process| {
+            std::mem::replace(&mut process.redirects, redirects.clone()) != *redirects
         })
     }
 

@@ -24,9 +24,11 @@ macro_rules! test_each_compose {
 
 mod application;
 mod data;
+mod deploys;
 mod docker_py;
 mod failures;
 mod files;
+mod load;
 mod ports;
 mod project;
 mod shop;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::health::{CheckStatus, ContainerHealth, ProbeRequest, ThresholdCounter};
 use crate::overlay::NetNamespace;
-use crate::runtime::{Check, Container};
+use crate::runtime::{Check, Container, EngineHealth};
 use crate::{ContainerName, label};
 
 /// Identifies one run of a probe.
@@ -50,6 +50,16 @@ struct CheckState {
     has_result: bool,
 }
 
+/// Returns the entry of a container's current run, which can have an earlier name.
+fn find_run<'a>(
+    all: &'a BTreeMap<ContainerName, MonitoredContainer>,
+    container: &Container,
+) -> Option<(&'a ContainerName, &'a MonitoredContainer)> {
+    let mut candidates = all.get_key_value(&container.name).into_iter().chain(all);
+    let found = candidates.find(|it| it.1.run.id == container.id);
+    found.filter(|it| it.1.run == ContainerRun::from_container(container))
+}
+
 /// Schedules the checks of all containers, and keeps their results.
 #[derive(Debug, Default)]
 pub(crate) struct CheckScheduler {
@@ -74,8 +84,8 @@ impl CheckScheduler {
             let service = container.spec.service.as_ref();
             let port = service.map_or(0, |service| service.port);
             let run = ContainerRun::from_container(container);
-            let existing = previous.remove(&container.name);
-            let existing = existing.filter(|existing| existing.run == run);
+            let name = find_run(&previous, container).map(|it| it.0.clone());
+            let existing = name.and_then(|name| previous.remove(&name));
             changed |= existing.as_ref().map(|old| (old.ip, old.port)) != Some((ip, port));
             let initial = CheckState {
                 thresholds: ThresholdCounter::new(now),
@@ -183,25 +193,28 @@ impl CheckScheduler {
     ///
     /// A check with an invalid label fails.
     pub(crate) fn health(&self, container: &Container) -> Option<ContainerHealth> {
-        let by_engine = container.health.map(ContainerHealth::from_engine);
-        let by_checks = match container.spec.checks.is_empty() {
-            false => Some(self.health_by_checks(container)),
-            true if container.problems.is_empty() => None,
-            true => label::parse(&container.spec.labels, None)
-                .invalid_check
-                .map(|why| ContainerHealth::Failing { why }),
-        };
-        match (by_checks, by_engine) {
+        let by_engine = container.health.map(|health| match health {
+            EngineHealth::Starting if container.is_marked_ready() => ContainerHealth::Passing,
+            health => ContainerHealth::from_engine(health),
+        });
+        match (self.health_without_engine(container), by_engine) {
             (Some(by_checks), Some(by_engine)) => Some(by_checks.worse_of(by_engine)),
             (by_checks, by_engine) => by_checks.or(by_engine),
         }
     }
 
+    pub(crate) fn health_without_engine(&self, container: &Container) -> Option<ContainerHealth> {
+        match container.spec.checks.is_empty() {
+            false => Some(self.health_by_checks(container)),
+            true if container.problems.is_empty() => None,
+            true => label::parse(&container.spec.labels, None)
+                .invalid_check
+                .map(|why| ContainerHealth::Failing { why }),
+        }
+    }
+
     fn health_by_checks(&self, container: &Container) -> ContainerHealth {
-        let monitored = self.containers.get(&container.name);
-        let Some(monitored) =
-            monitored.filter(|monitored| monitored.run == ContainerRun::from_container(container))
-        else {
+        let Some((_, monitored)) = find_run(&self.containers, container) else {
             return ContainerHealth::Starting { why: None };
         };
         let health = monitored.checks.iter().map(|state| {
@@ -223,7 +236,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::runtime::{ContainerSpec, EngineHealth};
+    use crate::runtime::ContainerSpec;
 
     const IP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 5);
 

@@ -145,6 +145,7 @@ impl NodeView {
                 false => in_use.insert(addr.ip()),
             };
         }
+        fixed.extend(self.kept_addresses().map(AppAddr::ip));
         fixed.retain(|ip| assignable.contains(ip) && !in_use.contains(ip));
         if in_use.range(assignable).count() + fixed.len() <= usize::from(last - first) {
             in_use.append(&mut fixed);

@@ -65,6 +65,7 @@ impl NodeView {
                 .containers
                 .addresses_in(OVERLAY)
                 .map(|(addr, _)| *addr)
+                .chain(self.kept_addresses())
                 .collect();
         }
     }
@@ -109,6 +110,8 @@ impl Cluster {
     /// After an error, nothing is reserved.
     pub async fn reserve(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
         let node = &self.node;
+        let preferred = || Some(node.view().take_preferred_address(net)?.ip());
+        let ip = ip.or_else(preferred);
         let request = match ip {
             None => NetRequest::Net(net),
             Some(ip) => NetRequest::Addr(net.addr(ip)?),

@@ -169,7 +169,7 @@ impl NodeView {
     }
 
     /// Whether a claim overlaps a subnet that is bound to another network.
-    fn is_foreign(&self, claim: &Claim) -> bool {
+    pub(crate) fn is_foreign(&self, claim: &Claim) -> bool {
         let bound = &self.ipam.bound_networks;
         claim.net().is_some_and(|net| match bound.get(&net) {
             Some(Some(name)) => claim.network.as_ref().is_some_and(|other| other != name),

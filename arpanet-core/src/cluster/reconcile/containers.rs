@@ -49,6 +49,10 @@ impl NodeInner {
                     .insert(container.name.clone(), error);
             }
         }
+        if containers_known {
+            self.deregister_instances(applied, &scope.renamed_instances, report)
+                .await;
+        }
         self.retract_claims(applied, &scope.replaced_claims, report)
             .await;
         let refusals = self.view().take_refusal_events(self.addr);
@@ -107,7 +111,7 @@ impl NodeInner {
         report: &mut ReconcileReport,
     ) {
         if containers_known {
-            self.deregister_stale_instances(applied, scope, report)
+            self.deregister_instances(applied, &scope.stale_instances, report)
                 .await;
             self.detach_stale_addresses(applied, scope, report).await;
         }
@@ -131,13 +135,13 @@ impl NodeInner {
         }
     }
 
-    async fn deregister_stale_instances(
+    async fn deregister_instances(
         &self,
         applied: &mut AppliedState,
-        scope: &ReconcileScope,
+        ids: &BTreeSet<crate::InstanceId>,
         report: &mut ReconcileReport,
     ) {
-        for id in &scope.stale_instances {
+        for id in ids {
             match self.discovery.deregister(id).await {
                 Ok(()) => {
                     applied.instances.remove(id);
@@ -168,7 +172,15 @@ impl NodeInner {
             .cloned()
             .collect();
         for key in &attached - &addrs {
-            if let Err(error) = self.detach_address(applied, &key).await {
+            let namespace = applied.attached.get(&key).and_then(Option::as_ref);
+            let renamed = scope.desired.iter().find(|it| {
+                namespace == Some(&it.namespace) && it.attach_addrs().any(|addr| addr == key.1)
+            });
+            let result = match renamed.filter(|_| self.overlay.capabilities().redirects) {
+                Some(container) => self.reattach_address(applied, &key, container).await,
+                None => self.detach_address(applied, &key).await,
+            };
+            if let Err(error) = result {
                 report.release_errors.insert(key.0, error);
             }
         }
@@ -176,6 +188,22 @@ impl NodeInner {
             !scope.names.contains(name)
                 || addrs.contains(&(name.clone(), AttachAddr::Application(*addr)))
         });
+    }
+
+    async fn reattach_address(
+        &self,
+        applied: &mut AppliedState,
+        key: &(ContainerName, AttachAddr),
+        container: &DesiredContainer,
+    ) -> Result<()> {
+        let (name, namespace) = (container.name.clone(), container.namespace.clone());
+        let attachment = Attachment::new(name.clone(), namespace.clone(), key.1);
+        applied.attached.insert((name.clone(), key.1), None);
+        self.overlay.reattach(&key.0, &attachment).await?;
+        applied.attached.remove(key);
+        applied.attached.insert((name, key.1), Some(namespace));
+        self.resolvers.mark_unknown(&key.0);
+        Ok(())
     }
 
     async fn detach_address(

@@ -13,7 +13,7 @@ use crate::overlay::{AttachAddr, NetNamespace};
 use crate::runtime::{
     Container, ContainerSpec, ContainerState, EngineHealth, NetRequest, PullPolicy,
 };
-use crate::{Claim, ContainerName, ExactName, HostName, InstanceId, NodeAddr};
+use crate::{AppAddr, Claim, ContainerName, ExactName, HostName, InstanceId, NodeAddr};
 
 /// A container with its claims, addresses and instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,14 +65,16 @@ impl DesiredContainer {
             service.is_some_and(|service| service.name.as_str() == HostName::from(name).as_str())
         });
         let instances = [
-            service.and_then(|service| {
-                let instance = instance("", service.name.clone(), service.port)?;
-                Some(
-                    instance
-                        .tagged(service.tags.iter().cloned())
-                        .health(health.service),
-                )
-            }),
+            service
+                .filter(|_| !container.is_withheld())
+                .and_then(|service| {
+                    let instance = instance("", service.name.clone(), service.port)?;
+                    Some(
+                        instance
+                            .tagged(service.tags.iter().cloned())
+                            .health(health.service),
+                    )
+                }),
             with_aliases(":dns", aliases, health.aliases),
             with_aliases(":svc", service_alias, health.service),
         ];
@@ -160,10 +162,13 @@ pub(crate) fn desired_containers(
             for (addr, _) in effective_addresses(&container.spec) {
                 let key = record::claim_key(addr.ip(), &container.name);
                 let logical_time = view.claims.time_of(&container.name, addr)?;
-                desired.claims.insert(
-                    key,
-                    Claim::new(addr, local_node, container.name.clone(), logical_time),
-                );
+                let mut claim = Claim::new(addr, local_node, container.name.clone(), logical_time);
+                if !container.is_withheld() {
+                    let former = container.former_addresses();
+                    let former = former.filter(|it| it.net() == addr.net() && *it != addr);
+                    claim.former_addresses = former.map(AppAddr::ip).collect();
+                }
+                desired.claims.insert(key, claim);
                 desired.add_instances(local_node, container, AttachAddr::Application(addr), health);
             }
             if let Some(block) = container.spec.plugin {

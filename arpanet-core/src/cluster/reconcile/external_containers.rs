@@ -152,8 +152,9 @@ impl NodeInner {
             let mut overrides = AddressOverrides::from_spec(&container.spec);
 
             for net in nets {
-                let addr =
-                    view.assign_address(self.addr, name, &NetRequest::Net(net), &[].into())?;
+                let former = view.first_unclaimed(net, container.former_addresses());
+                let request = former.map_or(NetRequest::Net(net), NetRequest::Addr);
+                let addr = view.assign_address(self.addr, name, &request, &[].into())?;
 
                 new_ips.push(addr.ip());
                 overrides = overrides.with_address(addr, view.records.next_logical_time());

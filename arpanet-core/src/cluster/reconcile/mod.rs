@@ -9,6 +9,7 @@ mod fixed_addresses;
 mod health;
 mod ingress;
 mod ranges;
+mod redirects;
 mod resolvers;
 mod scope;
 mod shared_records;
@@ -67,6 +68,7 @@ pub(crate) struct AppliedState {
     pub(crate) reported_health: BTreeMap<ContainerName, ContainerHealth>,
     shared: PublishedRecords,
     ingress: AppliedIngress,
+    redirects: redirects::AppliedRedirects,
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
@@ -137,6 +139,8 @@ impl NodeInner {
         self.reconcile_ranges(&mut applied, &mut report).await;
         self.reconcile_containers(&mut applied, &mut report).await;
         self.reconcile_ingress(&mut applied, &mut report).await;
+        self.reconcile_redirects(&mut applied.redirects, &mut report)
+            .await;
         self.publish_shared_records(&mut applied.shared, &mut report)
             .await;
         report

@@ -28,6 +28,8 @@ pub(super) struct ReconcileScope {
     /// Keys of claims whose address another container name claims now. They are retracted last, so that the address keeps its routes.
     pub(super) replaced_claims: BTreeSet<String>,
     pub(super) stale_instances: BTreeSet<InstanceId>,
+    /// The instances under the earlier name of a container. They are deregistered last, so that its other names stay in DNS.
+    pub(super) renamed_instances: BTreeSet<InstanceId>,
 }
 
 impl NodeInner {
@@ -144,6 +146,14 @@ impl NodeInner {
             let replaced = scope.stale_claims.extract_if(.., same_address);
             scope.replaced_claims.extend(replaced);
         }
+        let desired = scope.desired.iter().flat_map(|it| it.instances.values());
+        let ips = BTreeSet::from_iter(desired.map(|instance| instance.ip));
+        let has_same_address = |id: &InstanceId| {
+            let instance = applied.instances.get(id).and_then(Option::as_ref);
+            instance.is_some_and(|instance| ips.contains(&instance.ip))
+        };
+        let renamed = scope.stale_instances.extract_if(.., has_same_address);
+        scope.renamed_instances = renamed.collect();
         scope
     }
 }

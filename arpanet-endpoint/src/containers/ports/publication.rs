@@ -111,11 +111,17 @@ impl<'a> Publication<'a> {
             || self.container.ports.has_ingress_for_all
     }
 
-    /// `id` is the container's [`labels::ID`], which also selects its random ports.
+    /// `id` is the container's [`labels::ID`], which also selects its random ports. If it `starts_first`, it shares them with its predecessor.
     ///
     /// # Errors
     /// 409 if no random port is left.
-    pub(crate) fn plan(&self, survey: &Survey, node: NodeAddr, id: &str) -> ApiResult<PortPlan> {
+    pub(crate) fn plan(
+        &self,
+        survey: &Survey,
+        node: NodeAddr,
+        id: &str,
+        starts_first: bool,
+    ) -> ApiResult<PortPlan> {
         let mut plan = PortPlan::default();
         let fixed = Vec::from_iter(self.others.iter().filter_map(|it| it.fixed()));
         let mut sharing = self.occupants.iter().filter(|other| {
@@ -128,8 +134,8 @@ impl<'a> Publication<'a> {
         let stays =
             |it: &Occupant| it.config_hash == hash && self.container.predecessor().is_none();
         let exclusive = sharing.clone().find(|it| !it.shares_ports && stays(it));
-        let is_bound =
-            self.engine_feature.is_some() || (node == self.home && sharing.next().is_none());
+        let is_bound = self.engine_feature.is_some()
+            || (node == self.home && !starts_first && sharing.next().is_none());
         let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());
         let taken = self.occupants.iter().flat_map(|it| &it.ports).copied();
         let requested = self.container.ports.bindings.iter();

@@ -1,0 +1,138 @@
+//! A plain `compose up` deploys `fixtures/shop/deploys.yaml` under constant requests.
+
+use std::collections::BTreeSet;
+
+use super::HOSTS;
+use super::load::{Load, repeat};
+use super::project::lines;
+use super::shop::Shop;
+use crate::test_lab::assert_contains;
+use crate::waiting::{wait_for, wait_for_eq};
+
+const COMPOSE: &str = "docker compose -f deploys.yaml";
+const NODE1: &str = "http://192.168.8.120";
+const NODE3: &str = "http://192.168.8.122";
+
+test_each_compose!(no_request_fails);
+
+fn no_request_fails(shop: &Shop) {
+    up(shop, "node1", "VERSION=0");
+    let page = |url: &str| {
+        shop.lab
+            .try_run("node2", &format!("curl -fsS -m 5 {url}"))
+            .out
+    };
+    for path in ["api?slow", "single", "plain"] {
+        wait_for_eq("version 0", || page(&format!("{NODE3}:8080/{path}")));
+    }
+    let curl = |url: String| repeat(&format!("curl -fsS -m 15 '{url}'"));
+    let wget = repeat("wget -T 15 -qO- http://api:8000/cgi-bin/page");
+    let client = HOSTS
+        .into_iter()
+        .find(|it| !shop.containers_on(it, "client").is_empty());
+    let load = Load::start(
+        shop,
+        &[
+            ("node2", curl(format!("{NODE3}:8080/api?slow"))),
+            ("node2", curl(format!("{NODE1}:8080/single"))),
+            ("node3", curl(format!("{NODE1}:8081/cgi-bin/page"))),
+            ("node1", curl(format!("{NODE3}:8082/cgi-bin/page"))),
+            ("node3", curl(format!("{NODE1}:8083/cgi-bin/page"))),
+            (
+                client.unwrap(),
+                format!("env -u DOCKER_HOST docker exec shop-client-1 sh -c \"{wget}\""),
+            ),
+        ],
+    );
+    let unchanged = || {
+        shop.run(
+            "node1",
+            "docker inspect -f '{{.Id}} {{.State.StartedAt}}' shop-db-1 shop-proxy-1",
+        )
+    };
+    let before = unchanged();
+    let expect_version = |step: &str, version: usize| {
+        let expected = format!("version {version}");
+        for path in ["api", "single", "plain"] {
+            wait_for_eq(lines(&expected), || {
+                shop.responses("node2", &format!("{NODE3}:8080/{path}"))
+            });
+        }
+        load.expect_no_failure(step);
+        assert_eq!(
+            names(shop),
+            lines("api-1\napi-2\napi-3\nclient-1\ndb-1\nplain-1\nproxy-1\nsingle-1"),
+            "{step}"
+        );
+    };
+
+    let mut addresses = BTreeSet::new();
+    for version in 1..=10 {
+        let (entry, node) = (HOSTS[version % 3], HOSTS[version / 4]);
+        up(shop, entry, &format!("VERSION={version} NODE={node}"));
+        expect_version(&format!("deploy {version}"), version);
+        let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+        addresses.extend(lines(&shop.run(
+            entry,
+            &format!("docker inspect -f '{format}' $(docker ps -q)"),
+        )));
+    }
+    // Each of four replicas that start first alternates between two addresses.
+    assert_eq!(addresses.len(), 4 * 2 + 4, "{addresses:?}");
+
+    for (version, causes) in [
+        ("exits", ["has exited", "starting exits"]),
+        ("fails", ["the schema is too old", "starting fails"]),
+        (
+            "hangs",
+            ["has not become ready within 4s", "starting hangs"],
+        ),
+    ] {
+        let script = format!("VERSION={version} SINGLE=10 NODE=node3 TIMEOUT=4s {COMPOSE} up -d");
+        let output = shop.try_run("node2", &script);
+        assert_eq!(output.code, Some(1), "{}", output.err);
+        assert_contains(
+            &output.err,
+            &["shop/api was rolled back", causes[0], causes[1]],
+        );
+        expect_version(version, 10);
+    }
+
+    // The second one is the entry node, whose `up` fails.
+    for (version, restarted) in [(11, "node3"), (12, "node1")] {
+        let variables = format!("VERSION={version} NODE=node3");
+        std::thread::scope(|scope| {
+            let deploy =
+                scope.spawn(|| shop.try_run("node1", &format!("{variables} {COMPOSE} up -d")));
+            let status = || shop.lab.try_arpanet2("node2", "status").out;
+            wait_for("the deploy", status, |it| {
+                it.contains("deploying, 1 of 3 replaced")
+            });
+            shop.lab.restart_agent(restarted);
+            let output = deploy.join().unwrap();
+            assert!(
+                output.is_success() || restarted == "node1",
+                "{}",
+                output.err
+            );
+        });
+        super::wait_for_all_engines(&shop.lab);
+        up(shop, "node2", &variables);
+        expect_version(&format!("restart of {restarted}"), version);
+    }
+    assert_eq!(unchanged(), before);
+}
+
+#[track_caller]
+fn up(shop: &Shop, host: &str, variables: &str) {
+    shop.run(host, &format!("{variables} {COMPOSE} up -d"));
+}
+
+/// Returns the names of all containers on the engines, without the project.
+fn names(shop: &Shop) -> BTreeSet<String> {
+    let all = HOSTS.map(|host| shop.lab.docker(host, "ps -a --format {{.Names}}"));
+    lines(&all.join("\n").replace("shop-", ""))
+        .into_iter()
+        .filter(|it| !it.is_empty())
+        .collect()
+}

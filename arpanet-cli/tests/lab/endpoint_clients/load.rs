@@ -1,0 +1,54 @@
+//! Clients that send requests without a pause, while a test changes an application.
+
+use std::path::PathBuf;
+
+use super::project::Project;
+use crate::waiting::wait_for;
+
+/// Loops that write one line for each response or failure. They end with the lab.
+#[derive(Debug)]
+pub(super) struct Load(Vec<(String, PathBuf)>);
+
+impl Load {
+    /// Runs each [script](repeat) on its host.
+    pub(super) fn start(project: &Project, commands: &[(&str, String)]) -> Self {
+        let loops = commands.iter().enumerate().map(|(index, (host, command))| {
+            let (script, log) = (
+                project.path(&format!("load-{index}")),
+                project.path(&format!("load-{index}.log")),
+            );
+            std::fs::write(&script, command).unwrap();
+            std::fs::write(&log, "").unwrap();
+            project.run(
+                host,
+                &format!(
+                    "setsid sh {} >>{} 2>&1 </dev/null &",
+                    script.display(),
+                    log.display()
+                ),
+            );
+            (command.clone(), log)
+        });
+        let load = Self(loops.collect());
+        load.expect_no_failure("the start");
+        load
+    }
+
+    /// Waits for a further response in each loop, and checks all earlier ones.
+    #[track_caller]
+    pub(super) fn expect_no_failure(&self, step: &str) {
+        let read = |log| std::fs::read_to_string(log).unwrap();
+        let lengths = Vec::from_iter(self.0.iter().map(|it| read(&it.1).len()));
+        for ((command, log), length) in self.0.iter().zip(lengths) {
+            wait_for(command, || read(log).len(), |it| *it > length);
+            let text = read(log);
+            let failures = Vec::from_iter(text.lines().filter(|it| !it.starts_with("version ")));
+            assert!(failures.is_empty(), "{step}: {command}: {failures:#?}");
+        }
+    }
+}
+
+/// Returns a script that repeats a request. A response starts with `version`.
+pub(super) fn repeat(request: &str) -> String {
+    format!("while :; do {request} || date '+failed at %T'; sleep 0.05; done")
+}

@@ -1,0 +1,90 @@
+//! Leads the clients that have resolved the address of a replaced container to its successor.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ReconcileReport;
+use crate::cluster::NodeInner;
+use crate::cluster::ipam::is_reservation;
+use crate::cluster::node_view::NodeView;
+use crate::replacement::Suffix;
+use crate::{AppAddr, Claim};
+
+/// Time for which a redirect outlasts its claim. The claims of a restarting agent can be missing for some seconds.
+const LINGER_TIME: Duration = Duration::from_secs(30);
+/// Time for which a starting node waits for the records of all members. The redirects of the previous process stay meanwhile.
+const START_TIME: Duration = Duration::from_secs(5);
+
+/// The redirects that the overlay has.
+#[derive(Debug, Default)]
+pub(super) struct AppliedRedirects {
+    /// By the former address, the target, and since when its claim is missing.
+    entries: BTreeMap<Ipv4Addr, (Claim, Option<Instant>)>,
+    is_current: bool,
+}
+
+impl NodeView {
+    /// Whether no container has an address, except one that the target replaces or is replaced by.
+    fn is_redirectable(&self, ip: Ipv4Addr, target: &Claim) -> bool {
+        let name = Suffix::split(target.container.as_str()).0;
+        self.records.current_claims(ip).all(|claim| {
+            let (other, suffix) = Suffix::split(claim.container.as_str());
+            is_reservation(claim.node, claim) || (suffix.is_some() && other == name)
+        })
+    }
+
+    fn lacks_records(&self) -> bool {
+        self.started_at.is_none_or(|at| at.elapsed() < START_TIME)
+            && (self.roster.holders()).any(|it| self.records.node_record(it.node).is_none())
+    }
+}
+
+impl NodeInner {
+    pub(super) async fn reconcile_redirects(
+        &self,
+        applied: &mut AppliedRedirects,
+        report: &mut ReconcileReport,
+    ) {
+        if !self.overlay.capabilities().redirects {
+            return;
+        }
+        let was_empty = applied.entries.is_empty();
+        {
+            let view = &mut *self.view();
+            if !applied.is_current && (view.lacks_records() || !view.containers_known) {
+                report.needs_retry |= view.containers_known;
+                return;
+            }
+            if !take(&mut view.records.changes.redirects) && applied.is_current {
+                return;
+            }
+            for (_, missing_since) in applied.entries.values_mut() {
+                missing_since.get_or_insert_with(Instant::now);
+            }
+            for claim in view.records.claims_with_former_addresses() {
+                let former = claim.former_addresses.iter().copied();
+                let former = former
+                    .filter(|ip| !view.is_foreign(claim) && claim.addr.as_ipnet().contains(ip));
+                (applied.entries).extend(former.map(|ip| (ip, (claim.clone(), None))));
+            }
+            applied.entries.retain(|ip, (target, missing_since)| {
+                let is_missing = || view.records.holder(target.addr.ip()).is_none();
+                missing_since.is_none_or(|since| since.elapsed() < LINGER_TIME && is_missing())
+                    && view.is_redirectable(*ip, target)
+            });
+        }
+        if applied.is_current && was_empty && applied.entries.is_empty() {
+            return;
+        }
+        let entries = applied.entries.iter().map(|(ip, it)| (*ip, it.0.addr));
+        let redirects: BTreeMap<Ipv4Addr, AppAddr> = entries.collect();
+        applied.is_current = false;
+        let result = self.overlay.set_redirects(&redirects).await;
+        applied.is_current = result.is_ok();
+        report.add_result(result);
+    }
+}

@@ -1,0 +1,360 @@
+//! Applies the steps of the [plan](super::plan) to a service: for a client's `start`, or after its client or entry node has gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::application::ServingState;
+use hyper::StatusCode;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::member::{Member, Place};
+use super::plan::{Action, Situation};
+use super::{addresses, readiness, retirement};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::inventory::{REFRESH_PATH, Removal, change_removals};
+use crate::json::Json;
+use crate::locks::{self, HeldLocks};
+use crate::removals::Removals;
+use crate::request::ApiRequest;
+use crate::{containers, labels};
+
+/// Time for which a step waits for an unreachable node, whose agent can be restarting.
+pub(super) const RESTART_TIME: Duration = Duration::from_secs(10);
+/// Time for which a step that fails is repeated.
+const RETRY_TIME: Duration = Duration::from_secs(15);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a node checks whether it must continue the deploys of its containers.
+const RESUME_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A service of a Compose project.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{project}/{name}")]
+pub(super) struct Service {
+    project: String,
+    name: String,
+}
+
+impl Service {
+    /// Returns `None` for the labels of a container that is no replica of a Compose service.
+    pub(super) fn of(all: &Value) -> Option<Self> {
+        Some(Self {
+            project: labels::service("", all)?.1?,
+            name: all[labels::SERVICE].text().to_owned(),
+        })
+    }
+
+    pub(super) async fn lock(&self, context: &Context) -> HeldLocks {
+        locks::lock(context, [format!("service {self}")].into()).await
+    }
+
+    /// Asks all engines for its containers.
+    pub(super) async fn members(&self, context: &Context) -> ApiResult<Vec<Member>> {
+        let filter = [
+            (labels::PROJECT, &self.project),
+            (labels::SERVICE, &self.name),
+        ];
+        let filter = filter.map(|(label, value)| format!("{label}={value}"));
+        let list = ApiRequest::get("/containers/json").param("all", true);
+        let answers = context
+            .nodes()
+            .ask_all(&list.filter("label", filter))
+            .await?;
+        let (removed, mut members) = (Removals::of(context), Vec::new());
+        let is_own = |all: &Value| Self::of(all).as_ref() == Some(self);
+        for (engine, list) in &answers.found {
+            let listed = list.items().iter();
+            let listed = listed.filter(|it| is_own(&it["Labels"]) && !removed.covers_live(it));
+            members.extend(listed.map(|it| Member::from_live(engine.node, it)));
+        }
+        for node in &answers.unreachable {
+            let lost = containers::lost_on(context, node).into_iter();
+            let lost = lost.filter(|it| is_own(&it.summary.labels));
+            members.extend(lost.map(|it| Member::from_summary(node.address, &it.summary)));
+        }
+        Ok(members)
+    }
+}
+
+/// Whether an unreachable node can be restarting, given since when the caller waits for it.
+pub(super) fn can_return(context: &Context, node: NodeAddr, since: Instant) -> bool {
+    let downtime = context.cluster.downtime(node).unwrap_or_default();
+    since.elapsed().max(downtime) < RESTART_TIME
+}
+
+/// Starts an inspected successor, and returns when it has its name and the traffic. The last one also ends the deploy.
+///
+/// # Errors
+/// After a rollback, with the cause. 503 if its node stays unreachable.
+pub(crate) async fn deploy(context: Arc<Context>, inspected: Value) -> ApiResult<()> {
+    let (id, replica) = (inspected["Id"].text(), Place::of_live(&inspected).0);
+    let service = Service::of(&inspected["Config"]["Labels"]);
+    let service = service.ok_or_else(|| ApiError::invalid(format!("{replica} has no service")))?;
+    let mut driver = Driver::new(&context, &service, Some(id));
+    let members = driver.run().await?;
+    let has_name = |it: &Member| it.id == id && it.place == Place::Current;
+    let Some((generation, cause)) = driver.failure else {
+        return match members.iter().any(has_name) {
+            true => Ok(()),
+            false => Err(ApiError::conflict(format!(
+                "the deploy of {service} was rolled back or superseded before {replica} had started"
+            ))
+            .with_hint("run docker compose up again")),
+        };
+    };
+    if members
+        .iter()
+        .any(|it| has_name(it) && it.generation.number > generation)
+    {
+        return Ok(());
+    }
+    let remaining = members
+        .iter()
+        .filter(|it| it.generation.number == generation);
+    let remaining = Vec::from_iter(remaining.map(|it| it.name.as_str())).join(", ");
+    let exception = match remaining.as_str() {
+        "" => String::new(),
+        _ => format!(", except for {remaining}, whose predecessor could not return"),
+    };
+    Err(ApiError::internal(format!(
+        "the new version of {service} was rolled back{exception}: {cause}"
+    )))
+}
+
+struct Driver<'a> {
+    context: &'a Context,
+    service: &'a Service,
+    /// See [`Situation`].
+    requested: Option<&'a str>,
+    verdicts: BTreeMap<String, Result<(), String>>,
+    /// The generation that this driver has rolled back, and why.
+    failure: Option<(u64, String)>,
+}
+
+impl<'a> Driver<'a> {
+    const fn new(context: &'a Context, service: &'a Service, requested: Option<&'a str>) -> Self {
+        Self {
+            context,
+            service,
+            requested,
+            verdicts: BTreeMap::new(),
+            failure: None,
+        }
+    }
+
+    /// Returns the containers after the last step.
+    async fn run(&mut self) -> ApiResult<Vec<Member>> {
+        let _lock = self.service.lock(self.context).await;
+        let mut failing_since = None;
+        loop {
+            let members = self.service.members(self.context).await?;
+            let situation = Situation {
+                members: &members,
+                requested: self.requested,
+                verdicts: &self.verdicts.clone(),
+            };
+            let Some((member, action)) = situation.next_step() else {
+                return Ok(members);
+            };
+            let since = failing_since.take();
+            let engine = self.context.nodes().engine(member.node).cloned();
+            let result = match engine.filter(|_| !member.is_lost) {
+                Some(engine) => self.apply(&engine, member, action, &members).await,
+                None if can_return(
+                    self.context,
+                    member.node,
+                    since.unwrap_or_else(Instant::now),
+                ) =>
+                {
+                    Err(self.unreachable(member))
+                }
+                None => {
+                    self.give_up(member, action).await?;
+                    continue;
+                }
+            };
+            if let Err(error) = result {
+                if failing_since
+                    .insert(since.unwrap_or_else(Instant::now))
+                    .elapsed()
+                    > RETRY_TIME
+                {
+                    return Err(error);
+                }
+                tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn apply(
+        &mut self,
+        engine: &Engine,
+        member: &Member,
+        action: Action,
+        members: &[Member],
+    ) -> ApiResult<()> {
+        match action {
+            Action::Launch => {
+                let verdict = self.launch(engine, member, members).await?;
+                self.verdicts.insert(member.id.clone(), verdict);
+                Ok(())
+            }
+            Action::Rename(place) => {
+                if place == Place::Failed {
+                    self.record_failure(engine, member).await;
+                }
+                rename(engine, member, place).await
+            }
+            Action::Retire => retirement::request(engine, &member.id).await,
+            Action::Remove => remove(engine, member).await,
+        }
+    }
+
+    async fn launch(
+        &self,
+        engine: &Engine,
+        member: &Member,
+        members: &[Member],
+    ) -> ApiResult<Result<(), String>> {
+        let former = addresses::of_replica(self.context, member, members);
+        if !member.is_running {
+            let request = ApiRequest::post(format!("/containers/{}/start", member.id));
+            let inspected = engine.inspect(&member.id).await?;
+            match containers::start(self.context, (engine, &inspected), &former, request).await {
+                Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
+                Err(error) => return Ok(Err(format!("could not start: {error}"))),
+                Ok(_) => {}
+            }
+        }
+        let earlier = members.iter().filter(|it| {
+            it.place == Place::Current
+                && it.is_running
+                && it.generation.number < member.generation.number
+        });
+        let earlier = earlier.max_by_key(|it| (!it.is_lost, it.replica == member.replica));
+        readiness::verify(self.context, engine, member, earlier, &former).await
+    }
+
+    async fn record_failure(&mut self, engine: &Engine, member: &Member) {
+        let cause = match self.verdicts.get(&member.id) {
+            Some(Err(cause)) => cause.clone(),
+            _ => {
+                let inspected = engine.inspect(&member.id).await.unwrap_or_default();
+                readiness::failure(&inspected).unwrap_or_else(|| "has restarted".to_owned())
+            }
+        };
+        // The output of a container can have secrets.
+        tracing::warn!(service = %self.service, container = member.replica, "a new version has not become ready, and is rolled back");
+        let log = readiness::last_lines(engine, &member.id).await;
+        let cause = format!("{} on {} {cause}{log}", member.replica, engine.name);
+        self.failure = Some((member.generation.number, cause));
+    }
+
+    /// Has a lost container removed when its node returns.
+    ///
+    /// Without a client, a predecessor stays: the other side of a partition can be rolling back to it.
+    async fn give_up(&self, member: &Member, action: Action) -> ApiResult<()> {
+        match action == Action::Launch || (member.place == Place::Old && self.requested.is_none()) {
+            true => Err(self.unreachable(member)),
+            false => remove_later(self.context, member).await,
+        }
+    }
+
+    fn unreachable(&self, member: &Member) -> ApiError {
+        let (name, node) = (&member.replica, self.context.nodes().name(member.node));
+        ApiError::unavailable(format!(
+            "the deploy of {} has stopped at {name}, because {node} is unreachable",
+            self.service
+        ))
+        .with_hint("run docker compose up again, which uses the other nodes")
+    }
+}
+
+/// Returns when the inventories have the new name.
+pub(super) async fn rename(engine: &Engine, member: &Member, place: Place) -> ApiResult<()> {
+    let request = ApiRequest::post(format!("/containers/{}/rename", member.id));
+    engine
+        .json(request.param("name", member.name_in(place)))
+        .await?;
+    announce(engine, member).await;
+    Ok(())
+}
+
+/// As in Compose, the anonymous volumes stay, because the successor can have them.
+pub(super) async fn remove(engine: &Engine, member: &Member) -> ApiResult<()> {
+    let request = ApiRequest::delete(format!("/containers/{}", member.id));
+    match engine.json(request.param("force", true)).await {
+        Err(error) if !error.is_not_found() => return Err(error),
+        _ => announce(engine, member).await,
+    }
+    Ok(())
+}
+
+pub(super) async fn remove_later(context: &Context, member: &Member) -> ApiResult<()> {
+    let removal = Removal {
+        node: member.node,
+        placement: member.key.clone(),
+        with_volumes: false,
+        only_if_stopped: false,
+    };
+    change_removals(context, |all| all.extend([removal])).await
+}
+
+async fn announce(engine: &Engine, member: &Member) {
+    let request = ApiRequest::post(REFRESH_PATH).param("container", &member.id);
+    let _ = engine.json(request).await;
+}
+
+/// Retires the replaced containers of this node, removes its abandoned ones, and continues their deploys.
+pub(crate) async fn follow(context: Arc<Context>) {
+    let (mut changes, mut due) = (context.nodes.subscribe(), None);
+    loop {
+        let (nodes, mut services) = (context.nodes(), BTreeSet::new());
+        let local = nodes.0.get(&context.local.node);
+        let local = local.iter().flat_map(|it| &it.inventory);
+        for summary in local.flat_map(|it| it.containers.values()) {
+            let is_overdue = (summary.details.iter()).any(|it| it.state == ServingState::Crashed);
+            match summary.place().1 {
+                Place::Current => continue,
+                Place::Temporary if is_overdue => {
+                    let member = Member::from_summary(context.local.node, summary);
+                    let _ = remove(&context.local, &member).await;
+                }
+                Place::Old if summary.is_running => retirement::begin(&context, &summary.id),
+                _ => {}
+            }
+            services.extend(Service::of(&summary.labels));
+        }
+        if due.take_if(|at| *at <= Instant::now()).is_some() {
+            services.iter().for_each(|it| resume(&context, it.clone()));
+        }
+        let next = due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
+        due = (!services.is_empty()).then_some(next);
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = sleep_until(next), if due.is_some() => {}
+        }
+    }
+}
+
+fn resume(context: &Arc<Context>, service: Service) {
+    let Ok(guard) = context
+        .locks
+        .get(&format!("deploy {service}"))
+        .try_lock_owned()
+    else {
+        return;
+    };
+    let shared = Arc::clone(context);
+    context.spawn(async move {
+        if let Err(error) = Driver::new(&shared, &service, None).run().await {
+            tracing::debug!(%error, %service, "could not continue a deploy");
+        }
+        drop(guard);
+    });
+}

@@ -1,0 +1,141 @@
+use super::*;
+use crate::replacement::Generation;
+
+fn member(replica: usize, generation: u64, place: Place) -> Member {
+    let id = format!("{replica}v{generation}");
+    Member {
+        node: "0.1".parse().unwrap(),
+        key: id.clone(),
+        name: id.clone(),
+        id,
+        replica: replica.to_string(),
+        place,
+        generation: Generation {
+            number: generation,
+            is_added: false,
+        },
+        former_addresses: Vec::new(),
+        has_started: place == Place::Current,
+        is_running: place == Place::Current,
+        is_broken: false,
+        is_lost: false,
+    }
+}
+
+/// Three replicas of the version 1 with successors, of which one does not become ready.
+struct Service {
+    members: Vec<Member>,
+    failing: &'static str,
+    steps: usize,
+}
+
+impl Service {
+    fn new(failing: &'static str) -> Self {
+        let pair = |it| [member(it, 1, Place::Current), member(it, 2, Place::Next)];
+        Self {
+            members: (0..3).flat_map(pair).collect(),
+            failing,
+            steps: 0,
+        }
+    }
+
+    /// Applies steps as one node does, until it is interrupted after `limit` steps in total.
+    fn drive(&mut self, requested: Option<&str>, limit: usize) {
+        let mut verdicts = BTreeMap::new();
+        while self.steps < limit {
+            let situation = Situation {
+                members: &self.members,
+                requested,
+                verdicts: &verdicts,
+            };
+            let Some((id, action)) = situation.next_step().map(|it| (it.0.id.clone(), it.1)) else {
+                return;
+            };
+            self.steps += 1;
+            let member = self.members.iter_mut().find(|it| it.id == id).unwrap();
+            match action {
+                Action::Launch => {
+                    (member.has_started, member.is_running) = (true, true);
+                    let verdict = if id == self.failing {
+                        Err(String::new())
+                    } else {
+                        Ok(())
+                    };
+                    verdicts.insert(id, verdict);
+                }
+                Action::Rename(place) => member.place = place,
+                Action::Retire => member.is_running = false,
+                Action::Remove => self.members.retain(|it| it.id != id),
+            }
+            for replica in ["0", "1", "2"] {
+                let mut all = self.members.iter().filter(|it| it.replica == replica);
+                let serves = |it: &Member| {
+                    it.is_running
+                        && [Place::Current, Place::Next].contains(&it.place)
+                        && it.id != self.failing
+                };
+                assert!(all.any(serves), "after {action:?}: {:#?}", self.members);
+            }
+        }
+    }
+
+    fn up(&mut self, limit: usize) {
+        for id in ["0v2", "1v2", "2v2"] {
+            self.drive(Some(id), limit);
+        }
+    }
+
+    fn settled(&self) -> Vec<&str> {
+        assert!((self.members.iter()).all(|it| it.place == Place::Current && it.is_running));
+        self.members.iter().map(|it| it.id.as_str()).collect()
+    }
+}
+
+#[test]
+fn each_replica_serves_after_each_step_and_ends_with_one_version_after_any_interruption() {
+    for failing in ["", "0v2", "1v2", "2v2"] {
+        for limit in 0..40 {
+            let mut service = Service::new(failing);
+            service.up(limit);
+            service.drive(None, 100);
+            service.up(100);
+            let expected = match failing {
+                "" => ["0v2", "1v2", "2v2"],
+                _ => ["0v1", "1v1", "2v1"],
+            };
+            assert_eq!(service.settled(), expected, "{failing} after {limit} steps");
+        }
+    }
+}
+
+#[test]
+fn no_successor_starts_without_a_request() {
+    let mut service = Service::new("");
+    service.drive(None, 100);
+    assert_eq!(service.steps, 0);
+}
+
+#[test]
+fn a_replica_that_breaks_during_the_deploy_rolls_it_back() {
+    let mut service = Service::new("");
+    service.drive(Some("0v2"), 100);
+    service.members[1].is_broken = true;
+    let situation = Situation {
+        members: &service.members,
+        requested: Some("1v2"),
+        verdicts: &BTreeMap::new(),
+    };
+    let expected = (&service.members[1], Action::Rename(Place::Failed));
+    assert_eq!(situation.next_step(), Some(expected));
+}
+
+#[test]
+fn a_rollback_removes_the_replicas_that_the_deploy_has_added() {
+    let mut service = Service::new("1v2");
+    let mut added = member(3, 2, Place::Next);
+    added.generation.is_added = true;
+    service.members.push(added);
+    service.drive(Some("3v2"), 100);
+    service.up(100);
+    assert_eq!(service.settled(), ["0v1", "1v1", "2v1"]);
+}

@@ -229,7 +229,8 @@ function buildServices(state, nodeAt, containerAt) {
     // A container that does not run has no instance.
     for (const { state } of application?.containers ?? [])
       if (providers.length === 0 || state !== "running") states.push(statusOfServing(state));
-    const summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
+    let summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
+    if (application?.deploy && summary.level !== "failure") summary = statusOfDeploy(application.deploy.state);
     return { name, href: path("services", name), order, status: summary, providers, isBuiltIn, application };
   });
   return services.sort(byOrder);
@@ -253,8 +254,17 @@ export function statusOfInstance(health, isDrained) {
  */
 export function statusOfServing(state) {
   /** @type {Record<string, Level>} */
-  const levels = { running: "ok", starting: "pending", created: "pending", lost: "unknown", stopped: "off", hidden: "warning" };
+  const levels = { running: "ok", starting: "pending", created: "pending", standby: "pending", replaced: "off", lost: "unknown", stopped: "off", hidden: "warning" };
   return status(levels[state] ?? "failure", state);
+}
+
+/**
+ * @param {string} state That of a deploy.
+ * @returns {Status}
+ */
+function statusOfDeploy(state) {
+  if (state === "stuck") return status("warning", "deploy stuck");
+  return state === "rolling_back" ? status("warning", "rolling back") : status("pending", "deploying");
 }
 
 /**

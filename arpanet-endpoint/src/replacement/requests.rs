@@ -8,7 +8,7 @@ use arpanet_core::Result;
 use arpanet_core::blocking::PersistedValue;
 use futures_util::future::join_all;
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::deploy::{Service, remove, remove_later, rename};
 use super::member::{Member, Place};
@@ -28,40 +28,55 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The starts of the ids of containers for which a client has just created a successor that starts first, with the time of that.
 #[derive(Debug)]
-pub(crate) struct Recreations(PersistedValue<BTreeMap<String, SystemTime>>);
-
-fn is_within(time: &SystemTime, limit: Duration) -> bool {
-    time.elapsed().unwrap_or_default() < limit
+pub(crate) struct Recreations {
+    times: PersistedValue<BTreeMap<String, SystemTime>>,
+    /// Relates the stored times to the monotonic clock.
+    opened: (SystemTime, Instant),
 }
 
 impl Recreations {
     pub(crate) async fn open(state_dir: &Path) -> Result<Self> {
-        Ok(Self(
-            state_file::open(state_dir.join("endpoint-recreations.json")).await?,
-        ))
+        Ok(Self {
+            times: state_file::open(state_dir.join("endpoint-recreations.json")).await?,
+            opened: (SystemTime::now(), Instant::now()),
+        })
+    }
+
+    fn now(&self) -> SystemTime {
+        self.opened.0 + self.opened.1.elapsed()
+    }
+
+    fn is_within(&self, time: SystemTime, limit: Duration) -> bool {
+        self.now().duration_since(time).is_ok_and(|age| age < limit)
     }
 
     pub(crate) async fn insert(&self, predecessor: &str) -> ApiResult<()> {
-        let insert = self.0.change(|all| {
-            all.retain(|_, time| is_within(time, RECREATION_TIME));
-            all.insert(predecessor.to_owned(), SystemTime::now());
+        let insert = self.times.change(|all| {
+            all.retain(|_, time| self.is_within(*time, RECREATION_TIME));
+            all.insert(predecessor.to_owned(), self.now());
         });
         Ok(insert.await?)
     }
 
-    /// Ends the recreations of these containers, which an interrupted client has not completed.
-    pub(crate) async fn expire(&self, ids: &[&str]) {
-        let all = self.0.get();
-        let expired = ids.iter().filter_map(|id| all.get_key_value(id.get(..12)?));
-        for (id, _) in Vec::from_iter(expired.filter(|it| !is_within(it.1, COMMAND_TIME))) {
-            let _ = self.0.change(|all| all.remove(id)).await;
-        }
+    fn contains(&self, id: &str, limit: Duration) -> bool {
+        let all = self.times.get();
+        (all.iter()).any(|(start, time)| id.starts_with(start) && self.is_within(*time, limit))
     }
 
-    fn contains(&self, id: &str) -> bool {
-        let all = self.0.get();
-        let time = id.get(..12).and_then(|id| all.get(id));
-        time.is_some_and(|time| is_within(time, RECREATION_TIME))
+    async fn remove(&self, id: &str) {
+        let removal = self
+            .times
+            .change(|all| all.retain(|start, _| !id.starts_with(start)));
+        let _ = removal.await;
+    }
+
+    /// Ends the recreations of these containers, which an interrupted client has not completed.
+    pub(crate) async fn expire(&self, ids: &[&str]) {
+        for id in ids {
+            if self.contains(id, RECREATION_TIME) && !self.contains(id, COMMAND_TIME) {
+                self.remove(id).await;
+            }
+        }
     }
 }
 
@@ -78,13 +93,9 @@ pub(crate) async fn prepare_end(
 ) -> ApiResult<bool> {
     let (id, (replica, place)) = (inspected["Id"].text(), Place::of_live(inspected));
     let is_removal = request.method == hyper::Method::DELETE;
-    if context.recreations.contains(id) {
+    if context.recreations.contains(id, RECREATION_TIME) {
         if is_removal {
-            let _ = context
-                .recreations
-                .0
-                .change(|all| all.retain(|it, _| !id.starts_with(it)))
-                .await;
+            context.recreations.remove(id).await;
         }
         return Ok(place != Place::Current || inspected["State"]["Running"] != true);
     }

@@ -328,6 +328,19 @@ impl Docker {
         Ok(())
     }
 
+    /// `compose rm -sf SERVICE`
+    pub(crate) async fn remove_service(&self, name: &str) -> Outcome {
+        for container in self
+            .project()
+            .await
+            .iter()
+            .filter(|it| label(it, "service") == name)
+        {
+            self.remove(id(container), "force=1").await?;
+        }
+        Ok(())
+    }
+
     /// `compose rm -fv`
     pub(crate) async fn remove_stopped(&self) -> Outcome {
         for container in self.project().await {

@@ -1,14 +1,16 @@
-//! Sends random commands to random entry nodes, between partitions, power cuts, `forget` and `rejoin`.
+//! Sends random commands to random entry nodes, between partitions, power cuts, `forget` and `rejoin`. These also interrupt deploys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use arpanet_core::replacement::Suffix;
 use arpanet_test_support::engine::{Container, filters};
 use arpanet_testkit::random_tests::for_each_seed;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::client::{Docker, Outcome, Service, id};
 use crate::cluster::SimulatedCluster;
@@ -42,6 +44,11 @@ fn service_of(container: &Container) -> &str {
 
 fn has_data(container: &Container) -> bool {
     container.sources().next().is_some()
+}
+
+/// Whether a deploy has given a container a suffix.
+fn is_in_transit(container: &Container) -> bool {
+    Suffix::split(&container.name).1.is_some()
 }
 
 struct Run {
@@ -83,7 +90,7 @@ async fn run(seed: u64) {
         .await,
         random: StdRng::seed_from_u64(seed),
         project: vec![
-            Service::stateless("web", 2).restarting(),
+            Service::stateless("web", 3).restarting(),
             Service::with_volume("db").restarting(),
             Service::with_path("files", "/srv/files"),
             Service::with_anonymous_volume("queue").restarting(),
@@ -103,6 +110,7 @@ async fn run(seed: u64) {
         run.repair().await;
     }
     run.check(None).await;
+    run.check_last_deploy().await;
 }
 
 #[allow(clippy::print_stdout, reason = "the steps explain a failure")]
@@ -135,6 +143,9 @@ impl Run {
 
     async fn step(&mut self) {
         use Command::*;
+        if self.random.random_ratio(1, 6) {
+            self.deploy().await;
+        }
         let on = self.hosts_that_are_on();
         let host = *on.choose(&mut self.random).unwrap();
         match self.random.random_range(0..30) {
@@ -184,6 +195,76 @@ impl Run {
             }
         }
         self.check(None).await;
+    }
+
+    /// Begins a deploy of a good or a broken version. The next step follows at once, or when `up` has ended.
+    async fn deploy(&mut self) {
+        let mut service = self.project[0].clone();
+        service = service.label("version", &self.random.random::<u32>().to_string());
+        let kind = *["good", "good", "exits", "fails"]
+            .choose(&mut self.random)
+            .unwrap();
+        match kind {
+            "exits" => service.body["Cmd"] = json!(["exit 1"]),
+            "fails" => service.body["Healthcheck"] = json!({"Test": ["CMD", "exit", "1"]}),
+            _ => self.project[0] = service.clone(),
+        }
+        let on = self.hosts_that_are_on();
+        let [entry, restarted] = [(); 2].map(|()| *on.choose(&mut self.random).unwrap());
+        let limit = Duration::from_millis(self.random.random_range(0..14_000));
+        let serving = |run: &Self| {
+            let all = run.containers().into_iter().map(|it| it.1);
+            let all = all
+                .filter(|it| service_of(it) == "web" && it.state == "running" && !it.is_unhealthy);
+            all.filter(|it| it.body["Healthcheck"].is_null() && !it.name.contains(".old-"))
+                .count()
+        };
+        let is_settled = self.cut.is_none()
+            && on.len() == 3
+            && serving(self) == 3
+            && self
+                .containers()
+                .iter()
+                .filter(|it| service_of(&it.1) == "web")
+                .count()
+                == 3;
+        let (docker, services) = (self.cluster.docker(entry), [service]);
+        let outcome = timeout(limit, docker.up(&services)).await;
+        println!("deploy that {kind} on {entry}: {outcome:?} after {limit:?}");
+        assert!(
+            !is_settled || serving(self) >= 3,
+            "{:#?}",
+            self.containers()
+        );
+        assert!(!is_settled || kind == "good" || outcome != Ok(Ok(())));
+        if self.random.random_ratio(1, 3) {
+            println!("restart the endpoint of {restarted}");
+            self.cluster.stop_endpoint(restarted).await;
+            self.cluster.start_endpoint(restarted).await;
+        }
+    }
+
+    /// Whatever has happened, `up` leaves the requested replicas of the new version, and nothing else.
+    async fn check_last_deploy(&self) {
+        let service = [self.project[0].clone().label("version", "last")];
+        let replicas = || {
+            let all = self.containers().into_iter().map(|it| it.1);
+            Vec::from_iter(all.filter(|it| service_of(it) == "web"))
+        };
+        let names = BTreeSet::from_iter(replicas().into_iter().map(|it| it.name));
+        if names.len() < replicas().len() {
+            // Both sides of a partition have used a name.
+            self.cluster.docker(0).remove_service("web").await.unwrap();
+        }
+        self.cluster.docker(1).up(&service).await.unwrap();
+        let is_new = |it: &Container| {
+            it.state == "running" && !is_in_transit(it) && it.body["Labels"]["version"] == "last"
+        };
+        assert!(
+            replicas().len() == 3 && replicas().iter().all(is_new),
+            "{:#?}",
+            replicas()
+        );
     }
 
     async fn repair(&mut self) {
@@ -352,11 +433,11 @@ impl Run {
         let has_lines =
             |host: usize, source: &str| content[host].get(source).is_some_and(|it| !it.is_empty());
         for created in docker.created.lock().iter() {
-            let (host, new) = self
-                .containers()
-                .into_iter()
-                .find(|it| it.1.id == id(created))
-                .unwrap();
+            // A rollback removes containers without data.
+            let mut all = self.containers().into_iter();
+            let Some((host, new)) = all.find(|it| it.1.id == id(created)) else {
+                continue;
+            };
             let Some(source) = new.sources().next().filter(|it| *it != "shop_archive") else {
                 continue;
             };
@@ -439,7 +520,26 @@ impl Run {
     }
 
     async fn check_connected_cluster(&self) {
+        if self
+            .containers()
+            .iter()
+            .any(|it| is_in_transit(&it.1) || it.1.name.contains('_'))
+        {
+            tokio::time::sleep(Duration::from_secs(150)).await;
+        }
         let containers = self.containers();
+        // Only a successor that no client has started can keep a deploy open.
+        let open = Vec::from_iter(
+            containers
+                .iter()
+                .map(|it| &it.1)
+                .filter(|it| is_in_transit(it)),
+        );
+        assert!(
+            open.iter().all(|it| !it.is_running())
+                && (open.is_empty() || open.iter().any(|it| it.state == "created")),
+            "{open:#?}"
+        );
         let is_starting = containers.iter().any(|it| it.1.state == "created");
         tokio::time::sleep(Duration::from_secs(if is_starting { 70 } else { 6 })).await;
         let is_down = |it: &Container| it.is_expected && (it.state != "running" || it.is_unhealthy);

@@ -70,6 +70,12 @@ fn a_service_of_compose_shows_its_running_and_expected_containers() {
             "It has exited with code 1.",
         ],
     );
+    for (state, text) in [("deploying", "deploying"), ("stuck", "deploy stuck")] {
+        let mut service = service.clone();
+        service["deploy"] = json!({"state": state, "replaced": 1, "total": 2});
+        agent.send(json!({"type": "application", "removed": false, "service": service}));
+        browser.expect("main", &[text, "1 of 2 replaced"]);
+    }
 }
 
 #[arpanet_live::needs(browser)]

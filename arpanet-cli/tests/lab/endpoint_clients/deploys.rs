@@ -26,7 +26,7 @@ fn no_request_fails(shop: &Shop) {
         wait_for_eq("version 0", || page(&format!("{NODE3}:8080/{path}")));
     }
     let curl = |url: String| repeat(&format!("curl -fsS -m 15 '{url}'"));
-    let wget = repeat("wget -T 15 -qO- http://api:8000/cgi-bin/page");
+    let wget = repeat("wget -qO- http://api:8000/cgi-bin/page");
     let client = HOSTS
         .into_iter()
         .find(|it| !shop.containers_on(it, "client").is_empty());

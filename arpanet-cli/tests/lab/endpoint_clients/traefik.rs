@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::load::{Load, repeat};
 use super::project::{Compose, Project, conda_program};
 use super::{HOSTS, wait_for_all_engines};
 use crate::test_lab::assert_contains;
@@ -63,6 +64,24 @@ fn balances_over_three_hosts_and_follows_their_failures() {
         &project.run("node3", "docker compose ps"),
         &["0.0.0.0:8080->80/tcp"],
     );
+
+    // Traefik skips a container whose engine has not run its check yet, which takes 30 s.
+    let request =
+        "curl -fsS -m 15 -o /dev/null -w 'version %{http_code}\\n' http://192.168.8.120:8080";
+    let load = Load::start(&project, &[("node3", repeat(request))]);
+    std::fs::write(
+        project.path("check.yaml"),
+        "services: {web: {healthcheck: {test: wget -qO- localhost}}}",
+    )
+    .unwrap();
+    for files in ["-f compose.yaml -f check.yaml", ""] {
+        project.run(
+            "node2",
+            &format!("docker compose {files} up -d --scale web=3"),
+        );
+        expect_servers("deploy", &HOSTS, 3);
+        load.expect_no_failure(files);
+    }
 
     // Without a health check, only the endpoint's events remove a server.
     project.lab.power_off("node3");

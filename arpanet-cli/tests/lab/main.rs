@@ -61,6 +61,7 @@ mod embedded;
 mod encryption;
 mod endpoint;
 mod endpoint_clients;
+mod endpoint_exports;
 mod endpoint_images;
 mod endpoint_registry;
 mod engine_restart;

@@ -15,47 +15,67 @@ use crate::json::Json;
 
 const BLOCK_BYTES: u64 = 512;
 const MAX_FILES: usize = 10_000;
-const MAX_JSON_BYTES: u64 = 8 << 20;
-const BLOB_DIRECTORY: &str = "blobs/sha256/";
+pub(super) const MAX_JSON_BYTES: u64 = 8 << 20;
+pub(super) const BLOB_DIRECTORY: &str = "blobs/sha256/";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// A section of a composed archive.
 #[derive(Debug)]
 pub(super) enum Part {
     Bytes(Bytes),
-    /// These bytes of the archive that was read.
-    Stored(Range<u64>),
+    Stored(Layer),
 }
 
 impl Part {
     pub(super) fn size(&self) -> u64 {
         match self {
             Self::Bytes(bytes) => bytes.len() as u64,
-            Self::Stored(range) => range.end - range.start,
+            Self::Stored(layer) => layer.range.end - layer.range.start,
         }
     }
 }
 
 #[derive(Debug, Clone)]
-struct Layer {
+pub(super) struct Layer {
     /// The digest of the uncompressed content.
     id: String,
     /// The SHA-256 hash of the stored bytes.
-    hash: String,
+    pub(super) hash: String,
     /// The suffix of its media type.
     compression: &'static str,
-    range: Range<u64>,
+    /// The place of the stored bytes in their file.
+    pub(super) range: Range<u64>,
 }
 
-/// The first image of an archive.
+impl Layer {
+    /// `start` has the first four of the stored bytes.
+    pub(super) fn new(id: &str, hash: &str, range: Range<u64>, start: &[u8]) -> Self {
+        Self {
+            id: id.to_owned(),
+            hash: hash.to_owned(),
+            compression: match start {
+                [0x1f, 0x8b, ..] => "+gzip",
+                [0x28, 0xb5, 0x2f, 0xfd] => "+zstd",
+                _ => "",
+            },
+            range,
+        }
+    }
+}
+
+/// The configuration and the layers of an image.
 #[derive(Debug)]
 pub(super) struct Archive {
     config: Bytes,
-    layers: Vec<Layer>,
+    pub(super) layers: Vec<Layer>,
 }
 
 impl Archive {
-    /// Reads the headers and the metadata, but not the layers.
+    pub(super) const fn new(config: Bytes, layers: Vec<Layer>) -> Self {
+        Self { config, layers }
+    }
+
+    /// Reads the headers and the metadata of the first image, but not its layers.
     pub(super) fn read(mut file: impl Read + Seek) -> io::Result<Self> {
         let files = list_files(&mut file)?;
         let mut read = |range: Range<u64>, limit: u64| {
@@ -85,22 +105,14 @@ impl Archive {
             let path = candidates.find(|path| files.contains_key(*path));
             let (path, id) = (path.unwrap_or(own_path.text()), id.text());
             let range = find(path)?;
-            let hash = (path.strip_prefix(BLOB_DIRECTORY)).or(id.strip_prefix("sha256:"));
-            let hash = hash.filter(|it| it.len() == 64 && hex::decode(it).is_ok());
+            let digest = path.strip_prefix(BLOB_DIRECTORY);
+            let digest = digest.map_or(id.to_owned(), |hash| format!("sha256:{hash}"));
+            let hash = sha256_of(&digest);
             let hash = hash.ok_or_else(|| io::Error::other("a layer has no SHA-256 digest"))?;
-            layers.push(Layer {
-                id: id.to_owned(),
-                hash: hash.to_owned(),
-                compression: match read(range.clone(), 4)?[..] {
-                    [0x1f, 0x8b, ..] => "+gzip",
-                    [0x28, 0xb5, 0x2f, 0xfd] => "+zstd",
-                    _ => "",
-                },
-                range,
-            });
+            let start = read(range.clone(), 4)?;
+            layers.push(Layer::new(id, hash, range, &start));
         }
-        let config = config.into();
-        Ok(Self { config, layers })
+        Ok(Self::new(config.into(), layers))
     }
 
     pub(super) fn layer_ids(&self) -> Vec<&str> {
@@ -154,7 +166,7 @@ impl Archive {
         ];
         let metadata = metadata.map(|(path, bytes)| (path, Part::Bytes(bytes)));
         let layers = paths.iter().zip(&self.layers).skip(skipped_layers);
-        let layers = layers.map(|(path, it)| (path.as_str(), Part::Stored(it.range.clone())));
+        let layers = layers.map(|(path, it)| (path.as_str(), Part::Stored(it.clone())));
         let (mut parts, mut written) = (Vec::new(), BTreeSet::new());
         for (path, content) in metadata.into_iter().chain(layers) {
             if written.insert(path) {
@@ -207,7 +219,13 @@ fn descriptor(media_type: &str, hash: &str, size: u64) -> Value {
     json!({"mediaType": media_type, "digest": format!("sha256:{hash}"), "size": size})
 }
 
-fn hash(bytes: &[u8]) -> String {
+/// Returns the hexadecimal hash of a valid digest.
+pub(super) fn sha256_of(digest: &str) -> Option<&str> {
+    let hash = digest.strip_prefix("sha256:");
+    hash.filter(|it| it.len() == 64 && hex::decode(it).is_ok())
+}
+
+pub(super) fn hash(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 

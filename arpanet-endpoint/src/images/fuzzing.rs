@@ -7,7 +7,7 @@
 
 use std::io::Cursor;
 
-use super::archive::{Archive, Part};
+use super::archive::{Archive, Layer, Part};
 
 /// Reads the bytes as an archive, and as lines of the form `PATH CONTENT`. A complete copy must describe the same image.
 pub fn image_archives(bytes: &[u8]) {
@@ -37,7 +37,9 @@ fn compose(archive: &Archive, source: &[u8], skipped_layers: usize) -> Vec<u8> {
     let parts = archive.parts(skipped_layers).into_iter();
     let parts = parts.flat_map(|part| match part {
         Part::Bytes(bytes) => bytes.to_vec(),
-        Part::Stored(range) => source[offset(range.start)..offset(range.end)].to_vec(),
+        Part::Stored(Layer { range, .. }) => {
+            source[offset(range.start)..offset(range.end)].to_vec()
+        }
     });
     parts.collect()
 }

@@ -92,6 +92,9 @@ pub(super) struct LocalImage {
     /// Whether the node has credentials for the image's registry.
     #[serde(default)]
     pub(super) has_credentials: bool,
+    /// Whether the node is sending the image, or still has its export.
+    #[serde(default)]
+    pub(super) is_exported: bool,
 }
 
 impl LocalImage {
@@ -176,6 +179,7 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
             .registry_digests
             .iter()
             .any(|it| credentials.get(it).is_some()),
+        is_exported: (context.images.exports).contains(local_id, image["Architecture"].text()),
         is_inherited: identity.origin.is_some(),
         origin: identity.origin.or(Some(own)),
         id: identity.id,

@@ -1,12 +1,15 @@
 //! The images of all engines. A tag means the image of its latest tagging, and a node gets the image when it needs it.
 //!
 //! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and decides which nodes
-//! can get the image ([`targets`]). It asks a node with the image to send it ([`copy`], [`transfer`], [`archive`]), or makes the target pull
-//! it ([`registry`]). Clients see the identity of the original on all nodes ([`origin`], [`containers`]).
+//! can get the image ([`targets`]). It asks a node with the image to send it ([`copy`], [`transfer`]), or makes the target pull it
+//! ([`registry`]). The sender composes an [`archive`] from the [`content_store`] or an [`export`]. Clients see the identity of the original
+//! on all nodes ([`origin`], [`containers`]).
 
 mod archive;
 mod containers;
+mod content_store;
 mod copy;
+mod export;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod lists;
@@ -26,11 +29,11 @@ use serde_json::json;
 
 pub(crate) use self::containers::{translate_container, translate_filter, translate_lists};
 pub(crate) use self::copy::provide;
+use self::export::Exports;
 pub(crate) use self::local::on_event;
 pub(crate) use self::lookup::{ClusterImage, resolve};
 use self::registry::Credentials;
 use self::tags::Tags;
-use self::transfer::Exports;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::request::ApiRequest;

@@ -1,21 +1,17 @@
 //! Sends an image of the local engine to another one. Memory use does not depend on its size.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-use tokio::io::{AsyncWriteExt, BufWriter};
-use tokio::sync::OnceCell;
-use tokio::task::spawn_blocking;
+use serde_json::{Value, json};
 
 use super::archive::{Archive, Part};
+use super::content_store;
+use super::export::{Export, SharedExport};
 use super::local::{Content, tags_of};
 use crate::context::Context;
 use crate::engine::Engine;
@@ -23,10 +19,8 @@ use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::request::ApiRequest;
 use crate::response::{self, BodySender, JsonLines, Response, json_line};
-use crate::shared::SharedByName;
 
 pub(super) const SEND_PATH: &str = "/arpanet2/images/send";
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// The request to send an image.
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +32,18 @@ pub(super) struct Order {
     /// The variant to send, if the containerd store would export another one.
     #[serde(default)]
     pub(super) architecture: Option<String>,
+}
+
+impl Order {
+    /// Returns a request for the image's variant.
+    fn request(&self, action: &str) -> ApiRequest {
+        let mut request = ApiRequest::get(format!("/images/{}/{action}", self.local_id));
+        if let Some(architecture) = &self.architecture {
+            let platform = json!({"os": "linux", "architecture": architecture});
+            request.query.set("platform", platform);
+        }
+        request
+    }
 }
 
 /// A line of the response. The last one is no progress.
@@ -59,47 +65,41 @@ pub(super) enum Report {
     },
 }
 
-/// The output of `docker save`, in a file without a name. Its manifest comes last, so it cannot be filtered as a stream.
-#[derive(Debug)]
-pub(super) struct Export {
-    file: Arc<File>,
-    archive: Archive,
+impl Report {
+    fn failed(error: ApiError, at_target: bool) -> Self {
+        Self::Failed {
+            status: error.status.as_u16(),
+            message: error.message,
+            at_target,
+        }
+    }
 }
-
-/// The exports that are in use, by the ids and variants of their images.
-pub(super) type Exports = SharedByName<OnceCell<Export>>;
 
 /// Responds at once. The transfer ends when the client disconnects.
 pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
     let (shared, (reports, response)) = (Arc::clone(context), response::json_stream());
     context.spawn(async move {
-        let failed = |error: ApiError, at_target: bool| Report::Failed {
-            status: error.status.as_u16(),
-            message: error.message,
-            at_target,
-        };
-        let transfer = async {
-            let key = format!("{} {:?}", order.local_id, order.architecture);
-            let (nodes, cell) = (shared.nodes(), shared.images.exports.get(&key));
-            let Some(target) = nodes.engine(order.target) else {
-                let message = format!("{} cannot reach it", shared.local.name);
-                let error = ApiError::unavailable(message);
-                return failed(
-                    error.with_hint("arpanet2 nodes shows which nodes are up"),
-                    false,
-                );
-            };
-            match cell.get_or_try_init(|| export(&shared, &order)).await {
-                Ok(export) => deliver(export, target, order.present_layers, &reports)
-                    .await
-                    .unwrap_or_else(|error| failed(explain(error, target), true)),
-                Err(error) => failed(explain(error, &shared.local), false),
-            }
-        };
+        // The export reports why an inspection fails.
+        let image = shared.local.json(order.request("json")).await;
+        let mut image = image.unwrap_or_default();
+        if let Some(architecture) = &order.architecture {
+            // Before API 1.49, an inspection ignores the platform.
+            *image.field_mut("Architecture") = architecture.as_str().into();
+        }
+        let saved = (shared.images.exports).get(&order.local_id, image["Architecture"].text());
         tokio::select! {
-            report = transfer => drop(reports.send(Ok(json_line(&json!(report)))).await),
+            report = deliver(&shared, &order, &image, &saved, &reports) => {
+                let _ = reports.send(Ok(json_line(&json!(report)))).await;
+            }
             () = reports.closed() => {}
         }
+        drop(reports);
+        let other_nodes = || {
+            let nodes = shared.nodes();
+            let addresses = nodes.engines().map(|engine| engine.node);
+            addresses.filter(|it| *it != shared.local.node).collect()
+        };
+        saved.keep(other_nodes).await;
     });
     response
 }
@@ -117,41 +117,31 @@ fn explain(error: ApiError, engine: &Engine) -> ApiError {
     }
 }
 
-async fn export(context: &Context, order: &Order) -> ApiResult<Export> {
-    let (local, directory) = (&context.local, &context.config.state_dir);
-    let mut request = ApiRequest::get(format!("/images/{}/get", order.local_id));
-    if let Some(architecture) = &order.architecture {
-        let platform = json!({"os": "linux", "architecture": architecture});
-        request.query.set("platform", platform);
-    }
-    let mut body = local.call(request).await?.into_body();
-    let stored = async {
-        let file = tokio::fs::File::from_std(tempfile::tempfile_in(directory)?);
-        let mut file = BufWriter::with_capacity(CHUNK_BYTES, file);
-        while let Some(frame) = body.frame().await {
-            file.write_all(&frame?.into_data().unwrap_or_default())
-                .await?;
-        }
-        file.flush().await?;
-        let file = Arc::new(file.into_inner().into_std().await);
-        spawn_blocking(move || Archive::read(&*file).map(|archive| Export { file, archive }))
-            .await?
-    };
-    stored.await.map_err(|error: io::Error| {
-        let message = format!("the export into {} failed: {error}", directory.display());
-        ApiError::internal(message).on_node(&local.name)
-    })
-}
-
-/// Sends the missing layers. If the target cannot use its own ones, sends all.
+/// Sends the missing layers of an inspected image. If the target cannot use its own ones, sends all.
 async fn deliver(
-    export: &Export,
-    target: &Engine,
-    mut skipped: usize,
+    context: &Context,
+    order: &Order,
+    image: &Value,
+    saved: &SharedExport,
     reports: &BodySender,
-) -> ApiResult<Report> {
-    let mut bytes = 0;
+) -> Report {
+    let nodes = context.nodes();
+    let Some(target) = nodes.engine(order.target) else {
+        let error = ApiError::unavailable(format!("{} cannot reach it", context.local.name));
+        let error = error.with_hint("arpanet2 nodes shows which nodes are up");
+        return Report::failed(error, false);
+    };
+    let (mut skipped, mut bytes) = (order.present_layers, 0);
     loop {
+        let stored = content_store::read(context, image, skipped).await;
+        let save = || Export::save(context, order.request("get"));
+        let export = match &stored {
+            Some(export) => export,
+            None => match saved.export.get_or_try_init(save).await {
+                Ok(export) => export,
+                Err(error) => return Report::failed(explain(error, &context.local), false),
+            },
+        };
         let parts = export.archive.parts(skipped);
         bytes += parts.iter().map(Part::size).sum::<u64>();
         let loaded = async {
@@ -159,12 +149,15 @@ async fn deliver(
             verify(&export.archive, target).await
         };
         let error = match loaded.await {
-            Ok(id) => return Ok(Report::Loaded { id, bytes }),
+            Ok(id) => {
+                saved.receivers.lock().insert(target.node);
+                return Report::Loaded { id, bytes };
+            }
             Err(error) => error,
         };
         remove_remains(&export.archive, target).await;
         if skipped == 0 || is_disk_full(&error) || error.status == StatusCode::SERVICE_UNAVAILABLE {
-            return Err(error);
+            return Report::failed(explain(error, target), true);
         }
         tracing::debug!(%error, target = %target.name, "sending all layers of an image");
         skipped = 0;
@@ -184,7 +177,7 @@ async fn load(
         wait_for_end(target, response).await
     };
     let feed = async {
-        if let Err(error) = feed(&export.file, parts, &sender, reports).await {
+        if let Err(error) = feed(export, parts, &sender, reports).await {
             let _ = sender.send(Err(error)).await;
         }
         drop(sender);
@@ -210,7 +203,7 @@ pub(super) async fn wait_for_end(target: &Engine, response: Response) -> ApiResu
 }
 
 async fn feed(
-    file: &Arc<File>,
+    export: &Export,
     parts: Vec<Part>,
     sender: &BodySender,
     reports: &BodySender,
@@ -224,12 +217,9 @@ async fn feed(
     for part in parts {
         match part {
             Part::Bytes(bytes) => send(bytes).await?,
-            Part::Stored(range) => {
-                for offset in range.clone().step_by(CHUNK_BYTES) {
-                    let rest = usize::try_from(range.end - offset).unwrap_or(usize::MAX);
-                    let (file, mut chunk) = (Arc::clone(file), vec![0; rest.min(CHUNK_BYTES)]);
-                    let read = move || file.read_exact_at(&mut chunk, offset).map(|()| chunk);
-                    send(spawn_blocking(read).await??.into()).await?;
+            Part::Stored(mut layer) => {
+                while let Some(chunk) = export.next_chunk(&layer.hash, &mut layer.range).await? {
+                    send(chunk).await?;
                 }
             }
         }

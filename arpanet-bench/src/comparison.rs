@@ -26,12 +26,15 @@ impl Row {
 
     fn format(&self) -> String {
         let comparison = match self.reference {
-            Some((name, reference)) => format!(
-                "{name} | {} | {:+.1} | {:.2}",
-                format_value(reference),
-                self.value - reference,
-                self.value / reference
-            ),
+            Some((name, reference)) => {
+                let ratio = Some(self.value / reference).filter(|it| it.is_finite());
+                format!(
+                    "{name} | {} | {:+.1} | {}",
+                    format_value(reference),
+                    self.value - reference,
+                    ratio.map_or_else(String::new, |it| format!("{it:.2}"))
+                )
+            }
             None => "| | |".to_owned(),
         };
         format!(
@@ -64,5 +67,7 @@ mod tests {
             row.format(),
             "| ps, ms | 30.0 | engine | 20.0 | +10.0 | 1.50 |\n"
         );
+        let row = Row::new("failures", &[0.0]).compared_with("Swarm", 0.0);
+        assert_eq!(row.format(), "| failures | 0 | Swarm | 0 | +0.0 |  |\n");
     }
 }

@@ -15,6 +15,8 @@ use crate::failure::{Failure, Outcome};
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
 /// All servers respond from memory, except for unknown names that they forward. There is no server to forward to.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Time limit of a query that is not repeated.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for a name to appear or disappear.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,6 +41,16 @@ pub(crate) fn encode_query(name: &str) -> Outcome<Vec<u8>> {
 impl DnsQuery {
     pub(crate) fn encode(&self) -> Outcome<Vec<u8>> {
         encode_query(&self.name)
+    }
+
+    /// Returns the first address in a response. The calling thread must be in the client's namespace.
+    pub(crate) fn resolve(&self) -> Outcome<Ipv4Addr> {
+        let (socket, mut buffer) = (UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, [0; 4096]);
+        socket.set_read_timeout(Some(RESOLVE_TIMEOUT))?;
+        socket.send_to(&self.encode()?, self.server)?;
+        let length = socket.recv(&mut buffer)?;
+        let missing = || Failure::new(format!("{} has no address", self.name));
+        first_address(&buffer[..length]).ok_or_else(missing)
     }
 
     /// Returns the milliseconds from the start of an action to the first response with an address.
@@ -112,8 +124,13 @@ pub(crate) fn time_until<'a>(
 
 /// Whether a DNS message is a response with an IPv4 address.
 pub(crate) fn has_address(message: &[u8]) -> bool {
-    Message::from_vec(message).is_ok_and(|message| {
-        let mut answers = message.answers.iter();
-        answers.any(|record| matches!(record.data, RData::A(_)))
+    first_address(message).is_some()
+}
+
+fn first_address(message: &[u8]) -> Option<Ipv4Addr> {
+    let message = Message::from_vec(message).ok()?;
+    message.answers.iter().find_map(|record| match record.data {
+        RData::A(address) => Some(address.0),
+        _ => None,
     })
 }

@@ -18,7 +18,7 @@ pub(crate) const HOST_COUNT: u8 = 3;
 /// Debian's Docker client.
 pub(crate) const DOCKER: &str = "/usr/bin/docker";
 /// Time limit of each command, in seconds.
-const COMMAND_TIMEOUT: &str = "60";
+const COMMAND_TIMEOUT: &str = "180";
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The hosts of a lab, numbered from 1.

@@ -158,7 +158,14 @@ impl Labs {
     }
 
     pub(crate) async fn start_lab(&mut self, has_docker: bool) -> Result<Arc<LabHosts>> {
-        self.start_hosts(find_arpanet2()?, HOST_COUNT, has_docker)
+        self.start_hosts(find_arpanet2()?, HOST_COUNT, has_docker.then(docker))
+            .await
+    }
+
+    /// Starts hosts whose Docker engines have the containerd image store.
+    pub(crate) async fn start_containerd_lab(&mut self) -> Result<Arc<LabHosts>> {
+        let docker = docker().with_containerd_image_store();
+        self.start_hosts(find_arpanet2()?, HOST_COUNT, Some(docker))
             .await
     }
 
@@ -171,7 +178,7 @@ impl Labs {
         measure: impl FnOnce(&LabHosts) -> Outcome<T> + Send + 'static,
     ) -> Result<T> {
         let hosts = self
-            .start_hosts(arpanet2.to_owned(), count, has_docker)
+            .start_hosts(arpanet2.to_owned(), count, has_docker.then(docker))
             .await?;
         let result = tokio::task::spawn_blocking(move || measure(&hosts)).await??;
         self.remove().await?;
@@ -182,7 +189,7 @@ impl Labs {
         &mut self,
         arpanet2: PathBuf,
         count: u8,
-        has_docker: bool,
+        docker: Option<DockerVariant>,
     ) -> Result<Arc<LabHosts>> {
         let (process, number) = (std::process::id(), self.configs.len());
         let directory = format!("/run/arpanet2-bench-{process}-{number}");
@@ -190,7 +197,7 @@ impl Labs {
             directory,
             HostSupervisorCommand::new(&arpanet2, ["host-supervisor"]),
         );
-        let variant = DockerVariant::new(std::env::var_os("ARPANET_DOCKER").map(PathBuf::from));
+        let (has_docker, variant) = (docker.is_some(), docker.unwrap_or_default());
         let config = config.docker(has_docker).docker_variant(variant);
         // `remove` must also find a lab that is started only in part.
         self.configs.push(config.clone());
@@ -205,7 +212,7 @@ impl Labs {
     }
 
     /// Removes all hosts, and what runs on them.
-    async fn remove(&mut self) -> Result<()> {
+    pub(crate) async fn remove(&mut self) -> Result<()> {
         self.hosts.clear();
         let mut result = Ok(());
         for config in self.configs.drain(..) {
@@ -215,6 +222,11 @@ impl Labs {
         }
         result
     }
+}
+
+/// Returns the engine that `ARPANET_DOCKER` names, or else the installed one.
+fn docker() -> DockerVariant {
+    DockerVariant::new(std::env::var_os("ARPANET_DOCKER").map(PathBuf::from))
 }
 
 pub(crate) fn current_program() -> Result<PathBuf> {

@@ -38,6 +38,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
+use self::endpoint::{EndpointBenchmark, Part};
 use self::labs::{Labs, with_labs};
 use self::metric::Metric;
 use self::output::{print_error, print_result, spinner};
@@ -67,6 +68,9 @@ struct Args {
     /// Measure the cluster endpoint instead, which has its own table in performance.md. Needs ARPANET_DOCKER
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems"])]
     endpoint: bool,
+    /// Measure only these parts of the endpoint
+    #[arg(long, value_delimiter = ',', requires = "endpoint", requires = "print")]
+    parts: Vec<Part>,
     /// Compare ingress with HAProxy instead, which has its own table in performance.md
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint"])]
     ingress: bool,
@@ -114,7 +118,7 @@ async fn compare_systems(args: Args) -> Result<()> {
     if args.endpoint || args.ingress {
         let table = with_labs(async |labs| match args.ingress {
             true => measure_ingress(labs, args.rounds).await,
-            false => measure_endpoint(labs, args.rounds).await,
+            false => measure_endpoint(labs, &args).await,
         });
         let table = table.await?;
         if args.print {
@@ -136,18 +140,29 @@ async fn compare_systems(args: Args) -> Result<()> {
     chart::save(&args.docs.join("images/benchmark.svg"), &report)
 }
 
-async fn measure_endpoint(labs: &mut Labs, rounds: u16) -> Result<String> {
+async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {
     let Some(packages) = std::env::var_os("ARPANET_DOCKER").map(PathBuf::from) else {
         let error = Error::new(ErrorKind::NotFound, "ARPANET_DOCKER is not set");
         return Err(
             error.with_hint("run `just bench-endpoint`, which downloads Docker and Compose")
         );
     };
-    let machine = Machine::detect();
-    let progress = spinner("starting hosts");
+    let mut benchmark = EndpointBenchmark {
+        packages,
+        parts: selected_or_up_to(&args.parts, Part::Containers),
+        machine: Machine::detect(),
+        rounds: args.rounds,
+        progress: spinner("starting hosts"),
+        rows: Vec::new(),
+    };
+    if benchmark.parts.contains(&Part::Images) {
+        let hosts = labs.start_containerd_lab().await?;
+        let measure = move || benchmark.measure_containerd_store(&hosts);
+        benchmark = tokio::task::spawn_blocking(measure).await??;
+        labs.remove().await?;
+    }
     let hosts = labs.start_lab(true).await?;
-    let measure = move || endpoint::measure(&hosts, &packages, &machine, rounds, &progress);
-    Ok(tokio::task::spawn_blocking(measure).await??)
+    Ok(tokio::task::spawn_blocking(move || benchmark.measure(&hosts)).await??)
 }
 
 async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {

@@ -159,7 +159,7 @@ pub(crate) fn median(samples: &[f64]) -> f64 {
 /// Formats a value with three significant digits and with separators between thousands.
 pub(crate) fn format_value(value: f64) -> String {
     let decimals = match value {
-        99.95.. => 0,
+        0.0 | 99.95.. => 0,
         9.995.. => 1,
         0.9995.. => 2,
         _ => 3,

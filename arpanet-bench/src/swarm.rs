@@ -15,7 +15,7 @@ use crate::system::{System, SystemKind};
 use crate::traffic::TrafficPath;
 
 const ADDRESS_POOL: &str = "172.30.0.0/16";
-const NETWORK: &str = "bench-swarm";
+pub(crate) const NETWORK: &str = "bench-swarm";
 /// A container on each of the first two hosts, for DNS queries and for the measurements of traffic.
 const CONTAINER: &str = "bench-swarm-traffic";
 /// Workers learn about a new network with a delay.
@@ -27,6 +27,12 @@ pub(crate) struct Swarm {
 }
 
 impl Swarm {
+    /// Removes the containers of [`prepare`](System::prepare).
+    pub(crate) fn remove_containers(&self) -> Outcome<()> {
+        let remove = |host| self.hosts.docker(host, &format!("rm -f {CONTAINER}"));
+        remove(1).and(remove(2)).map(drop)
+    }
+
     fn container_namespace(&self, host: u8) -> Outcome<Namespace> {
         let line = format!("exec {CONTAINER} readlink /proc/self/ns/net");
         open_namespace(&self.hosts.docker(host, &line)?)

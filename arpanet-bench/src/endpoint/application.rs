@@ -2,16 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
-use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use super::{Row, http, run_client};
 use crate::failure::{Failure, Outcome};
-use crate::lab_hosts::{HOST_COUNT, LabHosts, retry, time};
+use crate::lab_hosts::{LabHosts, retry, time};
 use crate::report::median;
 use crate::swarm::Swarm;
-use crate::system::System;
 
 const ENTER: &str = concat!("cd '", env!("CARGO_MANIFEST_DIR"), "/../fixtures/shop'");
 const WEB_CONTAINERS: usize = 6;
@@ -26,7 +24,8 @@ const IMAGES: [(&str, &str); 4] = [
     ("POSTGRES", "postgres"),
 ];
 
-pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<[Row; 2]> {
+pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<[Row; 2]> {
+    let hosts = &swarm.hosts;
     // Swarm can neither build nor copy images, so all engines get them in advance.
     hosts.shell(1, &format!("{ENTER} && ./import-images"))?;
     run_client(hosts, &format!("{ENTER}; docker compose build"))?;
@@ -37,11 +36,6 @@ pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<[Row; 2]> {
         variables.push(format!("{variable}={id}"));
     }
     let variables = variables.join(" ");
-    let swarm = Swarm {
-        hosts: Arc::clone(hosts),
-    };
-    swarm.create_cluster()?;
-    (2..=HOST_COUNT).try_for_each(|host| swarm.join(host))?;
 
     let ups = ["", "-f compose.yaml -f without-order.yaml"]
         .map(|files| format!("{ENTER}; docker compose {files} up -d --scale web={WEB_CONTAINERS}"));
@@ -61,7 +55,6 @@ pub(super) fn measure(hosts: &Arc<LabHosts>, rounds: u16) -> Outcome<[Row; 2]> {
         })?);
         remove_stack(hosts)?;
     }
-    swarm.remove_cluster()?;
     let rows = [
         Row::new("Start of the application, ms", &compose_times[0]),
         Row::new(

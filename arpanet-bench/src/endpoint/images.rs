@@ -1,24 +1,27 @@
-//! The traffic and the memory that the copy of a large image needs.
+//! The time, the traffic and the memory that the copy of a large image needs.
 
 use std::fs;
 
 use super::{Row, engine_process, run_client};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, time};
+use crate::report::median;
 
 const BASE_MEGABYTES: u16 = 495;
 const LAST_LAYER_MEGABYTES: u16 = 5;
 const AGENT: &str = "/proc/$(cat /run/arpanet2/agent.lock)";
-/// The source and the target of the copies.
-const HOSTS: [u8; 2] = [1, 2];
+/// The source and the targets of the copies.
+const HOSTS: [u8; 3] = [1, 2, 3];
 
 struct CopyCosts {
     megabytes: f64,
     memory_growth: f64,
     milliseconds: f64,
+    save_milliseconds: f64,
 }
 
-pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<Vec<Row>> {
+/// `store` names the image store of the engines.
+pub(super) fn measure(hosts: &LabHosts, store: &str, rounds: u16) -> Outcome<Vec<Row>> {
     let first = build_and_copy(hosts, 0)?;
     let changes = (1..=rounds).map(|version| build_and_copy(hosts, version));
     let changes: Vec<CopyCosts> = changes.collect::<Outcome<_>>()?;
@@ -27,26 +30,27 @@ pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<Vec<Row>> {
     let growth = samples(|costs| costs.memory_growth)
         .into_iter()
         .fold(0.0, f64::max);
+    let row = |title: &str, samples: &[f64]| Row::new(format!("{store}: {title}"), samples);
+    let first_title = format!("first copy of an image of {total} MB to two nodes, ms");
+    let save = median(&samples(|costs| costs.save_milliseconds));
     Ok(vec![
-        Row::new(
-            format!("First copy of an image of {total} MB, ms"),
-            &[first.milliseconds],
-        ),
-        Row::new(
-            "First copy: growth of an agent's memory, MB",
+        row(&first_title, &[first.milliseconds]),
+        row(
+            "first copy, growth of an agent's memory, MB",
             &[first.memory_growth],
         ),
-        Row::new(
-            "Copy after a change of the last layer, ms",
+        row(
+            "copy after a change of the last layer, ms",
             &samples(|costs| costs.milliseconds),
-        ),
-        Row::new(
-            "Copy after a change: traffic, MB",
+        )
+        .compared_with("`docker save`", save),
+        row(
+            "copy after a change, traffic of a target, MB",
             &samples(|costs| costs.megabytes),
         )
         .compared_with("the layer", LAST_LAYER_MEGABYTES.into()),
-        Row::new(
-            "Copy after a change: growth of an agent's memory, MB",
+        row(
+            "copy after a change, growth of an agent's memory, MB",
             &[growth],
         ),
     ])
@@ -70,20 +74,21 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
         memory_before.push(peak_memory(hosts, host)?);
     }
     let traffic_before = traffic(hosts)?;
-    let milliseconds = time(|| hosts.arpanet2(1, "push large node2"))?;
+    let milliseconds = time(|| hosts.arpanet2(1, "push large node2 node3"))?;
     let megabytes = traffic(hosts)? - traffic_before;
     let mut memory_growth = 0.0;
     for (host, before) in HOSTS.into_iter().zip(memory_before) {
         memory_growth = f64::max(memory_growth, peak_memory(hosts, host)? - before);
     }
-    hosts.docker(
-        2,
-        &format!("run --rm --network none large test -s /version-{version}"),
-    )?;
+    let check = format!("run --rm --network none large test -s /version-{version}");
+    for host in HOSTS {
+        hosts.docker(host, &check)?;
+    }
     Ok(CopyCosts {
         megabytes,
         memory_growth,
         milliseconds,
+        save_milliseconds: time(|| hosts.shell(1, "docker save large >/dev/null"))?,
     })
 }
 
@@ -93,7 +98,7 @@ fn peak_memory(hosts: &LabHosts, host: u8) -> Outcome<f64> {
     Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
 }
 
-/// Returns the MB that the target has received and sent on the underlay.
+/// Returns the MB that the first target has received and sent on the underlay.
 fn traffic(hosts: &LabHosts) -> Outcome<f64> {
     let links = fs::read_to_string(engine_process(hosts, 2)?.join("net/dev"))?;
     let line = links

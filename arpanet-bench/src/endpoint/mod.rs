@@ -2,12 +2,15 @@
 
 mod application;
 mod containers;
+mod deploy;
 mod http;
 mod images;
+mod load;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use clap::ValueEnum;
 use indicatif::ProgressBar;
 
 use crate::arpanet2::Arpanet2;
@@ -15,47 +18,97 @@ use crate::comparison::{Row, format_table};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts};
 use crate::report::Machine;
+use crate::swarm::Swarm;
 use crate::system::{System, SystemKind};
 
 const ENDPOINT_SOCKET: &str = "run/arpanet2/docker.sock";
 const ENGINE_SOCKET: &str = "run/docker.sock";
 
-/// Creates a cluster on the hosts, measures, and returns the table. `packages` is the directory that `.ci/docker` prints.
-pub(crate) fn measure(
-    hosts: &Arc<LabHosts>,
-    packages: &Path,
-    machine: &Machine,
-    rounds: u16,
-    progress: &ProgressBar,
-) -> Outcome<String> {
+/// A group of rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(crate) enum Part {
+    Images,
+    Application,
+    Deploy,
+    Containers,
+}
+
+/// The measurements, and their results so far.
+pub(crate) struct EndpointBenchmark {
+    /// The directory that `.ci/docker` prints.
+    pub(crate) packages: PathBuf,
+    pub(crate) parts: Vec<Part>,
+    pub(crate) machine: Machine,
+    pub(crate) rounds: u16,
+    pub(crate) progress: ProgressBar,
+    pub(crate) rows: Vec<Row>,
+}
+
+impl EndpointBenchmark {
+    /// Measures the copies of an image, on hosts with the containerd image store.
+    pub(crate) fn measure_containerd_store(mut self, hosts: &Arc<LabHosts>) -> Outcome<Self> {
+        create_cluster(hosts, &self.packages)?;
+        self.progress.set_message("copying an image");
+        self.rows = images::measure(hosts, "containerd store", self.rounds)?;
+        Ok(self)
+    }
+
+    /// Measures all parts on hosts with the classic image store, and returns the table.
+    pub(crate) fn measure(mut self, hosts: &Arc<LabHosts>) -> Outcome<String> {
+        let (cluster, rounds) = (create_cluster(hosts, &self.packages)?, self.rounds);
+        let start = |part, message| {
+            self.progress.set_message(message);
+            self.parts.contains(&part)
+        };
+        if start(Part::Images, "copying an image") {
+            self.rows
+                .extend(images::measure(hosts, "Classic store", rounds)?);
+        }
+        let swarm = Swarm {
+            hosts: Arc::clone(hosts),
+        };
+        join_all(&swarm)?;
+        if start(Part::Application, "starting the application") {
+            self.rows.extend(application::measure(&swarm, rounds)?);
+        }
+        if start(Part::Deploy, "deploying") {
+            self.rows.extend(deploy::measure(&swarm, rounds)?);
+        }
+        swarm.remove_cluster()?;
+        if start(Part::Containers, "creating and listing containers") {
+            self.rows.extend(containers::measure(hosts, rounds)?);
+        }
+
+        Ok(format!(
+            "{}\nVersions: arpanet2 {}, Docker {}, Compose {}.\n",
+            format_table("endpoint", &self.rows, &self.machine, rounds),
+            cluster.version()?,
+            swarm.version()?,
+            run_client(hosts, "docker compose version --short")?,
+        ))
+    }
+}
+
+fn join_all(system: &dyn System) -> Outcome<()> {
+    system.create_cluster()?;
+    (2..=HOST_COUNT).try_for_each(|host| system.join(host))
+}
+
+/// Creates a cluster on the hosts, and gives the first one the plugins of the Docker client.
+fn create_cluster(hosts: &Arc<LabHosts>, packages: &Path) -> Outcome<Arpanet2> {
     let cluster = Arpanet2 {
         hosts: Arc::clone(hosts),
         kind: SystemKind::Arpanet2,
         backend: PathBuf::new(),
     };
-    cluster.create_cluster()?;
-    (2..=HOST_COUNT).try_for_each(|host| cluster.join(host))?;
+    join_all(&cluster)?;
     let plugins = packages.join("usr/libexec/docker/cli-plugins");
     let script = format!(
         "mkdir /run/client && ln -s '{}' /run/client",
         plugins.display()
     );
     hosts.shell(1, &script)?;
-
-    progress.set_message("copying an image");
-    let mut rows = images::measure(hosts, rounds)?;
-    progress.set_message("starting the application");
-    rows.extend(application::measure(hosts, rounds)?);
-    progress.set_message("creating and listing containers");
-    rows.extend(containers::measure(hosts, rounds)?);
-
-    Ok(format!(
-        "{}\nVersions: arpanet2 {}, Docker {}, Compose {}.\n",
-        format_table("endpoint", &rows, machine, rounds),
-        cluster.version()?,
-        hosts.docker(1, "version --format {{.Server.Version}}")?,
-        run_client(hosts, "docker compose version --short")?,
-    ))
+    Ok(cluster)
 }
 
 /// Runs a script on the first host, whose Docker client uses the endpoint and has Compose and buildx.

@@ -25,12 +25,13 @@ fn an_image_is_exported_at_most_once() {
 
     // After the first copy, the entry node also has the image.
     build(lab, "node2", "serial");
+    let mut kept = String::new();
     let exports = count_exports(lab, || {
         run(lab, "serial", "node1");
-        assert_eq!(open_exports(lab, "node2"), "1");
+        kept = open_exports(lab, "node2");
         run(lab, "serial", "node3");
     });
-    assert_eq!(exports, [0, 1, 0]);
+    assert_eq!((exports, kept.as_str()), ([0, 1, 0], "1"));
     wait_for_eq("0", || open_exports(lab, "node2"));
 
     build(lab, "node1", "pushed");

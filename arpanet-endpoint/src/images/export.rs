@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -12,8 +12,7 @@ use arpanet_core::NodeAddr;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use tokio::io::{AsyncWriteExt, BufWriter};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -24,6 +23,8 @@ use crate::request::ApiRequest;
 use crate::shared::SharedByName;
 
 const CHUNK_BYTES: usize = 256 << 10;
+/// Parts of the engine's response that wait for the disk. Each has about 32 KiB.
+const QUEUED_FRAMES: usize = 32;
 /// The time after a copy in which a further one uses the same export. Compose creates dependent services one after another.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// With less free disk space, an export is deleted when its copies end.
@@ -45,22 +46,27 @@ impl Export {
     pub(super) async fn save(context: &Context, request: ApiRequest) -> ApiResult<Self> {
         let (local, directory) = (&context.local, &context.config.state_dir);
         let mut body = local.call(request).await?.into_body();
-        let stored = async {
-            let file = tokio::fs::File::from_std(tempfile::tempfile_in(directory)?);
-            let mut file = BufWriter::with_capacity(CHUNK_BYTES, file);
-            while let Some(frame) = body.frame().await {
-                file.write_all(&frame?.into_data().unwrap_or_default())
-                    .await?;
+        let (sender, mut queue) = mpsc::channel::<io::Result<Bytes>>(QUEUED_FRAMES);
+        let path = directory.clone();
+        let write = spawn_blocking(move || {
+            let (mut file, mut frames) = (tempfile::tempfile_in(path)?, Vec::new());
+            while queue.blocking_recv_many(&mut frames, QUEUED_FRAMES) > 0 {
+                frames.drain(..).try_for_each(|it| file.write_all(&it?))?;
             }
-            file.flush().await?;
-            let file = Arc::new(file.into_inner().into_std().await);
-            let read = move || {
-                let archive = Archive::read(&*file)?;
-                let hashes = archive.layers.iter().map(|layer| layer.hash.clone());
-                let files = hashes.map(|hash| (hash, Arc::clone(&file))).collect();
-                Ok(Self { archive, files })
-            };
-            spawn_blocking(read).await?
+            let (archive, file) = (Archive::read(&file)?, Arc::new(file));
+            let hashes = archive.layers.iter().map(|layer| layer.hash.clone());
+            let files = hashes.map(|hash| (hash, Arc::clone(&file))).collect();
+            Ok(Self { archive, files })
+        });
+        let stored = async move {
+            while let Some(frame) = body.frame().await {
+                let bytes = frame.map(|it| it.into_data().unwrap_or_default());
+                if sender.send(bytes).await.is_err() {
+                    break;
+                }
+            }
+            drop(sender);
+            write.await?
         };
         stored.await.map_err(|error: io::Error| {
             let message = format!("the export into {} failed: {error}", directory.display());

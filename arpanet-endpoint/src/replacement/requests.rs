@@ -110,7 +110,11 @@ pub(crate) async fn prepare_end(
     };
     let of_replica = async || -> ApiResult<Vec<Member>> {
         let members = service.members(context).await?.into_iter();
-        Ok(members.filter(|it| it.replica == replica).collect())
+        // After a partition, a client can choose between two containers with the name.
+        let is_duplicate = |it: &Member| it.id != id && [it.place, place] == [Place::Current; 2];
+        Ok(members
+            .filter(|it| it.replica == replica && !is_duplicate(it))
+            .collect())
     };
     let members = of_replica().await?;
     let is_forced = request.query.is_true("force");

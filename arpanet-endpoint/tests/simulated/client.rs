@@ -336,7 +336,10 @@ impl Docker {
             .iter()
             .filter(|it| label(it, "service") == name)
         {
-            self.remove(id(container), "force=1").await?;
+            match self.remove(id(container), "force=1").await {
+                Err(error) if !error.starts_with("404") => return Err(error),
+                _ => {}
+            }
         }
         Ok(())
     }

@@ -206,7 +206,10 @@ impl Run {
             .unwrap();
         match kind {
             "exits" => service.body["Cmd"] = json!(["exit 1"]),
-            "fails" => service.body["Healthcheck"] = json!({"Test": ["CMD", "exit", "1"]}),
+            "fails" => {
+                service = service.label("arpanet.update.timeout", "10s");
+                service.body["Healthcheck"] = json!({"Test": ["CMD", "exit", "1"]});
+            }
             _ => self.project[0] = service.clone(),
         }
         let on = self.hosts_that_are_on();
@@ -251,9 +254,14 @@ impl Run {
             let all = self.containers().into_iter().map(|it| it.1);
             Vec::from_iter(all.filter(|it| service_of(it) == "web"))
         };
-        let names = BTreeSet::from_iter(replicas().into_iter().map(|it| it.name));
-        if names.len() < replicas().len() {
-            // Both sides of a partition have used a name.
+        let filter =
+            json!({"label": ["com.docker.compose.project", "com.docker.compose.service=web"]});
+        let listed = self.cluster.docker(0).list(filter).await;
+        let numbers = listed
+            .iter()
+            .map(|it| it["Labels"]["com.docker.compose.container-number"].as_str());
+        if BTreeSet::from_iter(numbers).len() < listed.len() {
+            // A partition, or an interruption of a replacement that stops first, has left a number twice. Compose fails on one engine, too.
             self.cluster.docker(0).remove_service("web").await.unwrap();
         }
         self.cluster.docker(1).up(&service).await.unwrap();
@@ -525,7 +533,7 @@ impl Run {
             .iter()
             .any(|it| is_in_transit(&it.1) || it.1.name.contains('_'))
         {
-            tokio::time::sleep(Duration::from_secs(150)).await;
+            tokio::time::sleep(Duration::from_secs(90)).await;
         }
         let containers = self.containers();
         // Only a successor that no client has started can keep a deploy open.

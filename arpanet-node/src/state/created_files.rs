@@ -21,6 +21,7 @@ impl CreatedFiles {
             paths.engine_networks_file(),
             paths.state_dir().join("endpoint.json"),
             paths.state_dir().join("endpoint-tags.json"),
+            paths.state_dir().join("endpoint-recreations.json"),
             paths.docker_client().directory().to_owned(),
             paths.consul_dir(),
             paths.consul_socket(),

@@ -185,15 +185,24 @@ pub(crate) enum Command {
     /// The node must be running, and stores them. It can have 32. A key has up to 63 letters, digits and ._/-, and a value up to 200 bytes.
     Label(commands::label::LabelArgs),
     /// Remove the services of a node from DNS and ingress, without stopping its containers
-    Drain {
-        /// The name or the address of the node
-        node: NodeRef,
-    },
+    Drain(commands::drain::DrainArgs),
     /// Return the services of a drained node to DNS and ingress
     Undrain {
         /// The name or the address of the node
         node: NodeRef,
     },
+    /// Move containers without data to other nodes
+    ///
+    /// Each is created again from its image and its settings. If it does not become ready there, it stays on its node.
+    Move(commands::moves::MoveArgs),
+    /// Spread the containers without data evenly over the nodes, with as few moves as possible
+    Rebalance {
+        /// Only print the plan
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Show or change when containers of a dead host start on another node
+    Failover(commands::moves::FailoverArgs),
     /// Run the Docker client for the engine of a node
     Docker(commands::docker::DockerArgs),
     /// Run the program consul for the Consul agent of this node

@@ -8,6 +8,7 @@ use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::NodeAddr;
+use crate::relocation::FailoverObstacle;
 
 /// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,9 @@ pub struct Applications {
     pub duplicates: Vec<Duplicate>,
     /// The data that only one node has, such as "the volume db".
     pub data: BTreeMap<NodeAddr, Vec<String>>,
+    /// The containers that should fail over, and cannot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failover_obstacles: Vec<FailoverObstacle>,
 }
 
 /// A service of a Compose project, or the other Docker containers with one value of `arpanet.service`.

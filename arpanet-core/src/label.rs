@@ -80,12 +80,22 @@ pub const DISPOSABLE: &str = "arpanet.disposable";
 pub const UPDATE: &str = "arpanet.update";
 /// The time in which a container that starts first must become ready.
 pub const UPDATE_TIMEOUT: &str = "arpanet.update.timeout";
+/// Whether the container starts on another node when its host is down: `true` or `false`.
+pub const FAILOVER: &str = "arpanet.failover";
 /// The addresses that the predecessors of a container have had, with prefix lengths and commas. The cluster endpoint writes this label.
 pub const FORMER_ADDRESSES: &str = "arpanet.placement.addresses";
 /// The run of a container that is [marked as ready](crate::Cluster::mark_ready).
 pub(crate) const READY: &str = "arpanet.ready";
 /// The labels by which users configure the cluster endpoint.
-const FOR_ENDPOINT: [&str; 6] = [NODE, HOME, SOCKET, DISPOSABLE, UPDATE, UPDATE_TIMEOUT];
+const FOR_ENDPOINT: [&str; 7] = [
+    NODE,
+    HOME,
+    SOCKET,
+    DISPOSABLE,
+    UPDATE,
+    UPDATE_TIMEOUT,
+    FAILOVER,
+];
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
 /// The [ports of a container on its home node](HomePorts).

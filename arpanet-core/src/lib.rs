@@ -24,6 +24,7 @@ pub mod network;
 pub mod overlay;
 mod port;
 pub mod random;
+pub mod relocation;
 mod renamed;
 pub mod replacement;
 pub mod roster;

@@ -8,6 +8,7 @@ use arpanet_core::application::{
     ApplicationService, Applications, Duplicate, DuplicateKind, ServiceContainer, ServingState,
 };
 use arpanet_core::discovery::MemberState;
+use arpanet_core::relocation::FailoverObstacle;
 use arpanet_core::{Cluster, NodeAddr, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -164,6 +165,10 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
     let mut names: BTreeMap<&String, (Vec<NodeAddr>, bool)> = BTreeMap::new();
     for (source, container) in remaining {
         let is_hidden = hidden.contains(&(source.0, container.name.clone()));
+        let obstacle = container.protection().and_then(|it| it.obstacle.clone());
+        let obstacle =
+            obstacle.map(|it| FailoverObstacle::new(source.0, container.name.clone(), it));
+        applications.failover_obstacles.extend(obstacle);
         if let Some(service) = container.service() {
             services
                 .entry(service)

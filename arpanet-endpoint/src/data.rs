@@ -65,12 +65,7 @@ pub(crate) fn data_of(mounts: &[Mount], labels: &Value) -> Vec<Data> {
 
 /// Reads the label `arpanet.disposable`. Returns `None` for an invalid value.
 pub(crate) fn is_disposable(labels: &Value) -> Option<bool> {
-    let value = labels[label::DISPOSABLE].text().trim();
-    match value.trim_matches(['"', '\'']).to_lowercase().as_str() {
-        "true" | "yes" | "1" => Some(true),
-        "false" | "no" | "0" | "" => Some(false),
-        _ => None,
-    }
+    crate::labels::parse_flag(labels[label::DISPOSABLE].text())
 }
 
 #[cfg(test)]

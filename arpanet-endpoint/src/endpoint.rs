@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use arpanet_core::cluster::{CallStream, CallTransport};
+use arpanet_core::relocation::{MoveEvent, MoveRequest};
 use arpanet_core::{Cluster, NodeAddr, Result};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -22,7 +23,7 @@ use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
 use crate::replacement::{self, requests::Recreations};
 use crate::request::ApiRequest;
-use crate::{applications, containers, files, removals, router};
+use crate::{applications, containers, files, relocation, removals, router};
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
 ///
@@ -99,6 +100,7 @@ impl Endpoint {
         inventory::start(&context, peers).await?;
         context.spawn(files::follow(Arc::clone(&context)));
         context.spawn(removals::apply_removals(Arc::clone(&context)));
+        relocation::start(&context);
         context.spawn(replacement::follow(Arc::clone(&context)));
         context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {
@@ -126,6 +128,22 @@ impl Endpoint {
         let head = ApiRequest::post("/containers/create").param("name", name);
         let creation = containers::create(Arc::clone(&self.context), head, body);
         Ok(self.context.complete(creation).await?)
+    }
+
+    /// Moves containers without data to other nodes, one after another. The events have the plan, and then the progress.
+    ///
+    /// If the receiver is dropped, the current move is completed, and no further one begins. A second call plans anew.
+    ///
+    /// # Errors
+    /// Nothing has changed then. The events have the errors of single containers.
+    /// - [`NotFound`](arpanet_core::ErrorKind::NotFound) for an unknown container or node
+    /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if the target is drained or down, a node has the release bc144eeb, or another call is moving containers
+    /// - [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the node of a container is unreachable
+    pub async fn move_containers(
+        &self,
+        request: MoveRequest,
+    ) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
+        Ok(relocation::move_containers(&self.context, request).await?)
     }
 
     /// Returns the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use arpanet_core::label;
+use arpanet_core::replacement::Suffix;
 use serde_json::Value;
 
 use crate::json::Json;
@@ -52,6 +53,20 @@ pub(crate) fn new_id() -> String {
 /// Returns `None` for an id of the release bc144eeb, which has 16 random digits.
 pub(crate) fn time_of_id(id: &str) -> Option<u64> {
     u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
+}
+
+/// Returns `None` for an invalid value of a boolean label. An empty one is false.
+pub(crate) fn parse_flag(text: &str) -> Option<bool> {
+    match text
+        .trim()
+        .trim_matches(['"', '\''])
+        .to_lowercase()
+        .as_str()
+    {
+        "true" | "yes" | "1" => Some(true),
+        "false" | "no" | "0" | "" => Some(false),
+        _ => None,
+    }
 }
 
 pub(crate) fn is_one_off(labels: &Value) -> bool {
@@ -106,7 +121,8 @@ pub(crate) fn service(container: &str, labels: &Value) -> Option<(String, Option
             format!("{}/{}", text(PROJECT), text(SERVICE)),
             Some(text(PROJECT).to_owned()),
         )),
-        (_, "") => (!text(label::INGRESS).is_empty()).then(|| (container.to_owned(), None)),
+        (_, "") => (!text(label::INGRESS).is_empty())
+            .then(|| (Suffix::split(container).0.to_owned(), None)),
         (_, service) => Some((service.to_lowercase(), None)),
     }
 }

@@ -25,6 +25,7 @@ pub mod placement;
 mod pool;
 mod proxy;
 mod query;
+mod relocation;
 mod removals;
 mod replacement;
 mod request;

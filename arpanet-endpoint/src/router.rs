@@ -11,7 +11,9 @@ use crate::paths::{self, PATH_ROUTE};
 use crate::pool::TUNNEL_PATH;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
-use crate::{containers, events, files, images, networks, proxy, replacement, system, volumes};
+use crate::{
+    containers, events, files, images, networks, proxy, relocation, replacement, system, volumes,
+};
 
 pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
     let (method, path) = (request.method.clone(), request.path.clone());
@@ -47,6 +49,9 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         ("GET", DATA_PATH, _) => applications::respond_with_data(context, &request),
         ("POST", path, _) if path.starts_with(replacement::ROUTE_PREFIX) => {
             replacement::route_peer(context, request).await
+        }
+        ("POST", path, _) if path.starts_with(relocation::ROUTE_PREFIX) => {
+            relocation::route_peer(context, request).await
         }
         (_, _, "arpanet2") => images::route_peer(context, request).await,
         ("POST", "/build" | "/grpc", _) => images::build(context, request).await,

@@ -4,17 +4,56 @@ use std::collections::BTreeSet;
 
 use arpanet_client::{DRAINED_REASON, NodeClient};
 use arpanet_core::discovery::Health;
+use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveState};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{NodeAddr, Result};
+use clap::Args;
 use itertools::Itertools;
 use serde_json::json;
 
+use super::moves;
 use super::status::is_built_in;
 use crate::context::CommandContext;
 use crate::output::{print_message, printable};
 use crate::{applications, node_lookup};
 
-pub(crate) async fn run(context: &CommandContext, node: &NodeRef, drained: bool) -> Result<()> {
+#[derive(Debug, Args)]
+pub(crate) struct DrainArgs {
+    /// The name or the address of the node
+    node: NodeRef,
+    /// First move its containers without data to other nodes
+    #[arg(long = "move")]
+    moves: bool,
+    /// Retire it as a home node: its published ports open on this node from now on
+    #[arg(long, value_name = "NODE", requires = "moves")]
+    home: Option<NodeRef>,
+    /// Only print the plan
+    #[arg(long, requires = "moves")]
+    dry_run: bool,
+}
+
+/// The containers move first, because a drained node gets no requests. After a failed move, the node is not drained.
+pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()> {
+    if !args.moves {
+        return set(context, &args.node, true, None).await;
+    }
+    let goal = MoveGoal::Evacuate {
+        node: node_lookup::resolve(context, &args.node).await?,
+        home: moves::resolve(context, args.home.as_ref()).await?,
+    };
+    let results = moves::apply(context, goal, args.dry_run).await?;
+    match args.dry_run || results.iter().any(|it| it.state == MoveState::Failed) {
+        true => moves::finish(context, &results, &[MoveState::Failed]),
+        false => set(context, &args.node, true, Some(&results)).await,
+    }
+}
+
+pub(crate) async fn set(
+    context: &CommandContext,
+    node: &NodeRef,
+    drained: bool,
+    moved: Option<&[MoveEvent]>,
+) -> Result<()> {
     let address = node_lookup::resolve(context, node).await?;
     let client = context.client()?;
     let losing = match drained {
@@ -32,15 +71,17 @@ pub(crate) async fn run(context: &CommandContext, node: &NodeRef, drained: bool)
             "warning: these services have no instance on another node: {names}"
         ));
     }
-    context.print(
-        &json!({ "address": address, "drained": drained, "last_instances": losing }),
-        |_| match drained {
-            true => format!(
-                "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
-            ),
-            false => format!("node {node} is not drained: its healthy services return to DNS and ingress"),
-        },
-    )
+    let mut result = json!({ "address": address, "drained": drained, "last_instances": losing });
+    if let Some(moved) = moved {
+        result["moves"] = json!(moved);
+    }
+    context.print(&result, |_| match (drained, moved) {
+        (true, Some(moved)) => format!("{}\n\nnode {node} is drained", moves::render(moved)),
+        (true, None) => format!(
+            "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
+        ),
+        (false, _) => format!("node {node} is not drained: its healthy services return to DNS and ingress"),
+    })
 }
 
 /// Returns the services that are served by this node, and by no other node that is not drained.

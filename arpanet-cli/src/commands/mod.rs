@@ -19,6 +19,7 @@ pub(crate) mod kv;
 pub(crate) mod lab;
 pub(crate) mod label;
 pub(crate) mod logs;
+pub(crate) mod moves;
 pub(crate) mod networks;
 pub(crate) mod nodes;
 mod placement;

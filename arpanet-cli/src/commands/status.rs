@@ -101,7 +101,25 @@ fn render(
         format!("the {subnet} address of this node is closed; arpanet2 expose {subnet} opens it")
     });
     let advice = status.advice.iter().map(|text| format!("advice: {text}"));
-    sections.push(problems.chain(hidden).chain(advice).join("\n"));
+    let obstacles = applications.failover_obstacles.iter();
+    let obstacles = obstacles.map(|it| (&it.reason, &it.container)).sorted();
+    let obstacles = obstacles.chunk_by(|it| it.0);
+    let obstacles = obstacles
+        .into_iter()
+        .take(limit(MAX_SERVICES))
+        .map(|(reason, all)| {
+            let names = all.map(|it| it.1).take(limit(MAX_SERVICES)).join(", ");
+            printable(&format!(
+                "warning: {names} cannot fail over, because {reason}"
+            ))
+        });
+    sections.push(
+        problems
+            .chain(obstacles)
+            .chain(hidden)
+            .chain(advice)
+            .join("\n"),
+    );
     sections.retain(|section| !section.is_empty());
     sections.join("\n\n")
 }

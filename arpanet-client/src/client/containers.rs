@@ -3,6 +3,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 
+use arpanet_core::relocation::{MoveEvent, MoveRequest};
 use arpanet_core::runtime::{Container, ContainerSpec, ExecSpec, NetRequest, PullRequest};
 use arpanet_core::{AppAddr, ContainerName, Error, ErrorKind, NodeAddr, Result};
 use futures_util::TryStreamExt;
@@ -127,6 +128,13 @@ impl NodeClient {
         let request = self
             .request(Method::POST, &self.path("/images/pull"))
             .json(request);
+        self.send(request).await.map(JsonLines::new)
+    }
+
+    /// Moves containers of the cluster endpoint, and returns the plan, followed by the progress. Dropping the result ends it after the
+    /// current container.
+    pub async fn move_containers(&self, request: &MoveRequest) -> Result<JsonLines<MoveEvent>> {
+        let request = self.request(Method::POST, "/v1/moves").json(request);
         self.send(request).await.map(JsonLines::new)
     }
 }

@@ -88,6 +88,27 @@ pub(super) fn of_containers(state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
+/// Returns one problem for each reason.
+pub(super) fn of_failover(state: &ClusterState) -> Vec<Problem> {
+    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+    for obstacle in &state.applications.failover_obstacles {
+        by_reason
+            .entry(&obstacle.reason)
+            .or_default()
+            .push(obstacle);
+    }
+    let problems = by_reason.into_iter().map(|(reason, all)| {
+        let names = abbreviate(all.iter().map(|it| it.container.clone()), ", ");
+        let message = format!("{names} cannot fail over, because {reason}");
+        let hint = "remove the cause, or accept it with the label `arpanet.failover=false`";
+        let subjects = all
+            .iter()
+            .map(|it| Subject::container(it.node, &it.container));
+        Problem::new(ProblemKind::Failover, Warning, message, hint).about(subjects)
+    });
+    problems.collect()
+}
+
 pub(super) fn of_conflicts(state: &ClusterState) -> Vec<Problem> {
     let mut problems = Vec::new();
     for network in &state.networks {

@@ -77,6 +77,8 @@ pub enum ProblemKind {
     Conflict,
     /// The deploy of a service makes no progress.
     DeployStuck,
+    /// A container cannot fail over, although that was requested.
+    Failover,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -226,6 +228,7 @@ impl ClusterState {
             problems.extend(services::of_ingress(self));
             problems.extend(containers::of_containers(self));
             problems.extend(containers::of_conflicts(self));
+            problems.extend(containers::of_failover(self));
             problems.extend(nodes::of_resources(self));
         }
         problems.sort_by_key(|problem| (problem.level, !problem.degrades));

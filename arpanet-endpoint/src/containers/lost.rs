@@ -15,6 +15,7 @@ use crate::inventory::{ContainerSummary, Removal, change_removals};
 use crate::labels;
 use crate::nodes::Node;
 use crate::query::Filters;
+use crate::relocation::cancel_failover;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::response::{self, Response, full_body};
@@ -194,7 +195,10 @@ impl LostContainer {
             Effect::Inspect => return Ok(response::ok(&self.inspected())),
             Effect::ReportExit => return Ok(response::ok(&json!({"StatusCode": LOST_EXIT_CODE}))),
             Effect::ReportLoss => return Ok(log_line(&self.unreachable().message)),
-            Effect::MarkStopped => context.stopped_containers.insert(&self.summary.id),
+            Effect::MarkStopped => {
+                cancel_failover(context, &self.summary).await?;
+                context.stopped_containers.insert(&self.summary.id);
+            }
             Effect::Remove(removal) => {
                 change_removals(context, |all| all.extend([removal])).await?
             }

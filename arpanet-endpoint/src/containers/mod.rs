@@ -18,7 +18,7 @@ mod ties;
 use std::sync::Arc;
 
 use arpanet_core::AppAddr;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 pub(crate) use self::create::create;
@@ -26,14 +26,17 @@ use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
 pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
 pub(crate) use self::occupants::Creations;
-pub(crate) use self::original::take_labels;
+pub(crate) use self::original::{OriginalRequest, take_labels};
 use self::ports::display::PortDisplay;
 pub(crate) use self::ports::start::{self, START_PATH};
+pub(crate) use self::ports::{forwarded_ports, has_address, home_ports};
+pub(crate) use self::succession::parse_order;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
+use crate::relocation::uploads;
 use crate::removals::is_running;
 use crate::replacement::{self, Place, addresses, requests};
 use crate::request::ApiRequest;
@@ -131,6 +134,13 @@ async fn call(
                 lookup::check_name_is_free(context, name).await?;
             }
             proxy::forward(context, &engine, request).await
+        }
+        "archive"
+            if request.method == Method::PUT
+                && !is_running(&inspected)
+                && inspected["Config"]["Labels"][labels::ID].is_string() =>
+        {
+            uploads::forward(context, container, request).await
         }
         _ => proxy::forward(context, &engine, request).await,
     }

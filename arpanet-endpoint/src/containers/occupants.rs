@@ -17,6 +17,7 @@ use crate::data::DataKind;
 use crate::error::ApiResult;
 use crate::json::Json;
 use crate::labels;
+use crate::relocation::homes;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 
@@ -84,10 +85,28 @@ impl Occupant {
     }
 }
 
-/// Returns the containers of all nodes, by [their ids](Occupant::id).
-///
-/// Engines are slow to list many containers, so only ports need their current state. The inventories are enough for everything else.
+/// Returns the containers of all nodes, by [their ids](Occupant::id), with the home nodes after all handovers.
 pub(super) async fn find(
+    context: &Context,
+    container: &ContainerRequest,
+) -> ApiResult<BTreeMap<String, Occupant>> {
+    let mut all = list(context, container).await?;
+    for it in all
+        .values_mut()
+        .filter(|it| it.project == container.project)
+    {
+        for home in [&mut it.project_home, &mut it.port_home]
+            .into_iter()
+            .flatten()
+        {
+            *home = homes::current(&context.cluster, *home, &it.id);
+        }
+    }
+    Ok(all)
+}
+
+/// Engines are slow to list many containers, so only ports need their current state. The inventories are enough for everything else.
+async fn list(
     context: &Context,
     container: &ContainerRequest,
 ) -> ApiResult<BTreeMap<String, Occupant>> {

@@ -27,15 +27,18 @@ const STRICT_CLIENT: &[u8] = b"ansible";
 /// The value of the label [`labels::REQUEST`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct OriginalRequest {
+pub(crate) struct OriginalRequest {
     /// Makes the value differ from one that an image has inherited.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// The value of `PortBindings`.
     #[serde(skip_serializing_if = "Value::is_null")]
-    pub(super) ports: Value,
+    pub(crate) ports: Value,
+    /// The name of the image, if a move has replaced it by the id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<String>,
     /// The sources of bind mounts, by their targets.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) sources: BTreeMap<String, String>,
+    pub(crate) sources: BTreeMap<String, String>,
 }
 
 impl OriginalRequest {
@@ -89,6 +92,9 @@ pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value, he
         return;
     }
     request.restore_mounts(container);
+    if let Some(name) = request.image {
+        *container.field_mut("Config").field_mut("Image") = name.into();
+    }
     let host = container.field_mut("HostConfig");
     mounts::replace_sources(host, |_, target| request.sources.get(target).cloned());
     if !request.ports.is_null() {

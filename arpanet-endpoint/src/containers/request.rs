@@ -12,9 +12,9 @@ use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::mounts::{self, Mount};
 use crate::placement::Constraint;
-use crate::replacement;
 use crate::version::ApiVersion;
 use crate::{labels, paths};
+use crate::{relocation, replacement};
 
 const SUBPATH_VERSION: ApiVersion = ApiVersion(1, 45);
 
@@ -85,6 +85,7 @@ impl ContainerRequest {
                 .with_hint("use true or false")
         })?;
         replacement::parse_timeout(body.field("Labels"))?;
+        relocation::parse_failover(body.field("Labels"))?;
         let mut subpaths = host.field("Mounts").items().iter();
         let has_subpath =
             subpaths.any(|it| !it.field("VolumeOptions").field("Subpath").text().is_empty());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_core::replacement::{MAX_NAME_LENGTH, parse_addresses};
+use arpanet_core::replacement::MAX_NAME_LENGTH;
 use arpanet_core::{AppAddr, Cluster, label};
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::inventory::ContainerSummary;
 use crate::json::Json;
 use crate::nodes::{Node, Nodes};
-use crate::replacement::{Generation, Place, addresses};
+use crate::replacement::{Generation, Order, Place, addresses};
 use crate::{labels, mounts};
 
 const START_FIRST: &str = "start-first";
@@ -26,7 +26,7 @@ const STOP_FIRST: &str = "stop-first";
 ///
 /// # Errors
 /// 400 for an invalid value.
-pub(super) fn parse_order(all: &Value) -> ApiResult<Option<bool>> {
+pub(crate) fn parse_order(all: &Value) -> ApiResult<Option<bool>> {
     let text = all[label::UPDATE].text().trim().trim_matches(['"', '\'']);
     match text.to_lowercase().replace('_', "-").as_str() {
         "" => Ok(None),
@@ -52,7 +52,7 @@ pub(super) fn former_addresses(
         current.extend(addresses::claimed(cluster, node.address, replica));
     }
     let networks = BTreeSet::from_iter(current.iter().map(|it| it.net()));
-    let earlier = parse_addresses(predecessor.labels()[label::FORMER_ADDRESSES].text());
+    let earlier = addresses::of_label(predecessor.labels());
     let earlier = earlier.filter(|it| networks.is_empty() || networks.contains(&it.net()));
     addresses::merge(current.into_iter().chain(earlier))
 }
@@ -130,7 +130,11 @@ impl Succession {
         });
         let generation = Generation {
             number: number.max().unwrap_or_default(),
-            is_added: predecessor.is_none(),
+            order: if predecessor.is_some() {
+                Order::Deploy
+            } else {
+                Order::DeployAdded
+            },
         };
         Ok(Self {
             generation: Some(generation),

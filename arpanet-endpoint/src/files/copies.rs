@@ -53,7 +53,7 @@ impl CopiedFiles {
     }
 
     /// Reads the label of a listed or inspected container. An image can have it, too, but cannot mount the copies.
-    fn of(container: &Value, all_labels: &Value, directory: &Path) -> Option<Self> {
+    pub(super) fn of(container: &Value, all_labels: &Value, directory: &Path) -> Option<Self> {
         let files: Self = serde_json::from_str(all_labels[labels::FILES].as_str()?).ok()?;
         let first = files.path(directory, 0);
         let mut mounts = mounts::listed(container).into_iter();
@@ -75,6 +75,13 @@ pub(crate) struct Copies {
     added: Notify,
 }
 
+impl Copies {
+    /// Keeps the copies with this id, although their container does not exist yet.
+    pub(super) fn expect(&self, id: &str) {
+        self.pending.lock().insert(id.to_owned(), Instant::now());
+    }
+}
+
 #[derive(Debug, Default)]
 struct CopyState {
     versions: BTreeMap<usize, String>,
@@ -82,7 +89,7 @@ struct CopyState {
     error: Option<ApiError>,
 }
 
-fn directory(context: &Context) -> PathBuf {
+pub(super) fn directory(context: &Context) -> PathBuf {
     context.config.state_dir.join(DIRECTORY)
 }
 
@@ -143,12 +150,9 @@ pub(crate) async fn respond_with_copy(
         return Err(ApiError::invalid("the id of the copies is invalid"));
     }
     match request.query.is_true("pending") {
-        true => copies
-            .pending
-            .lock()
-            .insert(files.id.clone(), Instant::now()),
-        false => copies.pending.lock().remove(&files.id),
-    };
+        true => copies.expect(&files.id),
+        false => drop(copies.pending.lock().remove(&files.id)),
+    }
     let refreshed = refresh(context, &files).await;
     copies.added.notify_one();
     refreshed.map(|()| response::empty(StatusCode::NO_CONTENT))
@@ -195,17 +199,20 @@ async fn update(
         return Ok(());
     };
     version.clear();
+    *version = write(tree, copy, original).await?;
+    Ok(())
+}
+
+/// Returns the version of the copy.
+pub(super) async fn write(tree: Tree, copy: PathBuf, original: &Original) -> ApiResult<String> {
     let write = move || {
         create_dir_durably(copy.parent().unwrap_or(&copy), 0o700)?;
         tree.write(&copy).map(|()| tree.version)
     };
-    *version = run_blocking(move || Ok(write())).await?.map_err(|error| {
-        ApiError::internal(format!(
-            "could not copy {}: {error}",
-            original.path.display()
-        ))
-    })?;
-    Ok(())
+    run_blocking(move || Ok(write())).await?.map_err(|error| {
+        let path = original.path.display();
+        ApiError::internal(format!("could not copy {path}: {error}"))
+    })
 }
 
 /// Updates the copies of running containers, and removes those without a container.

@@ -3,6 +3,7 @@
 //! The entry node decides which read-only mounts can be copied ([`survey`]). The container's node requests them from it, and keeps its
 //! [`copies`] current.
 
+mod bundle;
 mod compose_file;
 mod copies;
 mod survey;
@@ -14,6 +15,7 @@ use arpanet_core::blocking::run_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+pub(crate) use self::bundle::FileBundle;
 pub(crate) use self::copies::{
     COPY_PATH, CopiedFiles, Copies, DIRECTORY, follow, provide, refresh_before, respond_with_copy,
     settle,

@@ -17,6 +17,7 @@ use super::{origin, registry};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
 use crate::locks;
 use crate::nodes::{Node, Nodes};
 use crate::request::ApiRequest;
@@ -37,6 +38,42 @@ pub(crate) async fn provide(
     image.attempts.lock().start();
     let copied = copy(context, image, target, &|_, _| {}).await.map(drop);
     copied.inspect_err(|error| image.attempts.lock().fail(target.node, error))
+}
+
+/// Gives another engine the image of an inspected container of this node, and returns its id there.
+///
+/// The copy gets no tag if that now means another image.
+pub(crate) async fn replicate(
+    context: &Context,
+    inspected: &Value,
+    target: &Engine,
+) -> ApiResult<String> {
+    let (name, id) = (
+        inspected["Config"]["Image"].text(),
+        inspected["Image"].text(),
+    );
+    let is_own = |it: &(Engine, LocalImage)| it.0.node == context.local.node && it.1.local_id == id;
+    let image = resolve(context, name).await?;
+    if let Some(image) = image.filter(|it| it.is_portable() && it.copies.iter().any(is_own))
+        && provide(context, &image, target).await.is_ok()
+    {
+        let request = ApiRequest::get(INSPECT_PATH).param("name", name);
+        return Ok(target.typed::<LocalImage>(request).await?.local_id);
+    }
+    let local = local::inspect(context, id).await?;
+    let _lock = locks::lock(context, [format!("image {id} {}", target.node)].into()).await;
+    let comparison = ApiRequest::post(COMPARE_PATH).json(&json!(local.content));
+    let overlap: Overlap = target.typed(comparison).await?;
+    let order = Order {
+        local_id: local.local_id,
+        target: target.node,
+        present_layers: overlap.layers,
+        architecture: None,
+    };
+    match overlap.equal_id {
+        Some(id) => Ok(id),
+        None => Ok(send_from(&context.local, &order, &|_, _| {}).await??.0),
+    }
 }
 
 /// Updates the tags of the entry node before a build, whose base images the endpoint cannot see.

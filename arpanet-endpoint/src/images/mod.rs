@@ -28,7 +28,7 @@ use hyper::StatusCode;
 use serde_json::json;
 
 pub(crate) use self::containers::{translate_container, translate_filter, translate_lists};
-pub(crate) use self::copy::provide;
+pub(crate) use self::copy::{provide, replicate};
 use self::export::Exports;
 pub(crate) use self::local::on_event;
 pub(crate) use self::lookup::{ClusterImage, resolve};

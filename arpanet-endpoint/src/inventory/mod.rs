@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::local::LocalInventory;
-pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_now};
+pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_now, set_protection};
 use self::records::Records;
 pub(crate) use self::records::{PREFIX, published_by, stable_hash};
 pub(crate) use self::summary::ContainerSummary;

@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::mounts::is_anonymous;
+use crate::relocation::Protection;
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
@@ -241,6 +242,20 @@ pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiR
 async fn change_info(context: &Context, change: fn(&mut EngineInfo)) -> ApiResult<()> {
     let local = &mut *context.inventory.local.lock().await;
     local.inventory.info.iter_mut().for_each(change);
+    publish(context, local).await
+}
+
+/// Publishes the deputies of a container of this node.
+pub(crate) async fn set_protection(
+    context: &Context,
+    id: &str,
+    protection: Option<Protection>,
+) -> ApiResult<()> {
+    let local = &mut *context.inventory.local.lock().await;
+    let container = local.inventory.containers.get_mut(id);
+    if let Some(details) = container.and_then(|it| it.details.as_mut()) {
+        details.protection = protection;
+    }
     publish(context, local).await
 }
 

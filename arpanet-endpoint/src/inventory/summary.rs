@@ -13,6 +13,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::data::{Data, DataKind, data_of};
 use crate::json::Json;
+use crate::relocation::Protection;
 use crate::removals::is_running;
 use crate::replacement::{Generation, Place};
 use crate::{labels, mounts};
@@ -57,6 +58,9 @@ pub(crate) struct Details {
     pub(crate) networks: BTreeSet<String>,
     /// Since when the cluster has its data, in milliseconds since 1970. Of duplicates, the earliest one is established.
     pub(crate) since: i64,
+    /// `None` unless failover was requested for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protection: Option<Protection>,
 }
 
 /// What the publisher knows about a container.
@@ -113,6 +117,10 @@ impl Observation<'_> {
                 networks: networks.filter(|_| first.is_some()).collect(),
                 data,
                 since: created.saturating_mul(1000),
+                protection: self
+                    .previous
+                    .and_then(ContainerSummary::protection)
+                    .cloned(),
             }),
             data: first,
         }
@@ -243,7 +251,14 @@ pub(super) fn summary_labels(labels: &Value) -> Value {
     let mut selected: Vec<_> = selected.collect();
     selected.sort_by_key(|(name, _)| {
         let is_needed = name.starts_with(label::PLACEMENT)
-            || [label::SERVICE, label::INGRESS, label::HOME].contains(&name.as_str());
+            || [
+                label::SERVICE,
+                label::INGRESS,
+                label::HOME,
+                label::FAILOVER,
+                label::NODE,
+            ]
+            .contains(&name.as_str());
         (!is_needed, name.starts_with('a'))
     });
     let selected = selected.into_iter().take(MAX_LABELS);
@@ -273,6 +288,10 @@ impl ContainerSummary {
     /// Returns the name of its replica, and its relation to that.
     pub(crate) fn place(&self) -> (&str, Place) {
         Place::of(&self.name, &self.labels, self.is_running)
+    }
+
+    pub(crate) fn protection(&self) -> Option<&Protection> {
+        self.details.as_ref()?.protection.as_ref()
     }
 
     /// Whether an endpoint has created it.

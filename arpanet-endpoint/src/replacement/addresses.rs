@@ -66,9 +66,15 @@ pub(super) fn of_replica(context: &Context, member: &Member, members: &[Member])
 
 /// Returns the addresses for the first start of an inspected container. All nodes have kept these free since its creation.
 pub(crate) fn for_first_start(inspected: &Value) -> Vec<AppAddr> {
-    let text = inspected["Config"]["Labels"][label::FORMER_ADDRESSES].text();
     let is_first = inspected["State"]["Status"] == "created";
-    parse_addresses(text).filter(|_| is_first).collect()
+    of_label(&inspected["Config"]["Labels"])
+        .filter(|_| is_first)
+        .collect()
+}
+
+/// Iterates over the former addresses that a container was created with.
+pub(crate) fn of_label(all: &Value) -> impl Iterator<Item = AppAddr> {
+    parse_addresses(all[label::FORMER_ADDRESSES].text())
 }
 
 /// Makes a node give the `preferred` addresses to the next container that starts. Without any, the caller only waits for such a start.

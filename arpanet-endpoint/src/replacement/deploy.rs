@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::member::{Member, Place};
+use super::member::{Member, Order, Place, name_and_labels};
 use super::plan::{Action, Situation};
 use super::{addresses, readiness, retirement};
 use crate::context::Context;
@@ -31,50 +31,64 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a node checks whether it must continue the deploys of its containers.
 const RESUME_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A service of a Compose project.
+/// The containers that are replaced together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-#[display("{project}/{name}")]
-pub(super) struct Service {
-    project: String,
-    name: String,
+pub(crate) enum Service {
+    #[display("{project}/{name}")]
+    Compose { project: String, name: String },
+    /// The containers with one name, outside of Compose.
+    Single(String),
 }
 
 impl Service {
-    /// Returns `None` for the labels of a container that is no replica of a Compose service.
-    pub(super) fn of(all: &Value) -> Option<Self> {
-        Some(Self {
-            project: labels::service("", all)?.1?,
-            name: all[labels::SERVICE].text().to_owned(),
-        })
+    pub(crate) fn of(name: &str, all: &Value) -> Self {
+        match labels::service("", all).and_then(|it| it.1) {
+            Some(project) => Self::Compose {
+                name: all[labels::SERVICE].text().to_owned(),
+                project,
+            },
+            None => Self::Single(Place::of(name, all, false).0.to_owned()),
+        }
     }
 
-    pub(super) async fn lock(&self, context: &Context) -> HeldLocks {
+    /// Same as [`of`](Self::of), for a listed or inspected container.
+    pub(crate) fn of_live(container: &Value) -> Self {
+        let (name, all) = name_and_labels(container);
+        Self::of(name, all)
+    }
+
+    pub(crate) async fn lock(&self, context: &Context) -> HeldLocks {
         locks::lock(context, [format!("service {self}")].into()).await
     }
 
     /// Asks all engines for its containers.
-    pub(super) async fn members(&self, context: &Context) -> ApiResult<Vec<Member>> {
-        let filter = [
-            (labels::PROJECT, &self.project),
-            (labels::SERVICE, &self.name),
-        ];
-        let filter = filter.map(|(label, value)| format!("{label}={value}"));
+    pub(crate) async fn members(&self, context: &Context) -> ApiResult<Vec<Member>> {
+        let filter = match self {
+            Self::Compose { project, name } => {
+                vec![
+                    format!("{}={project}", labels::PROJECT),
+                    format!("{}={name}", labels::SERVICE),
+                ]
+            }
+            Self::Single(_) => vec![labels::ID.to_owned()],
+        };
         let list = ApiRequest::get("/containers/json").param("all", true);
         let answers = context
             .nodes()
             .ask_all(&list.filter("label", filter))
             .await?;
         let (removed, mut members) = (Removals::of(context), Vec::new());
-        let is_own = |all: &Value| Self::of(all).as_ref() == Some(self);
         for (engine, list) in &answers.found {
             let listed = list.items().iter();
-            let listed = listed.filter(|it| is_own(&it["Labels"]) && !removed.covers_live(it));
+            let listed = listed.filter(|it| Self::of_live(it) == *self && !removed.covers_live(it));
             members.extend(listed.map(|it| Member::from_live(engine.node, it)));
         }
         for node in &answers.unreachable {
-            let lost = containers::lost_on(context, node).into_iter();
-            let lost = lost.filter(|it| is_own(&it.summary.labels));
-            members.extend(lost.map(|it| Member::from_summary(node.address, &it.summary)));
+            let lost = containers::lost_on(context, node)
+                .into_iter()
+                .map(|it| it.summary);
+            let lost = lost.filter(|it| Self::of(&it.name, &it.labels) == *self);
+            members.extend(lost.map(|it| Member::from_summary(node.address, &it)));
         }
         Ok(members)
     }
@@ -92,8 +106,8 @@ pub(super) fn can_return(context: &Context, node: NodeAddr, since: Instant) -> b
 /// After a rollback, with the cause. 503 if its node stays unreachable.
 pub(crate) async fn deploy(context: Arc<Context>, inspected: Value) -> ApiResult<()> {
     let (id, replica) = (inspected["Id"].text(), Place::of_live(&inspected).0);
-    let service = Service::of(&inspected["Config"]["Labels"]);
-    let service = service.ok_or_else(|| ApiError::invalid(format!("{replica} has no service")))?;
+    let service = Service::of_live(&inspected);
+    let _lock = service.lock(&context).await;
     let mut driver = Driver::new(&context, &service, Some(id));
     let members = driver.run().await?;
     let has_name = |it: &Member| it.id == id && it.place == Place::Current;
@@ -125,6 +139,38 @@ pub(crate) async fn deploy(context: Arc<Context>, inspected: Value) -> ApiResult
     )))
 }
 
+/// Lets a successor that a move has created under a temporary name replace its predecessor.
+///
+/// # Errors
+/// After a rollback, with the cause.
+pub(crate) async fn take_over(
+    context: &Context,
+    (service, _lock): (&Service, HeldLocks),
+    engine: &Engine,
+    id: &str,
+) -> ApiResult<()> {
+    rename(
+        engine,
+        &Member::from_live(engine.node, &engine.inspect(id).await?),
+        Place::Next,
+    )
+    .await?;
+    let mut driver = Driver::new(context, service, Some(id));
+    let members = driver.run().await?;
+    match driver.failure {
+        _ if members
+            .iter()
+            .any(|it| it.id == id && it.place == Place::Current) =>
+        {
+            Ok(())
+        }
+        Some((_, cause)) => Err(ApiError::conflict(cause)),
+        None => Err(ApiError::conflict(
+            "a client has stopped or replaced it meanwhile",
+        )),
+    }
+}
+
 struct Driver<'a> {
     context: &'a Context,
     service: &'a Service,
@@ -146,9 +192,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the containers after the last step.
+    /// Returns the containers after the last step. The caller holds the lock of the service.
     async fn run(&mut self) -> ApiResult<Vec<Member>> {
-        let _lock = self.service.lock(self.context).await;
         let mut failing_since = None;
         loop {
             let members = self.service.members(self.context).await?;
@@ -161,14 +206,19 @@ impl<'a> Driver<'a> {
                 return Ok(members);
             };
             let since = failing_since.take();
+            let is_failover = (members.iter()).any(|it| {
+                (it.place, it.generation.order) == (Place::Next, Order::Failover)
+                    && it.replica == member.replica
+            });
             let engine = self.context.nodes().engine(member.node).cloned();
             let result = match engine.filter(|_| !member.is_lost) {
                 Some(engine) => self.apply(&engine, member, action, &members).await,
-                None if can_return(
-                    self.context,
-                    member.node,
-                    since.unwrap_or_else(Instant::now),
-                ) =>
+                None if !is_failover
+                    && can_return(
+                        self.context,
+                        member.node,
+                        since.unwrap_or_else(Instant::now),
+                    ) =>
                 {
                     Err(self.unreachable(member))
                 }
@@ -230,6 +280,12 @@ impl<'a> Driver<'a> {
                 Err(error) => return Ok(Err(format!("could not start: {error}"))),
                 Ok(_) => {}
             }
+        }
+        let is_latest = members.iter().all(|it| {
+            it.replica != member.replica || it.generation.number <= member.generation.number
+        });
+        if member.generation.order == Order::Failover && is_latest {
+            return Ok(Ok(()));
         }
         let earlier = members.iter().filter(|it| {
             it.place == Place::Current
@@ -328,7 +384,7 @@ pub(crate) async fn follow(context: Arc<Context>) {
                 Place::Old if summary.is_running => retirement::begin(&context, &summary.id),
                 _ => {}
             }
-            services.extend(Service::of(&summary.labels));
+            services.insert(Service::of(&summary.name, &summary.labels));
         }
         if due.take_if(|at| *at <= Instant::now()).is_some() {
             services.iter().for_each(|it| resume(&context, it.clone()));
@@ -352,6 +408,7 @@ fn resume(context: &Arc<Context>, service: Service) {
     };
     let shared = Arc::clone(context);
     context.spawn(async move {
+        let _lock = service.lock(&shared).await;
         if let Err(error) = Driver::new(&shared, &service, None).run().await {
             tracing::debug!(%error, %service, "could not continue a deploy");
         }

@@ -3,39 +3,72 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{Deploy, DeployState, ServingState};
-use arpanet_core::replacement::{Suffix, parse_addresses};
-use arpanet_core::{AppAddr, NodeAddr, label};
-use serde_json::Value;
+use arpanet_core::replacement::Suffix;
+use arpanet_core::{AppAddr, NodeAddr};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::inventory::ContainerSummary;
 use crate::json::Json;
 use crate::labels;
 use crate::removals::is_running;
 
-const ADDED: &str = " added";
 /// The statuses of a container that has succeeded, was stopped or killed, or has ended with its host.
 const ORDINARY_ENDS: [&str; 4] = ["Exited (0)", "Exited (137)", "Exited (143)", "Exited (255)"];
 
-/// The value of the label [`labels::GENERATION`], which the containers that start first have.
+/// Why a container replaces another one, and how.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Order {
+    /// It starts first, when Compose requests that.
+    #[default]
+    Deploy,
+    /// The same without a running predecessor, so that a rollback only removes it.
+    DeployAdded,
+    MoveStartFirst,
+    MoveStopFirst,
+    /// Neither container runs.
+    MoveStopped,
+    /// It need not become ready, because its predecessor is lost, and so can be the services that it needs.
+    Failover,
+}
+
+impl Order {
+    /// Whether the container is complete from its creation, so that any node can start it.
+    pub(crate) const fn is_move(self) -> bool {
+        !matches!(self, Self::Deploy | Self::DeployAdded)
+    }
+}
+
+/// The value of the label [`labels::GENERATION`], such as `3 deploy`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Generation {
     /// The same for the containers of one deploy, and higher than for those before.
     pub(crate) number: u64,
-    /// Whether the container has no running predecessor, so that a rollback only removes it.
-    pub(crate) is_added: bool,
+    pub(crate) order: Order,
 }
 
 impl Generation {
+    pub(crate) fn after(members: &[Member], order: Order) -> Self {
+        let latest = members.iter().map(|it| it.generation.number).max();
+        let number = latest.unwrap_or_default().saturating_add(1);
+        Self { number, order }
+    }
+
     pub(crate) fn of(all: &Value) -> Option<Self> {
-        let text = all[labels::GENERATION].text();
+        Self::parse(all[labels::GENERATION].text())
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (number, order) = text.split_once(' ')?;
         Some(Self {
-            number: text.trim_end_matches(ADDED).parse().ok()?,
-            is_added: text.ends_with(ADDED),
+            number: number.parse().ok()?,
+            order: serde_json::from_value(order.into()).unwrap_or_default(),
         })
     }
 
     pub(crate) fn to_label(self) -> String {
-        format!("{}{}", self.number, if self.is_added { ADDED } else { "" })
+        format!("{} {}", self.number, json!(self.order).text())
     }
 }
 
@@ -54,7 +87,10 @@ pub(crate) enum Place {
 impl Place {
     /// Returns the name of the container's replica, too.
     pub(crate) fn of<'a>(name: &'a str, all: &Value, is_running: bool) -> (&'a str, Self) {
-        if all[labels::CONFIG_HASH].text().is_empty() {
+        if [labels::CONFIG_HASH, labels::ID]
+            .iter()
+            .all(|it| all[it].text().is_empty())
+        {
             return (name, Self::Current);
         }
         match (Suffix::split(name), labels::predecessor(name)) {
@@ -84,7 +120,7 @@ impl Place {
     }
 }
 
-fn name_and_labels(container: &Value) -> (&str, &Value) {
+pub(super) fn name_and_labels(container: &Value) -> (&str, &Value) {
     match container["Name"].as_str() {
         Some(name) => (name.trim_start_matches('/'), &container["Config"]["Labels"]),
         None => (labels::container_name(container), &container["Labels"]),
@@ -126,7 +162,7 @@ impl Member {
             replica: replica.to_owned(),
             place,
             generation: Generation::of(all).unwrap_or_default(),
-            former_addresses: parse_addresses(all[label::FORMER_ADDRESSES].text()).collect(),
+            former_addresses: super::addresses::of_label(all).collect(),
             has_started: container["State"] != "created",
             is_running: is_running(container),
             is_broken: match container["State"].text() {

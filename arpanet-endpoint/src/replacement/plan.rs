@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::member::{Member, Place};
+use super::member::{Member, Order, Place};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
@@ -125,8 +125,19 @@ impl<'a> Situation<'a> {
             let abandoned = replica.find(Place::Old).filter(|_| current.is_none());
             return abandoned.map(|it| (it, Action::Rename(Place::Current)));
         };
-        let is_requested = self.is_requested(successor);
+        let order = successor.generation.order;
+        let is_requested = self.is_requested(successor) || (order.is_move() && !successor.is_lost);
         match self.verdict(successor) {
+            None if order == Order::MoveStopped && is_requested => {
+                Some(replica.hand_over(successor))
+            }
+            None if order == Order::MoveStopFirst && is_requested => {
+                let running = replica.find(Place::Old).filter(|it| it.is_running);
+                Some(match current {
+                    Some(current) => (current, Action::Rename(Place::Old)),
+                    None => running.map_or((successor, Action::Launch), discard),
+                })
+            }
             Some(true) => Some(replica.hand_over(successor)),
             None if !is_requested && (successor.is_lost || !successor.has_started) => None,
             None if is_requested || successor.is_running => {
@@ -146,11 +157,16 @@ impl<'a> Situation<'a> {
         let surplus = self.members.iter().filter(|it| match it.place {
             Place::Old => true,
             Place::Next => it.generation.number <= generation,
-            Place::Current => it.generation.number == generation && it.generation.is_added,
+            Place::Current => {
+                it.generation.number == generation && it.generation.order == Order::DeployAdded
+            }
             Place::Temporary | Place::Failed => false,
         });
         let failed = self.members.iter().filter(|it| it.place == Place::Failed);
-        select(restorations)
+        let mut running = failed.clone().filter(|it| it.is_running);
+        let exclusive = running.find(|it| it.generation.order == Order::MoveStopFirst);
+        (exclusive.map(discard))
+            .or_else(|| select(restorations))
             .or_else(|| select(surplus.map(discard)))
             .or_else(|| select(failed.map(discard)))
     }

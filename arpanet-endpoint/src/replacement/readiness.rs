@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::member::{Generation, Member};
 use super::sockets::Sockets;
 use super::{addresses, peer_request};
+use crate::containers::has_address;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -159,6 +160,11 @@ impl Candidate<'_> {
                 }
                 Some(ContainerHealth::Starting { why: Some(why) }) => {
                     *self.obstacle.lock() = format!("its health check fails: {why}");
+                }
+                Some(ContainerHealth::Starting { .. })
+                    if !has_address(self.context, self.inspected, &self.inspected["Config"]) =>
+                {
+                    break false;
                 }
                 Some(ContainerHealth::Starting { .. }) => {}
                 result => break result.is_some(),

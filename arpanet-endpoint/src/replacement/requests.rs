@@ -105,9 +105,10 @@ pub(crate) async fn prepare_end(
     let is_involved = place == Place::Next
         || (place == Place::Current
             && known.any(|it| matches!(it.place(), (name, place) if name == replica && place != Place::Current)));
-    let Some(service) = Service::of(&inspected["Config"]["Labels"]).filter(|_| is_involved) else {
+    if !is_involved {
         return Ok(true);
-    };
+    }
+    let service = Service::of_live(inspected);
     let of_replica = async || -> ApiResult<Vec<Member>> {
         let members = service.members(context).await?.into_iter();
         // After a partition, a client can choose between two containers with the name.

@@ -10,6 +10,7 @@ use super::deploy::{RESTART_TIME, RETRY_INTERVAL, can_return};
 use super::member::Place;
 use super::peer_request;
 use super::sockets::Sockets;
+use crate::containers::has_address;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -54,7 +55,9 @@ async fn retire(context: &Context, id: &str) -> ApiResult<()> {
     let inspected = context.local.inspect(id).await?;
     if inspected["State"]["Status"] == "running" && Place::of_live(&inspected).1 == Place::Old {
         let name = inspected["Name"].text().trim_start_matches('/');
-        let _ = timeout(RESTART_TIME, wait_for_handover(context, name)).await;
+        if has_address(context, &inspected, &inspected["Config"]) {
+            let _ = timeout(RESTART_TIME, wait_for_handover(context, name)).await;
+        }
         sleep(SETTLING_TIME).await;
         let grace = inspected["Config"]["StopTimeout"].as_u64();
         let idle = async {

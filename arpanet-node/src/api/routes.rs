@@ -6,8 +6,8 @@ use axum::extract::{DefaultBodyLimit, FromRef};
 use axum::http::Method;
 
 use super::handlers::{
-    addresses, cluster, containers, events, images, ingress, keys, kv, networks, problems, records,
-    roles, services, status, tokens, why,
+    addresses, cluster, containers, events, images, ingress, keys, kv, moves, networks, problems,
+    records, roles, services, status, tokens, why,
 };
 use super::metrics;
 use super::openapi::{self, Routes};
@@ -78,6 +78,7 @@ fn cluster() -> Routes<NodeParts> {
 fn containers() -> Routes<NodeParts> {
     Routes::new("containers")
         .add(GET, "/v1/cluster/containers", "list_cluster_containers", containers::list_all, "Lists the containers of all nodes, and the nodes that do not respond")
+        .add(POST, "/v1/moves", "move_containers", moves::run, "Moves containers of the cluster endpoint to other nodes, and streams the plan and the progress")
         .add_for_any_node(GET, "/containers", "list_containers", containers::list, "Lists the containers, without the values of environment variables")
         .add_for_any_node(POST, "/containers", "run_container", containers::run, "Starts a container, or returns the running one with this name and spec")
         .add_for_any_node(GET, "/containers/{name}", "inspect_container", containers::inspect, "Returns a container, without the values of environment variables")

@@ -64,15 +64,15 @@ impl EndpointSubsystem {
         }
     }
 
+    /// Returns `None` while the node is not running.
+    pub(crate) async fn endpoint(&self) -> Option<Arc<Endpoint>> {
+        let running = self.running.lock().await;
+        running.as_ref().map(|it| Arc::clone(&it.endpoint))
+    }
+
     /// See [`Endpoint::missing_data`].
     pub(crate) async fn missing_data(&self) -> Result<Vec<String>> {
-        let endpoint = self
-            .running
-            .lock()
-            .await
-            .as_ref()
-            .map(|it| Arc::clone(&it.endpoint));
-        match endpoint {
+        match self.endpoint().await {
             Some(endpoint) => endpoint.missing_data().await,
             None => Ok(Vec::new()),
         }

@@ -78,6 +78,7 @@ impl Container {
             .map(|it| humantime::format_rfc3339_nanos(it).to_string());
         json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": created,
+            "Image": image(text(&self.body["Image"])).unwrap()["Id"],
             "Config": self.body, "HostConfig": self.body["HostConfig"],
             "State": {
                 "Status": self.state, "Running": self.is_running(), "ExitCode": self.exit_code, "Error": "", "OOMKilled": false,

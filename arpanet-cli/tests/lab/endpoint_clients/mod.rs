@@ -31,6 +31,7 @@ mod files;
 mod load;
 mod ports;
 mod project;
+mod relocation;
 mod shop;
 mod testcontainers;
 mod traefik;

@@ -9,6 +9,7 @@ use crate::health::ContainerHealth;
 use crate::ingress::{
     ContainerRecord, HomePorts, IngressPort, InstanceState, LocalRecords, PublicPort, ServiceKey,
 };
+use crate::replacement::Suffix;
 use crate::runtime::{Container, ContainerSpec, ContainerState, EngineHealth};
 use crate::{AppAddr, ContainerName, NodeAddr, label};
 
@@ -20,7 +21,7 @@ pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> S
         _ if label::is_one_off(&spec.labels) => container.to_string(),
         (Some(service), _) => service.name.to_string(),
         (None, [Some(project), Some(service)]) => format!("{project}/{service}"),
-        (None, _) => container.to_string(),
+        (None, _) => Suffix::split(container.as_str()).0.to_owned(),
     };
     name.chars().take(MAX_SERVICE_CHARACTERS).collect()
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use arpanet_core::ingress::{HomePorts, IngressPort, PublicPort};
 use arpanet_core::label::{self, ALL_PUBLISHED_PORTS, LabelConfig};
 use arpanet_core::runtime::PublishedPort;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
@@ -153,13 +153,52 @@ fn parse_labels(all: &Value) -> LabelConfig {
 }
 
 /// Whether a listed or inspected container gets an address in the cluster. `settings` has its labels.
-fn has_address(context: &Context, container: &Value, settings: &Value) -> bool {
+pub(crate) fn has_address(context: &Context, container: &Value, settings: &Value) -> bool {
     let mut networks = container["NetworkSettings"]["Networks"].entries();
     networks.any(|it| context.cluster.engine_network(it.0).is_some())
         || labels::requests_address(settings)
 }
 
 /// Returns the ports of a container on its home node.
-pub(super) fn home_ports(all_labels: &Value) -> Option<HomePorts> {
+pub(crate) fn home_ports(all_labels: &Value) -> Option<HomePorts> {
     all_labels[label::PUBLISHED].as_str()?.parse().ok()
+}
+
+/// Returns the ports that an inspected container of this node has after a move, or a clause about one that only its engine can bind.
+pub(crate) fn forwarded_ports(
+    context: &Context,
+    inspected: &Value,
+) -> Result<Option<HomePorts>, String> {
+    let host = &inspected["HostConfig"];
+    let published = home_ports(&inspected["Config"]["Labels"]);
+    let mut all = published
+        .unwrap_or_else(|| HomePorts::new(context.local.node, Vec::new(), Default::default()));
+    let mut networks = inspected["NetworkSettings"]["Networks"].entries();
+    let is_reachable = networks.any(|it| {
+        context
+            .cluster
+            .engine_network(it.0)
+            .is_some_and(|it| !it.settings.internal)
+    });
+    let refusal = |feature: &str| format!("it publishes a port {feature}");
+    if host["PublishAllPorts"] == true {
+        return Err(refusal("with -P"));
+    }
+    for binding in Binding::all(host) {
+        if let Some(feature) = binding.engine_feature() {
+            return Err(refusal(&feature));
+        } else if !is_reachable {
+            return Err(refusal("without a cluster network"));
+        }
+        let assigned = inspected["NetworkSettings"]["Ports"][&binding.key][0]["HostPort"].text();
+        let port = binding.fixed().or_else(|| binding.with_number(assigned));
+        let port = port.ok_or_else(|| refusal("that has no number while it is stopped"))?;
+        all.ports.retain(|it| *it != port);
+        all.ports.push(port);
+    }
+    all.bound.clear();
+    match json!(all).to_string().parse::<HomePorts>() {
+        Ok(all) => Ok(Some(all).filter(|it| !it.ports.is_empty())),
+        Err(_) => Err(refusal("at several addresses, or beside too many others")),
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::ingress::{HomePorts, IngressStatus, PublicPort, accepting_addresses};
+use arpanet_core::replacement::Suffix;
 use arpanet_core::runtime::PublishedPort;
 use arpanet_core::{NodeAddr, label};
 use hyper::StatusCode;
@@ -15,6 +16,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::relocation::homes;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::Response;
@@ -55,7 +57,7 @@ impl Ports {
         ) {
             _ if labels::is_one_off(all) => name.to_owned(),
             ("", Some(project), Some(service)) => format!("{project}/{service}"),
-            ("", ..) => name.to_owned(),
+            ("", ..) => Suffix::split(name).0.to_owned(),
             (service, ..) => service.to_owned(),
         };
         let bindings = Binding::all(&inspected["HostConfig"]).into_iter();
@@ -104,7 +106,11 @@ pub(crate) async fn start(
     request: ApiRequest,
 ) -> ApiResult<Response> {
     let (ports, nodes) = (Ports::of(inspected), context.nodes());
-    let home = ports.published.as_ref().map_or(engine.node, |it| it.home);
+    let id = inspected["Config"]["Labels"][labels::ID].text();
+    let forwarded = ports.published.as_ref().filter(|it| it.bound.is_empty());
+    let home = forwarded.map_or(engine.node, |it| {
+        homes::current(&context.cluster, it.home, id)
+    });
     let home = nodes
         .0
         .get(&home)

@@ -12,7 +12,7 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
         place,
         generation: Generation {
             number: generation,
-            is_added: false,
+            order: Order::Deploy,
         },
         former_addresses: Vec::new(),
         has_started: place == Place::Current,
@@ -133,7 +133,7 @@ fn a_replica_that_breaks_during_the_deploy_rolls_it_back() {
 fn a_rollback_removes_the_replicas_that_the_deploy_has_added() {
     let mut service = Service::new("1v2");
     let mut added = member(3, 2, Place::Next);
-    added.generation.is_added = true;
+    added.generation.order = Order::DeployAdded;
     service.members.push(added);
     service.drive(Some("3v2"), 100);
     service.up(100);

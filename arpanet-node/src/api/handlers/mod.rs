@@ -8,6 +8,7 @@ pub(crate) mod images;
 pub(crate) mod ingress;
 pub(crate) mod keys;
 pub(crate) mod kv;
+pub(crate) mod moves;
 pub(crate) mod networks;
 pub(crate) mod problems;
 pub(crate) mod records;

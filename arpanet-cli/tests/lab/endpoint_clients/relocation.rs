@@ -1,0 +1,128 @@
+//! An application survives the maintenance of its hosts, and the death of its entry node.
+
+use super::load::{Load, repeat};
+use super::project::Compose;
+use super::shop::Shop;
+use super::{HOSTS, wait_for_all_engines};
+use crate::test_lab::assert_contains;
+use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_within};
+
+/// `web` has a built image, two networks, a mounted file, an inline config and an alias.
+const FILE: &str = r#"
+name: shop
+services:
+  web:
+    build: web
+    restart: unless-stopped
+    deploy: {replicas: 3}
+    ports: ["8081:8000"]
+    labels: {arpanet.ingress: "8080:8000"}
+    volumes: ["./page:/www/cgi-bin/page:ro"]
+    configs: [{source: version, target: /settings/version}]
+    networks: {default: {}, back: {}}
+  cache:
+    image: redis
+    restart: unless-stopped
+    networks: {back: {aliases: [counter]}}
+  db:
+    image: postgres
+    restart: unless-stopped
+    volumes: ["data:/var/lib/postgresql/data"]
+    labels: {arpanet.node: node2}
+configs: {version: {content: "version 1"}}
+networks: {back: {}}
+volumes: {data: {}}
+"#;
+const PAGE: &str = r"#!/bin/sh
+[ -z $QUERY_STRING ] || printf 'PING\r\nQUIT\r\n' | nc -w 2 counter 6379 | grep -q PONG || exit
+printf 'Content-Type: text/plain\r\n\r\n%s\n' $(cat /settings/version | tr ' ' _) | tr _ ' '
+";
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn containers_move_without_a_failed_request_and_fail_over() {
+    let shop = Shop::new(Compose::V2);
+    let lab = &shop.lab;
+    std::fs::write(shop.path("compose.yaml"), FILE).unwrap();
+    std::fs::write(shop.path("page"), PAGE).unwrap();
+    shop.run("node1", "chmod +x page; docker compose up -d --build");
+    // The tag now means another image, which the replicas must not get.
+    shop.run("node1", "docker tag redis shop-web");
+    let page = |url: &str| {
+        lab.try_run("node2", &format!("curl -fsS -m 2 http://192.168.8.{url}"))
+            .out
+    };
+    wait_for_eq("version 1", || page("120:8081/cgi-bin/page?cache"));
+    let counts = || HOSTS.map(|host| shop.containers_on(host, "web").len());
+
+    let curl = |url: &str| {
+        repeat(&format!(
+            "curl -fsS -m 15 http://192.168.8.{url}/cgi-bin/page"
+        ))
+    };
+    let load = Load::start(
+        &shop,
+        &[("node2", curl("121:8080")), ("node2", curl("120:8081"))],
+    );
+    for host in HOSTS {
+        let output = lab.arpanet2("node3", &format!("drain {host} --move"));
+        assert_contains(&output, &["moved", "is drained"]);
+        assert_eq!(
+            output.contains("refused: it uses the volume shop_data"),
+            host == "node2"
+        );
+        assert_eq!(
+            shop.containers_on(host, "web").len() + shop.containers_on(host, "cache").len(),
+            0
+        );
+        lab.expect_error(
+            "node2",
+            &format!("move shop-web-1 --to {host}"),
+            1,
+            &["is drained"],
+        );
+        lab.arpanet2("node3", &format!("undrain {host}"));
+    }
+    lab.arpanet2("node2", "rebalance");
+    lab.arpanet2("node2", "move shop-cache-1 --to node1");
+    assert_eq!(counts(), [1; 3]);
+    load.expect_no_failure("moves");
+    assert_eq!(page("122:8080/cgi-bin/page?cache"), "version 1");
+
+    // Only the entry node has the image of a new build.
+    shop.run(
+        "node1",
+        "echo 'ENV A=1' >>web/Dockerfile; docker compose up -d --build",
+    );
+    lab.arpanet2("node2", "failover on --grace 5s");
+    let recipes = || {
+        HOSTS[1..]
+            .iter()
+            .map(|it| lab.shell(it, "ls /var/lib/arpanet2/recipes | grep -c recipe || true"))
+    };
+    wait_for_eq(vec!["3"; 2], || Vec::from_iter(recipes()));
+    let status = || lab.try_arpanet2("node3", "status").out;
+    wait_for("the obstacle", status, |it| {
+        it.contains("shop-db-1 cannot fail over, because it uses the volume")
+    });
+    lab.power_off("node1");
+    let running = || {
+        HOSTS[1..]
+            .iter()
+            .map(|it| shop.containers_on(it, "web").len())
+            .sum::<usize>()
+    };
+    wait_for_within("three replicas", TIMEOUT * 2, running, |it| *it == 3);
+    wait_for_eq("version 1", || page("121:8081/cgi-bin/page?cache"));
+    wait_for_eq(super::project::lines("version 1"), || {
+        shop.responses("node2", "http://192.168.8.122:8080/cgi-bin/page?cache")
+    });
+
+    lab.reboot("node1");
+    wait_for_all_engines(lab);
+    wait_for_eq("", || lab.docker("node1", "ps -aq"));
+    wait_for_eq("version 1", || page("120:8081/cgi-bin/page?cache"));
+    let before = shop.start_times();
+    shop.run("node1", "docker compose up -d");
+    assert_eq!(shop.start_times(), before);
+}

@@ -1,0 +1,139 @@
+//! Moving containers between nodes: on request, or after the failure of their host. The cluster endpoint does both.
+
+use std::time::Duration;
+
+use derive_more::{Constructor, Display};
+use serde::{Deserialize, Serialize};
+
+use crate::{Cluster, NodeAddr};
+
+/// The containers to move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(tag = "goal", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum MoveGoal {
+    /// Moves containers, by their names or ids.
+    Containers {
+        /// At least one.
+        containers: Vec<String>,
+        /// Their new node. By default, each goes to the best other one.
+        to: Option<NodeAddr>,
+    },
+    /// Moves all containers off a node.
+    Evacuate {
+        /// The node.
+        node: NodeAddr,
+        /// The node that takes over its published ports for good.
+        home: Option<NodeAddr>,
+    },
+    /// Spreads the replicas of each service and all running containers evenly, with as few moves as possible.
+    Rebalance,
+}
+
+/// A request to move containers.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct MoveRequest {
+    /// The containers.
+    #[serde(flatten)]
+    pub goal: MoveGoal,
+    /// Whether only the plan is returned.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The plan, the progress or the result for one container.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct MoveEvent {
+    /// The container's name. For published ports, the name of their project.
+    pub name: String,
+    /// The name of its node.
+    pub from: String,
+    /// The name of its new node.
+    pub to: Option<String>,
+    /// The stage of its move.
+    pub state: MoveState,
+    /// Why it cannot move or has not moved, or else whether it stops first.
+    pub detail: Option<String>,
+}
+
+/// The stage of a [`MoveEvent`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum MoveState {
+    /// The container will move. All planned and refused containers come before the first move.
+    Planned,
+    /// The container cannot move.
+    Refused,
+    /// The node is the home of a project's published ports. They pass to the new node, if the event has one.
+    Ports,
+    /// The move has begun.
+    Moving,
+    /// The container is on its new node.
+    Moved,
+    /// The move has failed, and the container stays.
+    Failed,
+    /// A stage of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The cluster's settings for failover. They are the [record](Cluster::put_record) [`KEY`](Self::KEY), as JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FailoverSettings {
+    /// Whether the restart policies `always` and `unless-stopped` count as the label `arpanet.failover=true`.
+    pub by_restart_policy: bool,
+    /// The time for which a host must be down, in seconds.
+    pub grace_seconds: u32,
+}
+
+impl Default for FailoverSettings {
+    fn default() -> Self {
+        Self {
+            by_restart_policy: false,
+            grace_seconds: 60,
+        }
+    }
+}
+
+impl FailoverSettings {
+    /// The key of the record.
+    pub const KEY: &str = "arpanet/failover";
+
+    /// Returns the grace period.
+    #[must_use]
+    pub fn grace(self) -> Duration {
+        Duration::from_secs(self.grace_seconds.into())
+    }
+}
+
+impl Cluster {
+    /// Returns the settings for failover. A missing or invalid record stands for the defaults.
+    #[must_use]
+    pub fn failover_settings(&self) -> FailoverSettings {
+        let record = self.record(FailoverSettings::KEY).unwrap_or_default();
+        serde_json::from_str(&record).unwrap_or_default()
+    }
+}
+
+/// A running container for which failover was requested, and that would stay on a dead host.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FailoverObstacle {
+    /// The container's node.
+    pub node: NodeAddr,
+    /// The container's name.
+    pub container: String,
+    /// The reason, as a clause: "it uses the volume db".
+    pub reason: String,
+}

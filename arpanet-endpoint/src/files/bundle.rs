@@ -1,0 +1,108 @@
+//! The mounted files of a container with their content, so that another node can create it without the node of the originals.
+
+use std::path::{Path, PathBuf};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::blocking::run_blocking;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::copies::{self, CopiedFiles};
+use super::tree::Tree;
+use super::{Original, ProjectFiles, Readiness};
+use crate::context::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::mounts;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FileBundle {
+    /// The node with the originals.
+    source: NodeAddr,
+    originals: Vec<Original>,
+    /// For each original, the source of the container's mount.
+    pub(crate) mounted: Vec<PathBuf>,
+    /// For each original, the content that the container has. Empty until [`read`](Self::read).
+    trees: Vec<Tree>,
+}
+
+impl FileBundle {
+    /// Finds the files of an inspected container of this node. The error is a clause about a mount that cannot be copied.
+    pub(crate) async fn find(context: &Context, inspected: &Value) -> Result<Self, String> {
+        let (all_labels, directory) = (&inspected["Config"]["Labels"], copies::directory(context));
+        let mut bundle = Self {
+            source: context.local.node,
+            originals: Vec::new(),
+            mounted: Vec::new(),
+            trees: Vec::new(),
+        };
+        if let Some(files) = CopiedFiles::of(inspected, all_labels, &directory) {
+            let paths = (0..files.originals.len()).map(|it| files.path(&directory, it));
+            (bundle.source, bundle.mounted) = (files.source, paths.collect());
+            bundle.originals = files.originals;
+        }
+        let mut paths = mounts::listed(inspected);
+        paths.retain(|it| {
+            it.is_bind()
+                && !mounts::is_on_every_host(&it.source)
+                && !bundle
+                    .mounted
+                    .iter()
+                    .any(|path| *path == Path::new(&it.source))
+        });
+        let survey = ProjectFiles::survey(context, all_labels, paths.clone(), false).await;
+        for path in paths.into_iter().map(|it| it.source) {
+            match survey.mounts.get(&path) {
+                Some(Readiness::Copyable(original)) if bundle.source == context.local.node => {
+                    bundle.originals.push(original.clone());
+                    bundle.mounted.push(path.into());
+                }
+                Some(Readiness::Uncopyable(reason)) => {
+                    return Err(format!("it mounts {path}, and {reason}"));
+                }
+                _ => return Err(format!("it mounts {path} of its host")),
+            }
+        }
+        Ok(bundle)
+    }
+
+    pub(crate) async fn read(&mut self, context: &Context) -> ApiResult<()> {
+        for (original, mounted) in self.originals.iter().zip(&self.mounted) {
+            let (root, found) = match *mounted == original.path {
+                true => (context.host.root().await, original.clone()),
+                false => {
+                    let (directory, path) = (copies::directory(context), mounted.clone());
+                    (Some("/".into()), Original { directory, path })
+                }
+            };
+            let root = root.ok_or_else(|| context.local.unreachable(&"its files are unknown"))?;
+            let tree = run_blocking(move || Ok(found.read(&root))).await?;
+            self.trees.push(tree.map_err(|error| {
+                let path = original.path.display();
+                ApiError::conflict(format!("it mounts {path}, and {error}"))
+            })?);
+        }
+        Ok(())
+    }
+
+    /// Writes the copies for a new container of this node with this [id](CopiedFiles::id). [`settle`](copies::settle) must follow.
+    pub(crate) async fn install(
+        self,
+        context: &Context,
+        id: &str,
+    ) -> ApiResult<Option<CopiedFiles>> {
+        if self.originals.is_empty() {
+            return Ok(None);
+        }
+        let files = CopiedFiles {
+            id: id.to_owned(),
+            source: self.source,
+            originals: self.originals,
+        };
+        context.copies.expect(id);
+        for (index, tree) in self.trees.into_iter().enumerate() {
+            let copy = files.path(&copies::directory(context), index);
+            copies::write(tree, copy, &files.originals[index]).await?;
+        }
+        Ok(Some(files))
+    }
+}

@@ -1,0 +1,67 @@
+//! Brings containers without data to other nodes: on request ([`moves`], by a [`plan`]), or after the failure of their host ([`failover`]).
+//!
+//! The container's node describes it in a [`recipe`], which includes its [`uploads`]. The new node derives a request from that ([`body`]),
+//! and the [replacement](crate::replacement) does the rest. For failover, [`deputies`] have the recipe in advance, in their [`store`].
+//! Published ports follow their home node by the rules of [`homes`].
+
+mod body;
+mod deputies;
+mod failover;
+pub(crate) mod homes;
+mod moves;
+mod plan;
+mod recipe;
+mod store;
+pub(crate) mod uploads;
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde_json::json;
+
+pub(crate) use self::deputies::{Protection, parse_failover};
+pub(crate) use self::failover::cancel_failover;
+pub(crate) use self::moves::move_containers;
+use crate::context::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::replacement::Generation;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+
+/// The prefix of the routes between the nodes of a container and its successor.
+pub(crate) const ROUTE_PREFIX: &str = "/arpanet2/relocation/";
+
+fn peer_request(step: &str) -> ApiRequest {
+    ApiRequest::post(format!("{ROUTE_PREFIX}{step}"))
+}
+
+pub(crate) fn start(context: &Arc<Context>) {
+    context.spawn(deputies::follow(Arc::clone(context)));
+    context.spawn(failover::follow(Arc::clone(context)));
+}
+
+pub(crate) async fn route_peer(
+    context: &Arc<Context>,
+    mut request: ApiRequest,
+) -> ApiResult<Response> {
+    let (path, id) = (
+        request.path.clone(),
+        request.query.get("container").to_owned(),
+    );
+    let answer = match path.trim_start_matches(ROUTE_PREFIX) {
+        "list" => json!(recipe::list(context).await?),
+        "send" => json!(moves::send(context, &id, request.query.get("node").parse()?).await?),
+        "receive" => {
+            let generation = Generation::parse(request.query.get("generation")).unwrap_or_default();
+            let (shared, arrival) = (Arc::clone(context), request.take_typed().await?);
+            let creation = async move { body::create(&shared, arrival, generation).await };
+            json!(context.complete(creation).await?)
+        }
+        "upload" => json!(uploads::add(context, &id, request.take_typed().await?).await?),
+        "check" => json!(store::has_recipe(context, &id, request.query.get("digest")).await?),
+        "store" => json!(store::put_recipe(context, &id, request).await?),
+        "discard" => json!(store::remove(context, store::Kind::Recipe, &id).await?),
+        _ => return Err(ApiError::not_found("page not found")),
+    };
+    Ok(response::json(StatusCode::OK, &answer))
+}

@@ -1,0 +1,231 @@
+//! Describes a container of this node, so that another node can create it, or explains why it cannot leave.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::ingress::HomePorts;
+use arpanet_core::replacement::MAX_NAME_LENGTH;
+use arpanet_core::{AppAddr, label};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::uploads::{self, Upload};
+use crate::context::Context;
+use crate::data::{DataKind, data_of};
+use crate::error::{ApiError, ApiResult};
+use crate::files::FileBundle;
+use crate::json::Json;
+use crate::removals::is_running;
+use crate::replacement::{Place, addresses};
+use crate::request::ApiRequest;
+use crate::{containers, labels, mounts};
+
+/// Everything that a successor needs, except for the content of the image.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Recipe {
+    pub(super) id: String,
+    pub(super) name: String,
+    /// `Config`, with `HostConfig`.
+    pub(super) settings: Value,
+    /// The settings of its endpoints, by the names of their networks.
+    pub(super) networks: Value,
+    /// Its published ports, all of them forwarded.
+    pub(super) ports: Option<HomePorts>,
+    pub(super) files: FileBundle,
+    pub(super) uploads: Vec<Upload>,
+    pub(super) addresses: Vec<AppAddr>,
+    /// The id of its image on the node that gets the recipe.
+    pub(super) image: String,
+}
+
+impl Recipe {
+    /// # Errors
+    /// 409 if the container cannot leave its node. Its message is a clause about the container.
+    pub(super) async fn capture(context: &Context, inspected: &Value) -> ApiResult<Self> {
+        let list = ApiRequest::get("/containers/json").param("all", true);
+        let checked = check(context, inspected, &context.local.json(list).await?).await;
+        let (mut files, ports) = checked.map_err(ApiError::conflict)?;
+        files.read(context).await?;
+        let (id, name) = (inspected["Id"].text(), Place::of_live(inspected).0);
+        let (mut settings, short_id) = (inspected["Config"].clone(), id.get(..12).unwrap_or(id));
+        let fields = settings.object_mut();
+        fields.retain(|name, value| {
+            name != "MacAddress" && (name != "Hostname" || value != short_id)
+        });
+        fields.insert("HostConfig".to_owned(), inspected["HostConfig"].clone());
+        let networks =
+            inspected["NetworkSettings"]["Networks"]
+                .entries()
+                .map(|(name, endpoint)| {
+                    let aliases = endpoint["Aliases"]
+                        .items()
+                        .iter()
+                        .filter(|it| *it != short_id);
+                    let fields = ["IPAMConfig", "Links", "DriverOpts", "GwPriority"];
+                    let fields = fields
+                        .into_iter()
+                        .filter_map(|it| Some((it, endpoint.get(it)?.clone())));
+                    (
+                        name,
+                        Value::from_iter(fields.chain([("Aliases", aliases.cloned().collect())])),
+                    )
+                });
+        let current = addresses::claimed(&context.cluster, context.local.node, name);
+        Ok(Self {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            networks: networks.collect(),
+            addresses: addresses::merge(
+                current
+                    .into_iter()
+                    .chain(addresses::of_label(&settings["Labels"])),
+            ),
+            uploads: uploads::of_container(context, inspected).await?,
+            image: String::new(),
+            settings,
+            ports,
+            files,
+        })
+    }
+}
+
+/// Returns the files and the ports of a container that can leave, or else why it cannot. `list` has all containers of the engine.
+async fn check(
+    context: &Context,
+    inspected: &Value,
+    list: &Value,
+) -> Result<(FileBundle, Option<HomePorts>), String> {
+    let (id, host, all) = (
+        inspected["Id"].text(),
+        &inspected["HostConfig"],
+        &inspected["Config"]["Labels"],
+    );
+    let (name, place) = Place::of_live(inspected);
+    let modes =
+        ["NetworkMode", "PidMode", "IpcMode", "UTSMode", "Cgroup"].map(|it| host[it].text());
+    let has_items = |field: &str| !host[field].items().is_empty();
+    let mut networks = inspected["NetworkSettings"]["Networks"]
+        .entries()
+        .map(|it| it.0.as_str());
+    let is_local = |name: &&str| {
+        !["bridge", "none"].contains(name) && context.cluster.engine_network(name).is_none()
+    };
+    let uses_it = |other: &&Value| {
+        let user = other["HostConfig"]["NetworkMode"]
+            .text()
+            .strip_prefix("container:");
+        user.is_some_and(|it| id.starts_with(it) || it == name)
+    };
+    let obstacle = if !all[labels::ID].is_string() {
+        "it was not created through the cluster endpoint".to_owned()
+    } else if let Some(data) = data_of(&mounts::listed(inspected), all).first() {
+        let hint = " (arpanet.disposable=true gives that up)";
+        format!(
+            "it uses {data}{}",
+            if data.kind == DataKind::Anonymous {
+                hint
+            } else {
+                ""
+            }
+        )
+    } else if labels::is_one_off(all) || host["AutoRemove"] == true {
+        "it runs only once".to_owned()
+    } else if place != Place::Current {
+        "it is in the middle of a deploy or a move".to_owned()
+    } else if inspected["State"]["Paused"] == true {
+        "it is paused".to_owned()
+    } else if modes.contains(&"host") || has_items("Devices") || has_items("DeviceRequests") {
+        "it uses a namespace or a device of its host".to_owned()
+    } else if modes.iter().any(|it| it.starts_with("container:"))
+        || has_items("VolumesFrom")
+        || has_items("Links")
+    {
+        "it needs another container of its node".to_owned()
+    } else if let Some(other) = list.items().iter().find(uses_it) {
+        format!("{} uses its network", labels::container_name(other))
+    } else if host["ExtraHosts"]
+        .items()
+        .iter()
+        .any(|it| it.text().ends_with("host-gateway"))
+    {
+        "it reaches its host as host-gateway".to_owned()
+    } else if let Some(network) = networks.find(is_local) {
+        format!("it uses the network {network}, which not all nodes have")
+    } else if all[label::PLUGIN].is_string() {
+        "it is a plugin of its node".to_owned()
+    } else if name.len() > MAX_NAME_LENGTH {
+        format!("its name has more than {MAX_NAME_LENGTH} characters")
+    } else {
+        let ports = containers::forwarded_ports(context, inspected)?;
+        return Ok((FileBundle::find(context, inspected).await?, ports));
+    };
+    Err(obstacle)
+}
+
+/// A container, as the planning of moves needs it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Resident {
+    pub(super) id: String,
+    pub(super) name: String,
+    /// See [`labels::GROUP`].
+    pub(super) group: String,
+    /// The value of its label `arpanet.node`.
+    pub(super) constraint: String,
+    /// See [`labels::MEMORY`].
+    pub(super) memory: u64,
+    pub(super) is_running: bool,
+    /// Why it cannot move, as a clause.
+    pub(super) obstacle: Option<String>,
+    /// Whether its successor can run beside it.
+    pub(super) can_overlap: bool,
+    /// Whether its labels request that, or `None` if the number of replicas decides.
+    pub(super) starts_first: Option<bool>,
+}
+
+/// Returns the containers of this node that an endpoint has created, and the others that run.
+pub(super) async fn list(context: &Context) -> ApiResult<Vec<Resident>> {
+    let request = ApiRequest::get("/containers/json").param("all", true);
+    let (list, mut residents) = (context.local.json(request).await?, Vec::new());
+    for listed in list
+        .items()
+        .iter()
+        .filter(|it| is_running(it) || it["Labels"][labels::ID].is_string())
+    {
+        match context.local.inspect(listed["Id"].text()).await {
+            Err(error) if error.is_not_found() => {}
+            inspected => residents.push(Resident::describe(context, &inspected?, &list).await),
+        }
+    }
+    Ok(residents)
+}
+
+impl Resident {
+    async fn describe(context: &Context, inspected: &Value, list: &Value) -> Self {
+        let all = &inspected["Config"]["Labels"];
+        let checked = check(context, inspected, list).await;
+        let mut endpoints = inspected["NetworkSettings"]["Networks"].entries();
+        let has_fixed_address = all[label::IP].is_string()
+            || endpoints.any(|it| !it.1["IPAMConfig"]["IPv4Address"].text().is_empty());
+        let shared = containers::home_ports(all)
+            .map(|it| it.ports)
+            .unwrap_or_default();
+        let shared = BTreeSet::from_iter(shared.iter().map(|it| it.public()));
+        let mut ports = checked.iter().flat_map(|it| &it.1).flat_map(|it| &it.ports);
+        let has_ingress = !all[label::INGRESS].text().trim().is_empty();
+        Self {
+            id: inspected["Id"].text().to_owned(),
+            name: inspected["Name"].text().trim_start_matches('/').to_owned(),
+            group: all[labels::GROUP].text().to_owned(),
+            constraint: all[label::NODE].text().trim().to_owned(),
+            memory: all[labels::MEMORY].text().parse().unwrap_or_default(),
+            is_running: is_running(inspected),
+            can_overlap: !has_fixed_address && ports.all(|it| shared.contains(&it.public())),
+            starts_first: (containers::parse_order(all).ok().flatten())
+                .or(has_ingress.then_some(true))
+                .or_else(|| {
+                    // Containers that merely have the same image are no replicas.
+                    labels::service("", all).is_none().then_some(false)
+                }),
+            obstacle: checked.err(),
+        }
+    }
+}

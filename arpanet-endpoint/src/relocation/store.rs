@@ -1,0 +1,135 @@
+//! The recipes and uploads on this node's disk. They have secrets, so only root can enter their directory.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use arpanet_core::blocking::run_blocking;
+use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+
+use crate::context::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::labels;
+use crate::request::ApiRequest;
+use crate::response::read_body;
+
+const DIRECTORY: &str = "recipes";
+/// Time in which the inventories name a new container and its deputies.
+const MIN_AGE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
+pub(super) enum Kind {
+    /// Of a container on another node.
+    Recipe,
+    /// Of a container on this node.
+    Uploads,
+}
+
+fn path(context: &Context, kind: Kind, id: &str) -> ApiResult<PathBuf> {
+    match labels::is_container_id(id) {
+        true => Ok(context
+            .config
+            .state_dir
+            .join(format!("{DIRECTORY}/{id}.{kind}"))),
+        false => Err(ApiError::invalid("the id of the container is invalid")),
+    }
+}
+
+/// Runs a blocking operation on the file of a container.
+async fn access<T: Send + 'static>(
+    context: &Context,
+    (kind, id): (Kind, &str),
+    operation: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> ApiResult<T> {
+    let path = path(context, kind, id)?;
+    let result = run_blocking(move || Ok(operation(path))).await?;
+    result.map_err(|error| {
+        let node = &context.local.name;
+        ApiError::internal(format!(
+            "{node} could not access its stored {kind}: {error}"
+        ))
+    })
+}
+
+async fn read_bytes(context: &Context, kind: Kind, id: &str) -> ApiResult<Option<Vec<u8>>> {
+    let read = |path| match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    };
+    access(context, (kind, id), read).await
+}
+
+pub(super) async fn read<T: DeserializeOwned>(
+    context: &Context,
+    kind: Kind,
+    id: &str,
+) -> ApiResult<Option<T>> {
+    let bytes = read_bytes(context, kind, id).await?;
+    // The error of the parser can quote a secret.
+    let damaged = |_| ApiError::internal(format!("the stored {kind} of the container is damaged"));
+    bytes
+        .map(|it| serde_json::from_slice(&it).map_err(damaged))
+        .transpose()
+}
+
+pub(super) async fn write(
+    context: &Context,
+    kind: Kind,
+    id: &str,
+    bytes: Vec<u8>,
+) -> ApiResult<()> {
+    let write = move |path: PathBuf| {
+        create_dir_durably(path.parent().unwrap_or(&path), 0o700)?;
+        replace_file_durably(&path, &bytes, 0o600)
+    };
+    access(context, (kind, id), write).await
+}
+
+pub(super) async fn remove(context: &Context, kind: Kind, id: &str) -> ApiResult<()> {
+    let remove = |path: PathBuf| match path.exists() {
+        true => remove_file_durably(&path),
+        false => Ok(()),
+    };
+    access(context, (kind, id), remove).await
+}
+
+pub(super) fn digest(bytes: &[u8]) -> String {
+    hex::encode(Sha256::digest(bytes))
+}
+
+pub(super) async fn has_recipe(context: &Context, id: &str, expected: &str) -> ApiResult<bool> {
+    let bytes = read_bytes(context, Kind::Recipe, id).await?;
+    Ok(bytes.is_some_and(|it| digest(&it) == expected))
+}
+
+pub(super) async fn put_recipe(context: &Context, id: &str, request: ApiRequest) -> ApiResult<()> {
+    let bytes = read_body(request.body).await;
+    let bytes = bytes.map_err(|error| ApiError::invalid(error.to_string()))?;
+    write(context, Kind::Recipe, id, bytes.into()).await
+}
+
+/// Removes the files that are not needed, unless they are new.
+pub(super) async fn sweep(context: &Context, is_needed: impl Fn(Kind, &str) -> bool) {
+    let directory = context.config.state_dir.join(DIRECTORY);
+    let list = move || {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let age = |it: &std::fs::DirEntry| it.metadata().ok()?.modified().ok()?.elapsed().ok();
+        let old = entries.filter(|it| age(it).is_some_and(|age| age > MIN_AGE));
+        Ok(Vec::from_iter(
+            old.filter_map(|it| it.file_name().into_string().ok()),
+        ))
+    };
+    for name in run_blocking(list).await.unwrap_or_default() {
+        for kind in [Kind::Recipe, Kind::Uploads] {
+            if let Some(id) = name
+                .strip_suffix(&format!(".{kind}"))
+                .filter(|id| !is_needed(kind, id))
+            {
+                let _ = remove(context, kind, id).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! An operator moves containers.
+
+use std::time::Duration;
+
+use arpanet_core::relocation::{MoveGoal, MoveRequest};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::client::{Outcome, Service, assert_refused};
+use crate::cluster::SimulatedCluster;
+
+impl SimulatedCluster {
+    /// Returns a line for each event.
+    pub(crate) async fn relocate(
+        &self,
+        entry: usize,
+        goal: MoveGoal,
+        dry_run: bool,
+    ) -> Outcome<String> {
+        let events = self
+            .endpoint(entry)
+            .move_containers(MoveRequest::new(goal, dry_run))
+            .await;
+        let (mut events, mut lines) = (events.map_err(|it| it.to_string())?, String::new());
+        while let Some(it) = events.recv().await {
+            let (to, detail) = (it.to.unwrap_or_default(), it.detail.unwrap_or_default());
+            lines += &format!("{} {} {to} {detail}\n", it.name, it.state).replace("  ", " ");
+        }
+        Ok(lines)
+    }
+
+    pub(crate) fn to(&self, name: &str, host: usize) -> MoveGoal {
+        MoveGoal::Containers {
+            containers: vec![name.to_owned()],
+            to: Some(self.hosts[host].address),
+        }
+    }
+
+    pub(crate) fn evacuation(&self, host: usize, home: Option<usize>) -> MoveGoal {
+        MoveGoal::Evacuate {
+            node: self.hosts[host].address,
+            home: home.map(|it| self.hosts[it].address),
+        }
+    }
+
+    /// Returns the names of the containers on each host. One that does not run is in parentheses.
+    pub(crate) fn layout(&self) -> [String; 3] {
+        [0, 1, 2].map(|host| {
+            let state = self.hosts[host].engine.state();
+            let names = state.containers.values().map(|it| match it.is_running() {
+                true => it.name.replace("shop-", ""),
+                false => format!("({})", it.name.replace("shop-", "")),
+            });
+            let mut names = Vec::from_iter(names);
+            names.sort();
+            names.join(" ")
+        })
+    }
+
+    /// Returns the host on which a published port opens.
+    pub(crate) fn homes(&self, host: usize) -> Vec<usize> {
+        let ports = self.node(host).published_ports().into_iter();
+        let served = ports.filter(|it| {
+            it.instances
+                .iter()
+                .any(|it| self.node(host).live_nodes().contains(&it.node))
+        });
+        served
+            .map(|it| usize::from(it.home.unwrap().index()) - 1)
+            .collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_evacuation_and_a_rebalance_keep_all_replicas_serving_and_compose_content() {
+    let cluster = SimulatedCluster::start().await;
+    let project = [
+        Service::stateless("web", 3).publish("8080"),
+        Service::with_volume("db").on(0),
+    ];
+    cluster.docker(0).up(&project).await.unwrap();
+    cluster.settle().await;
+    let before = cluster.layout();
+    let plan = cluster
+        .relocate(1, cluster.evacuation(0, None), true)
+        .await
+        .unwrap();
+    for text in [
+        "shop ports",
+        "shop-db-1 refused it uses the volume shop_db",
+        "starts first",
+    ] {
+        assert!(plan.contains(text), "{plan}");
+    }
+    assert_eq!(cluster.layout(), before);
+
+    let observe = async {
+        loop {
+            assert!(cluster.resolve(2, "web").await.len() >= 3);
+            sleep(Duration::from_millis(70)).await;
+        }
+    };
+    let commands = async {
+        cluster
+            .relocate(1, cluster.evacuation(0, Some(2)), false)
+            .await
+            .unwrap();
+        cluster.settle().await;
+        assert_eq!(
+            (cluster.layout()[0].as_str(), cluster.homes(1)),
+            ("db-1", vec![2])
+        );
+        cluster
+            .relocate(2, MoveGoal::Rebalance, false)
+            .await
+            .unwrap()
+    };
+    tokio::select! {
+        events = commands => assert_eq!(events.matches(" moved ").count(), 1, "{events}"),
+        () = observe => {}
+    }
+    assert_eq!(cluster.layout().map(|it| it.matches("web").count()), [1; 3]);
+    let docker = cluster.docker(0);
+    docker.up(&project).await.unwrap();
+    assert!(docker.created.lock().is_empty());
+    docker.converge(&project[..1], true).await.unwrap();
+    cluster.settle().await;
+    assert_eq!(
+        (cluster.homes(0), cluster.status(0).await),
+        (vec![2], String::new())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_container_never_runs_twice_and_a_stopped_one_stays_stopped() {
+    let cluster = SimulatedCluster::start().await;
+    let docker = cluster.docker(0);
+    docker
+        .run(&Service::stateless("job", 1).publish("8080"))
+        .await
+        .unwrap();
+    cluster.settle().await;
+    let observe = async {
+        loop {
+            let names = cluster.layout().join(" ");
+            assert!(
+                names.matches("job").count() - names.matches("(").count() <= 1,
+                "{names}"
+            );
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        events = cluster.relocate(2, cluster.to("job", 1), false) => assert!(events.unwrap().contains("stops first")),
+        () = observe => {}
+    }
+    assert_eq!(cluster.layout(), ["", "job", ""]);
+    assert_eq!(cluster.homes(2), [0]);
+    let ports = &docker.inspect("job").await.unwrap()["HostConfig"]["PortBindings"];
+    assert_eq!(ports["80/tcp"][0]["HostPort"], "8080");
+    docker.act("stop", "job").await.unwrap();
+    cluster
+        .relocate(2, cluster.to("job", 2), false)
+        .await
+        .unwrap();
+    assert_eq!(cluster.layout(), ["", "", "(job)"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_that_cannot_work_leaves_the_container_where_it_is() {
+    let cluster = SimulatedCluster::start().await;
+    let mut sick = Service::stateless("sick", 1)
+        .label("arpanet.node", "!0.3")
+        .label("arpanet.update.timeout", "20s");
+    sick.body["Healthcheck"] = json!({"Test": ["CMD", "exit", "1"]});
+    cluster.docker(0).run(&sick).await.unwrap();
+    cluster.settle().await;
+    let (before, other) = (cluster.layout(), 1 - cluster.hosts_of("sick")[0]);
+    let second = async {
+        sleep(Duration::from_secs(1)).await;
+        cluster.relocate(1, MoveGoal::Rebalance, false).await
+    };
+    let (first, second) = tokio::join!(
+        cluster.relocate(0, cluster.to("sick", other), false),
+        second
+    );
+    assert!(first.unwrap().contains("has not become ready within 20s"));
+    assert_refused(second, &["another command is moving containers"]);
+    let excluded = cluster
+        .relocate(0, cluster.to("sick", 2), false)
+        .await
+        .unwrap();
+    assert!(
+        excluded.contains("refused node-0-3 is excluded by !0.3"),
+        "{excluded}"
+    );
+    assert_refused(
+        cluster.relocate(0, cluster.to("nothing", 2), false).await,
+        &["No such container"],
+    );
+    cluster
+        .node(0)
+        .drain(cluster.hosts[other].address)
+        .await
+        .unwrap();
+    assert_refused(
+        cluster.relocate(0, cluster.to("sick", other), false).await,
+        &["because it is drained"],
+    );
+    assert_eq!(cluster.layout(), before);
+}

@@ -58,6 +58,8 @@ pub(super) fn measure(hosts: &LabHosts, store: &str, rounds: u16) -> Outcome<Vec
 
 /// Builds the image with a new last layer, and copies it. Its random data cannot be compressed.
 fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
+    // Each version has its own tag, so that the engine deletes no image in the background.
+    let image = format!("large:{version}");
     let dockerfile = format!(
         "FROM arpanet2-lab\n\
          RUN head -c {BASE_MEGABYTES}000000 /dev/urandom > /base\n\
@@ -65,7 +67,7 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
     );
     run_client(
         hosts,
-        &format!("echo '{dockerfile}' | docker build -q --network none -t large -"),
+        &format!("echo '{dockerfile}' | docker build -q --network none -t {image} -"),
     )?;
     let mut memory_before = Vec::new();
     for host in HOSTS {
@@ -74,13 +76,13 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
         memory_before.push(peak_memory(hosts, host)?);
     }
     let traffic_before = traffic(hosts)?;
-    let milliseconds = time(|| hosts.arpanet2(1, "push large node2 node3"))?;
+    let milliseconds = time(|| hosts.arpanet2(1, &format!("push {image} node2 node3")))?;
     let megabytes = traffic(hosts)? - traffic_before;
     let mut memory_growth = 0.0;
     for (host, before) in HOSTS.into_iter().zip(memory_before) {
         memory_growth = f64::max(memory_growth, peak_memory(hosts, host)? - before);
     }
-    let check = format!("run --rm --network none large test -s /version-{version}");
+    let check = format!("run --rm --network none {image} test -s /version-{version}");
     for host in HOSTS {
         hosts.docker(host, &check)?;
     }
@@ -88,7 +90,7 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
         megabytes,
         memory_growth,
         milliseconds,
-        save_milliseconds: time(|| hosts.shell(1, "docker save large >/dev/null"))?,
+        save_milliseconds: time(|| hosts.shell(1, &format!("docker save {image} >/dev/null")))?,
     })
 }
 

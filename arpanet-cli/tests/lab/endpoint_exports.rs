@@ -23,8 +23,13 @@ fn an_image_is_exported_at_most_once() {
         wait_for_eq(3, || info().matches(", Docker ").count());
     }
 
+    for source in HOSTS {
+        build(lab, source, "direct");
+        assert_eq!(run_on_all(lab, "direct"), [0, 0, 0], "from {source}");
+    }
+
     // After the first copy, the entry node also has the image.
-    build(lab, "node2", "serial");
+    build_unreadable(lab, "node2", "serial");
     let mut kept = String::new();
     let exports = count_exports(lab, || {
         run(lab, "serial", "node1");
@@ -34,24 +39,15 @@ fn an_image_is_exported_at_most_once() {
     assert_eq!((exports, kept.as_str()), ([0, 1, 0], "1"));
     wait_for_eq("0", || open_exports(lab, "node2"));
 
-    build(lab, "node1", "pushed");
+    build_unreadable(lab, "node1", "pushed");
     let exports = count_exports(lab, || {
         lab.arpanet2("node2", "push pushed node2");
         lab.arpanet2("node2", "push pushed");
     });
     assert_eq!(exports, [1, 0, 0]);
 
-    for (source, expected) in [("node2", [0, 1, 0]), ("node3", [0, 0, 0])] {
-        build(lab, source, "parallel");
-        let exports = count_exports(lab, || {
-            thread::scope(|threads| {
-                for node in HOSTS {
-                    threads.spawn(move || run(lab, "parallel", node));
-                }
-            });
-        });
-        assert_eq!(exports, expected, "from {source}");
-    }
+    build_unreadable(lab, "node2", "parallel");
+    assert_eq!(run_on_all(lab, "parallel"), [0, 1, 0]);
 
     exports_only_from_an_unknown_directory(lab);
     keeps_no_export_on_a_small_disk(lab);
@@ -62,6 +58,30 @@ fn build(lab: &TestLab, host: &str, name: &str) {
     let steps = format!("FROM arpanet2-lab\\nRUN echo {name} | tee /{host} >/name\\nCMD cat /name");
     let build = format!("DOCKER_BUILDKIT=0 {DOCKER} build --network none -qt {name} -");
     lab.shell(host, &format!("printf '{steps}' | {build}"));
+}
+
+/// Builds an image in a classic store that only its engine can read.
+fn build_unreadable(lab: &TestLab, host: &str, name: &str) {
+    build(lab, host, name);
+    lab.shell(host, &hide_top_layer(name));
+}
+
+/// Returns a script that hides the files of an image's last layer from the agent. The engine has their place in its memory.
+pub(crate) fn hide_top_layer(image: &str) -> String {
+    let files = format!("$({DOCKER} inspect -f {{{{.GraphDriver.Data.UpperDir}}}} {image})");
+    let layers = "/var/lib/docker/image/overlay2/layerdb/sha256";
+    format!("rm $(grep -l $(basename $(dirname {files})) {layers}/*/cache-id)")
+}
+
+/// Runs an image on all nodes at once, and returns their numbers of exports.
+fn run_on_all(lab: &TestLab, image: &str) -> [usize; 3] {
+    count_exports(lab, || {
+        thread::scope(|threads| {
+            for node in HOSTS {
+                threads.spawn(move || run(lab, image, node));
+            }
+        });
+    })
 }
 
 fn run(lab: &TestLab, image: &str, node: &str) {
@@ -111,7 +131,7 @@ fn exports_only_from_an_unknown_directory(lab: &TestLab) {
 }
 
 fn keeps_no_export_on_a_small_disk(lab: &TestLab) {
-    build(lab, "node1", "small");
+    build_unreadable(lab, "node1", "small");
     lab.run(
         "node1",
         "mount -t tmpfs -o size=64m tmpfs /var/lib/arpanet2",

@@ -4,6 +4,7 @@ use std::thread;
 
 use serde_json::Value;
 
+use crate::endpoint_exports::hide_top_layer;
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains, check_error};
 use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
 
@@ -231,6 +232,7 @@ fn leaves_nothing_on_a_full_disk(lab: &TestLab) {
 
     // The source cannot store its export.
     build_large(lab, "node2", "larger");
+    lab.shell("node2", &hide_top_layer("larger"));
     lab.run("node2", "mount -t tmpfs -o size=1m tmpfs /var/lib/arpanet2");
     let failed = lab.try_arpanet2("node1", "push larger node1");
     check_error(

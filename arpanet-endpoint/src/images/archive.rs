@@ -16,7 +16,7 @@ use crate::json::Json;
 const BLOCK_BYTES: u64 = 512;
 const MAX_FILES: usize = 10_000;
 pub(super) const MAX_JSON_BYTES: u64 = 8 << 20;
-pub(super) const BLOB_DIRECTORY: &str = "blobs/sha256/";
+const BLOB_DIRECTORY: &str = "blobs/sha256/";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// A section of a composed archive.

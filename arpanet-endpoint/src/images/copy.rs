@@ -127,16 +127,8 @@ impl Delivery<'_> {
         // Only a pull gives an image its digest.
         let sources = image.copies.iter().filter(|_| !is_digest(name));
         let mut sources = Vec::from_iter(sources.filter(|it| it.1.has(self.architecture)));
-        // A node that needs no new export comes first. Otherwise, all entry nodes choose the same source, so that it exports only once.
-        sources.sort_by_key(|(engine, it)| {
-            let has_classic_store = it.variants.is_empty();
-            (
-                !it.is_exported,
-                has_classic_store,
-                it.is_inherited,
-                engine.node,
-            )
-        });
+        // All entry nodes choose the same source, also after further nodes have got the image. So at most one node exports it.
+        sources.sort_by_key(|(engine, it)| (!it.is_exported, it.is_inherited, engine.node));
         for (source, local) in sources {
             match self.load_from(source, local).await {
                 Ok(result) => return result.map_err(|error| self.copy_failed(&error)),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -16,10 +16,12 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::archive::Archive;
+use super::archive::{Archive, Layer};
+use super::store::UnpackedLayer;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::request::ApiRequest;
+use crate::response::BodySender;
 use crate::shared::SharedByName;
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -31,12 +33,53 @@ const KEEP_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_FREE_BYTES: u64 = 1 << 30;
 const KEEP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An image, with open files for its layers.
+/// The place of a layer's bytes.
+#[derive(Debug, Clone)]
+pub(super) enum LayerSource {
+    /// A file that has them in the layer's range.
+    File(Arc<File>),
+    Unpacked(UnpackedLayer),
+}
+
+impl LayerSource {
+    fn write(&self, mut range: Range<u64>, output: &mut impl Write) -> io::Result<()> {
+        match self {
+            Self::Unpacked(layer) => layer.write(output)?,
+            Self::File(file) => {
+                let mut buffer = vec![0; CHUNK_BYTES];
+                while !range.is_empty() {
+                    let rest = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+                    let chunk = &mut buffer[..rest.min(CHUNK_BYTES)];
+                    file.read_exact_at(chunk, range.start)?;
+                    output.write_all(chunk)?;
+                    range.start += chunk.len() as u64;
+                }
+            }
+        }
+        output.flush()
+    }
+}
+
+/// Passes bytes from a blocking thread to a task.
+struct ChunkWriter<'a>(&'a BodySender);
+
+impl Write for ChunkWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
+        sent.map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// An image that can be sent.
 #[derive(Debug)]
 pub(super) struct Export {
     pub(super) archive: Archive,
-    /// The files by the hashes of their layers. Layers that the target has can be missing.
-    pub(super) files: BTreeMap<String, Arc<File>>,
+    /// The sources by the hashes of their layers. Layers that the target has can be missing.
+    pub(super) sources: BTreeMap<String, LayerSource>,
 }
 
 impl Export {
@@ -53,10 +96,10 @@ impl Export {
             while queue.blocking_recv_many(&mut frames, QUEUED_FRAMES) > 0 {
                 frames.drain(..).try_for_each(|it| file.write_all(&it?))?;
             }
-            let (archive, file) = (Archive::read(&file)?, Arc::new(file));
+            let (archive, file) = (Archive::read(&file)?, LayerSource::File(Arc::new(file)));
             let hashes = archive.layers.iter().map(|layer| layer.hash.clone());
-            let files = hashes.map(|hash| (hash, Arc::clone(&file))).collect();
-            Ok(Self { archive, files })
+            let sources = hashes.map(|hash| (hash, file.clone())).collect();
+            Ok(Self { archive, sources })
         });
         let stored = async move {
             while let Some(frame) = body.frame().await {
@@ -74,27 +117,26 @@ impl Export {
         })
     }
 
-    /// Removes the first bytes from a range of a layer's file, and returns them. Returns `None` if the range is empty.
-    pub(super) async fn next_chunk(
-        &self,
-        hash: &str,
-        range: &mut Range<u64>,
-    ) -> io::Result<Option<Bytes>> {
-        if range.is_empty() {
-            return Ok(None);
-        }
-        let file = Arc::clone(self.files.get(hash).ok_or(io::ErrorKind::NotFound)?);
-        let rest = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        let (offset, mut chunk) = (range.start, vec![0; rest.min(CHUNK_BYTES)]);
-        range.start += chunk.len() as u64;
-        let read = move || file.read_exact_at(&mut chunk, offset).map(|()| chunk);
-        Ok(Some(spawn_blocking(read).await??.into()))
+    /// Reads a layer in a thread, which ends when the receiver is dropped.
+    pub(super) fn chunks(&self, layer: &Layer) -> mpsc::Receiver<io::Result<Bytes>> {
+        let (sender, chunks) = mpsc::channel(1);
+        let (source, range) = (self.sources.get(&layer.hash).cloned(), layer.range.clone());
+        spawn_blocking(move || {
+            let mut output = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(&sender));
+            let source = source.ok_or_else(|| io::ErrorKind::NotFound.into());
+            if let Err(error) = source.and_then(|it| it.write(range, &mut output)) {
+                let _ = sender.blocking_send(Err(error));
+            }
+        });
+        chunks
     }
 
     fn has_free_space(&self) -> bool {
-        let file = self.files.values().next();
-        let disk = file.and_then(|file| rustix::fs::fstatvfs(file).ok());
-        disk.is_some_and(|it| it.f_bavail.saturating_mul(it.f_frsize) >= MIN_FREE_BYTES)
+        let Some(LayerSource::File(file)) = self.sources.values().next() else {
+            return false;
+        };
+        let disk = rustix::fs::fstatvfs(file);
+        disk.is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) >= MIN_FREE_BYTES)
     }
 }
 
@@ -145,9 +187,10 @@ mod tests {
         let (exports, node) = (Exports::default(), "0.2".parse().unwrap());
         for (receivers, expected) in [(vec![], KEEP_TIMEOUT), (vec![node], Duration::ZERO)] {
             let (shared, started) = (exports.get("id", "amd64"), Instant::now());
+            let file = LayerSource::File(tempfile::tempfile().unwrap().into());
             let export = Export {
                 archive: Archive::new(Bytes::new(), Vec::new()),
-                files: [(String::new(), tempfile::tempfile().unwrap().into())].into(),
+                sources: [(String::new(), file)].into(),
             };
             shared.export.set(export).unwrap();
             shared.receivers.lock().extend(receivers);

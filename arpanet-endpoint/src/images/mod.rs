@@ -2,12 +2,11 @@
 //!
 //! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and decides which nodes
 //! can get the image ([`targets`]). It asks a node with the image to send it ([`copy`], [`transfer`]), or makes the target pull it
-//! ([`registry`]). The sender composes an [`archive`] from the [`content_store`] or an [`export`]. Clients see the identity of the original
+//! ([`registry`]). The sender composes an [`archive`] from the engine's [`store`] or an [`export`]. Clients see the identity of the original
 //! on all nodes ([`origin`], [`containers`]).
 
 mod archive;
 mod containers;
-mod content_store;
 mod copy;
 mod export;
 #[cfg(any(test, fuzzing))]
@@ -17,6 +16,7 @@ mod local;
 mod lookup;
 mod origin;
 mod registry;
+mod store;
 mod tags;
 mod targets;
 mod transfer;

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::archive::{Archive, Part};
-use super::content_store;
 use super::export::{Export, SharedExport};
 use super::local::{Content, tags_of};
+use super::store;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -133,7 +133,7 @@ async fn deliver(
     };
     let (mut skipped, mut bytes) = (order.present_layers, 0);
     loop {
-        let stored = content_store::read(context, image, skipped).await;
+        let stored = store::read(context, image, skipped).await;
         let save = || Export::save(context, order.request("get"));
         let export = match &stored {
             Some(export) => export,
@@ -217,9 +217,10 @@ async fn feed(
     for part in parts {
         match part {
             Part::Bytes(bytes) => send(bytes).await?,
-            Part::Stored(mut layer) => {
-                while let Some(chunk) = export.next_chunk(&layer.hash, &mut layer.range).await? {
-                    send(chunk).await?;
+            Part::Stored(layer) => {
+                let mut chunks = export.chunks(&layer);
+                while let Some(chunk) = chunks.recv().await {
+                    send(chunk?).await?;
                 }
             }
         }

@@ -194,9 +194,14 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
         }));
     let services = services.into_iter().map(|((name, project), all)| {
         let deploy = describe_deploy(&Vec::from_iter(all.iter().map(|it| (it.0, it.1.state))));
-        let containers = all.into_iter().map(|(summary, mut container)| {
-            container.state = match summary.place().1 {
+        let has_old = |replica| all.iter().any(|it| it.0.place() == (replica, Place::Old));
+        let is_named = |replica| all.iter().any(|it| it.0.name == replica);
+        let containers = all.iter().cloned().map(|(summary, mut container)| {
+            let (replica, place) = summary.place();
+            container.state = match place {
                 Place::Current => container.state,
+                // It has the traffic between the two renamings.
+                Place::Next if has_old(replica) && !is_named(replica) => container.state,
                 Place::Temporary | Place::Next => ServingState::Standby,
                 Place::Old | Place::Failed => ServingState::Replaced,
             };

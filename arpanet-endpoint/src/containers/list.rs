@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use arpanet_core::NodeAddr;
+use arpanet_core::application::ServingState;
 use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -13,8 +15,10 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
+use crate::nodes::Nodes;
 use crate::query::Filters;
 use crate::removals::Removals;
+use crate::replacement::Generation;
 use crate::replacement::view::Viewer;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
@@ -89,6 +93,20 @@ fn rank(listed: &Value) -> (Option<i64>, Option<u64>) {
     (listed["Created"].as_i64(), placed)
 }
 
+/// A successor has passed its health check before the engine has run it.
+fn status_of(nodes: &Nodes, node: NodeAddr, listed: &Value) -> String {
+    let known = nodes
+        .0
+        .get(&node)
+        .and_then(|it| it.inventory.as_ref()?.containers.get(listed["Id"].text()));
+    let state = known.and_then(|it| Some(it.details.as_ref()?.state));
+    let status = listed["Status"].text();
+    match state == Some(ServingState::Running) && Generation::of(&listed["Labels"]).is_some() {
+        true => status.replace("(health: starting)", "(healthy)"),
+        false => status.to_owned(),
+    }
+}
+
 pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
     images::translate_filter(context, &mut request.query).await;
@@ -101,7 +119,8 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         request.query.set("all", has_all || limit.is_some());
         request.query.set("limit", 0);
     }
-    let mut answers = context.nodes().ask_all(&request).await?;
+    let nodes = context.nodes();
+    let mut answers = nodes.ask_all(&request).await?;
     images::translate_lists(&mut answers.found).await;
     let (removed, ports) = (Removals::of(context), PortDisplay::new(context));
     let mut containers = Vec::new();
@@ -117,7 +136,11 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
             ports.add_to_listed(engine.node, &mut container);
             original::restore_listed(&mut container);
             *container.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
-            let status = format!("{} on {}", container["Status"].text(), engine.name);
+            let status = format!(
+                "{} on {}",
+                status_of(&nodes, engine.node, &container),
+                engine.name
+            );
             container["Status"] = status.into();
             if cluster_filters.allow(Some(&engine), &container).await {
                 containers.push((latest, container));

@@ -17,6 +17,7 @@ use crate::nodes::Node;
 use crate::query::Filters;
 use crate::relocation::cancel_failover;
 use crate::removals::Removals;
+use crate::replacement::Place;
 use crate::request::ApiRequest;
 use crate::response::{self, Response, full_body};
 
@@ -224,6 +225,10 @@ impl LostContainer {
                     false => error,
                 };
             }
+            None if self.summary.place().1 == Place::Next => (
+                format!("the successor of {} is", self.summary.place().0),
+                "run docker compose up again, which uses the other nodes".to_owned(),
+            ),
             None => (
                 format!("the container {name} is"),
                 format!(

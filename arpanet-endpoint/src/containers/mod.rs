@@ -20,11 +20,12 @@ use std::sync::Arc;
 use arpanet_core::AppAddr;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::create::create;
 use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
-pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
+pub(crate) use self::lost::{LOST_EXIT_CODE, LostContainer, StoppedContainers, lost_on};
 pub(crate) use self::occupants::Creations;
 pub(crate) use self::original::{OriginalRequest, take_labels};
 use self::ports::display::PortDisplay;
@@ -78,9 +79,15 @@ async fn call(
         "json" => request.head(),
         _ => ApiRequest::get(""),
     };
-    let (engine, mut inspected) = match lookup::find(context, reference, inspection).await? {
-        Found::Live(engine, inspected) => (engine, inspected),
-        Found::Lost(lost) => return lost.respond(context, action, &request).await,
+    let since = Instant::now();
+    let (engine, mut inspected) = loop {
+        match lookup::find(context, reference, inspection.head()).await? {
+            Found::Live(engine, inspected) => break (engine, inspected),
+            Found::Lost(lost) if requests::waits_for_node(context, &lost, action, since) => {
+                sleep(replacement::RETRY_INTERVAL).await;
+            }
+            Found::Lost(lost) => return lost.respond(context, action, &request).await,
+        }
     };
     let (container, done) = (
         (&engine, &inspected),

@@ -14,7 +14,7 @@ use super::now;
 use crate::context::Context;
 use crate::json::Json;
 use crate::query::{Filters, Query};
-use crate::replacement::view::HEALTHY;
+use crate::replacement::view::{HEALTHY, Viewer, replaced_containers};
 use crate::volumes::PENDING_SUFFIX;
 use crate::{containers, networks};
 
@@ -31,6 +31,8 @@ const RENAME: &str = "rename";
 pub(super) struct EventView {
     /// The client's filters.
     pub(super) filters: Filters,
+    /// The predecessors that Compose has already removed, as far as it knows. Their end must not abort an attached `up`.
+    replaced: BTreeSet<String>,
     /// The id and the shown driver of cluster networks, by name. The cluster no longer has them when an engine reports the removal.
     networks: Mutex<BTreeMap<String, (String, String)>>,
     /// The copies and pending requests of volumes, by name. Each has its node and its name on that engine.
@@ -55,6 +57,10 @@ impl EventView {
             query.set_filters(&widened);
         }
         let view = Self {
+            replaced: match Viewer::of(&filters, true) {
+                Viewer::Compose => replaced_containers(&context.nodes()),
+                _ => BTreeSet::new(),
+            },
             filters,
             networks: Mutex::default(),
             volumes: Mutex::default(),
@@ -77,7 +83,11 @@ impl EventView {
         containers::take_labels(event.field_mut("Actor").field_mut("Attributes"));
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
-        if let (replica, Some(Suffix::Next)) = Suffix::split(&name)
+        if Suffix::split(&name).1 == Some(Suffix::Old)
+            && self.replaced.contains(event["Actor"]["ID"].text())
+        {
+            return None;
+        } else if let (replica, Some(Suffix::Next)) = Suffix::split(&name)
             && event["Type"] == "container"
             && action != RENAME
         {

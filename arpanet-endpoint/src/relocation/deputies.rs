@@ -149,7 +149,8 @@ async fn protect(
 ) -> ApiResult<Option<Protection>> {
     let inspected = context.local.inspect(&summary.id).await?;
     let policy = inspected["HostConfig"]["RestartPolicy"]["Name"].text();
-    if !has_label && !(summary.is_placed() && ["always", "unless-stopped"].contains(&policy)) {
+    let has_policy = summary.is_placed() && ["always", "unless-stopped"].contains(&policy);
+    if !has_label && !has_policy {
         return Ok(None);
     }
     let refused = |obstacle: String| {

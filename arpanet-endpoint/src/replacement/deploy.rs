@@ -27,7 +27,7 @@ use crate::{containers, labels};
 pub(super) const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a node checks whether it must continue the deploys of its containers.
 const RESUME_INTERVAL: Duration = Duration::from_secs(3);
 

@@ -14,7 +14,7 @@ mod retirement;
 mod sockets;
 pub(crate) mod view;
 
-pub(crate) use self::deploy::{Service, deploy, follow, take_over};
+pub(crate) use self::deploy::{RETRY_INTERVAL, Service, deploy, follow, take_over};
 pub(crate) use self::member::{Generation, Order, Place, describe_deploy};
 pub(crate) use self::readiness::{is_marked_ready, parse_timeout};
 use crate::context::Context;

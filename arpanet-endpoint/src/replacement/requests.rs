@@ -6,16 +6,19 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_core::Result;
 use arpanet_core::blocking::PersistedValue;
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use super::deploy::{Service, remove, remove_later, rename};
+use super::deploy::{Service, can_return, remove, remove_later, rename};
 use super::member::{Member, Place};
+use crate::containers::LostContainer;
 use crate::context::Context;
 use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
+use crate::error::ApiResult;
 use crate::json::Json;
+use crate::nodes::Nodes;
+use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::state_file;
 
@@ -23,8 +26,10 @@ use crate::state_file;
 const RECREATION_TIME: Duration = Duration::from_secs(10);
 /// A client that lists a project later than this after a creation has begun another command.
 const COMMAND_TIME: Duration = Duration::from_secs(1);
-/// A stop must not wait until another replica is ready.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stop must not wait until a successor is ready.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// It does wait for a rollback, which could otherwise start a container after the stop.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The starts of the ids of containers for which a client has just created a successor that starts first, with the time of that.
 #[derive(Debug)]
@@ -80,12 +85,10 @@ impl Recreations {
     }
 }
 
-/// Prepares the stop or the removal of an inspected container. Returns false if it keeps running, because its successor starts first.
+/// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.
 ///
-/// Unless it is being recreated, the other containers of its replica are removed. It then has the name, as on one engine.
-///
-/// # Errors
-/// 409 for a removal without force, if one of those runs.
+/// A predecessor whose successor starts first keeps running. Otherwise, the container becomes the only one of its replica, as on one engine.
+/// The removal of a successor leaves its predecessor, because `compose rm` means only what does not run.
 pub(crate) async fn prepare_end(
     context: &Context,
     (engine, inspected): (&Engine, &Value),
@@ -97,74 +100,107 @@ pub(crate) async fn prepare_end(
         if is_removal {
             context.recreations.remove(id).await;
         }
-        return Ok(place != Place::Current || inspected["State"]["Running"] != true);
+        return Ok(place != Place::Current || !is_running(inspected));
     }
     let nodes = context.nodes();
-    let inventories = nodes.iter().flat_map(|it| &it.inventory);
-    let mut known = inventories.flat_map(|it| it.containers.values());
-    let is_involved = place == Place::Next
-        || (place == Place::Current
-            && known.any(|it| matches!(it.place(), (name, place) if name == replica && place != Place::Current)));
+    let is_involved = match place {
+        Place::Next => !is_removal,
+        Place::Current
+            if is_removal && is_running(inspected) && !request.query.is_true("force") =>
+        {
+            false
+        }
+        Place::Current => has_several_containers(&nodes, replica),
+        _ => false,
+    };
     if !is_involved {
         return Ok(true);
     }
     let service = Service::of_live(inspected);
-    let of_replica = async || -> ApiResult<Vec<Member>> {
-        let members = service.members(context).await?.into_iter();
-        // After a partition, a client can choose between two containers with the name.
-        let is_duplicate = |it: &Member| it.id != id && [it.place, place] == [Place::Current; 2];
-        Ok(members
-            .filter(|it| it.replica == replica && !is_duplicate(it))
-            .collect())
+    let is_rolling_back =
+        (service.members(context).await?.iter()).any(|it| it.place == Place::Failed);
+    let lock = timeout(
+        if is_rolling_back {
+            ROLLBACK_TIMEOUT
+        } else {
+            LOCK_TIMEOUT
+        },
+        service.lock(context),
+    )
+    .await;
+    let mut members = service.members(context).await?;
+    // After a partition, a client can choose between two containers with the name.
+    let is_duplicate = |it: &Member| it.id != id && [it.place, place] == [Place::Current; 2];
+    let has_target = members.iter().any(|it| it.id == id);
+    members.retain(|it| it.replica == replica && !(has_target && is_duplicate(it)));
+    // A successor that ends would cause a rollback, so the container itself stops last, and the others lose that role first.
+    let others = Vec::from_iter(members.iter().filter(|it| it.id != id));
+    for member in &others {
+        if (member.place, member.is_running, member.is_lost) == (Place::Next, true, false)
+            && let Some(engine) = nodes.engine(member.node)
+        {
+            rename(engine, member, Place::Old).await?;
+        }
+    }
+    drop(lock);
+    // If a rollback has removed the container meanwhile, the one with the name takes its place.
+    let stays = |it: &Member| !has_target && !is_removal && it.place == Place::Current;
+    let ends = Vec::from_iter(others.iter().map(|it| end(context, it, request, stays(it))));
+    try_join_all(ends).await?;
+    if has_target && place == Place::Next {
+        let member = Member::from_live(engine.node, inspected);
+        // The deploy can have given it the name meanwhile.
+        if let Err(error) = rename(engine, &member, Place::Current).await
+            && Place::of_live(&engine.inspect(id).await?).1 != Place::Current
+        {
+            return Err(error);
+        }
+    }
+    Ok(has_target)
+}
+
+fn has_several_containers(nodes: &Nodes, replica: &str) -> bool {
+    let inventories = nodes.iter().flat_map(|it| &it.inventory);
+    let mut places = inventories.flat_map(|it| it.containers.values().map(|it| it.place()));
+    places.any(|it| it.0 == replica && it.1 != Place::Current)
+}
+
+/// Stops a container as `request` would, and removes it unless it stays.
+async fn end(
+    context: &Context,
+    member: &Member,
+    request: &ApiRequest,
+    stays: bool,
+) -> ApiResult<()> {
+    let nodes = context.nodes();
+    let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
+        return remove_later(context, member).await;
     };
-    let members = of_replica().await?;
-    let is_forced = request.query.is_true("force");
-    if is_removal
-        && !is_forced
-        && members
-            .iter()
-            .any(|it| it.is_running && it.place != Place::Old)
-    {
-        return Err(ApiError::conflict(format!(
-            "cannot remove container {replica:?}: container is running, in the middle of a deploy"
-        ))
-        .with_hint("stop the container before removing, or force remove"));
-    }
-    // This also ends the wait of a deploy, which has the lock.
-    stop_all(context, &members, request).await;
-    let _lock = timeout(LOCK_TIMEOUT, service.lock(context)).await;
-    let members = of_replica().await?;
-    stop_all(context, &members, request).await;
-    // A rollback can have removed the container meanwhile.
-    let is_kept = |it: &&Member| it.id == id || (it.place == Place::Current && !is_removal);
-    let kept = members.iter().filter(is_kept).max_by_key(|it| it.id == id);
-    for member in members.iter().filter(|it| Some(*it) != kept) {
-        match nodes.engine(member.node).filter(|_| !member.is_lost) {
-            Some(engine) => remove(engine, member).await?,
-            None => remove_later(context, member).await?,
+    if request.method != hyper::Method::DELETE {
+        let mut stop = ApiRequest::post(format!("/containers/{}/stop", member.id));
+        stop.query = request.query.clone();
+        if let Err(error) = engine.json(stop).await
+            && !error.is_not_found()
+        {
+            return Err(error);
         }
     }
-    match kept.filter(|it| it.id == id) {
-        Some(member) if member.place != Place::Current => {
-            rename(engine, member, Place::Current).await.map(|()| true)
-        }
-        kept => Ok(kept.is_some()),
+    match stays {
+        true => Ok(()),
+        false => remove(engine, member).await,
     }
 }
 
-/// Stops containers with the signal and the time limit of a request, or kills them for a removal.
-async fn stop_all(context: &Context, members: &[Member], request: &ApiRequest) {
-    let (nodes, is_removal) = (context.nodes(), request.method == hyper::Method::DELETE);
-    let stops = members
-        .iter()
-        .filter(|it| it.is_running)
-        .filter_map(|member| {
-            let action = if is_removal { "kill" } else { "stop" };
-            let mut stop = ApiRequest::post(format!("/containers/{}/{action}", member.id));
-            stop.query = request.query.clone();
-            Some(nodes.engine(member.node)?.json(stop))
-        });
-    join_all(Vec::from_iter(stops)).await;
+/// Whether a request for a lost container should wait for its node, whose agent can be restarting.
+pub(crate) fn waits_for_node(
+    context: &Context,
+    lost: &LostContainer,
+    action: &str,
+    since: Instant,
+) -> bool {
+    ["start", "archive"].contains(&action)
+        && lost.summary.place().1 == Place::Next
+        && can_return(context, lost.node.address, since)
 }
 
 /// Gives an inspected successor its suffix in place of the name that Compose requests. Returns false for other containers.

@@ -1,6 +1,6 @@
 //! What clients see of a replica that has several containers. Without I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::replacement::Suffix;
 use serde_json::{Value, json};
@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::member::{Generation, Place};
 use crate::json::Json;
 use crate::labels;
+use crate::nodes::Nodes;
 use crate::query::Filters;
 use crate::removals::is_running;
 
@@ -81,6 +82,17 @@ impl Viewer {
             _ => place == Place::Next && has(Place::Old) && !has(Place::Current),
         }
     }
+}
+
+/// Returns the ids of the containers that Compose no longer knows, because it has created their successors.
+pub(crate) fn replaced_containers(nodes: &Nodes) -> BTreeSet<String> {
+    let inventories = nodes.iter().flat_map(|it| &it.inventory);
+    let all = Vec::from_iter(inventories.flat_map(|it| it.containers.values()));
+    let places = all.iter().map(|it| it.place());
+    let replicas = BTreeSet::from_iter(places.filter(|it| it.1 == Place::Next).map(|it| it.0));
+    let replaced =
+        (all.iter()).filter(|it| it.place().1 == Place::Old || replicas.contains(it.name.as_str()));
+    replaced.map(|it| it.id.clone()).collect()
 }
 
 /// Returns the event that makes a proxy list the containers again, if this one reports that a successor has got its name.

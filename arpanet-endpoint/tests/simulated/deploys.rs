@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::discovery::Health;
+use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -186,20 +187,59 @@ async fn an_interrupted_deploy_is_reported_and_each_command_ends_it() {
                 docker.up(&[web("2")]).await.map(|()| running("2"))
             }
             "rm" => {
-                for container in docker
-                    .list(json!({"label": ["com.docker.compose.project"]}))
-                    .await
-                {
-                    assert_refused(docker.remove(id(&container), "").await, &["409", "running"]);
-                    docker.remove(id(&container), "force=1").await.unwrap();
-                }
-                Ok(Vec::new())
+                docker.remove_stopped().await.unwrap();
+                sleep(Duration::from_secs(5)).await;
+                assert_eq!(cluster.resolve(1, "web").await.len(), 3);
+                assert!(
+                    containers(&cluster)
+                        .iter()
+                        .all(|it| it.ends_with("running"))
+                );
+                docker.remove_service("web").await.map(|()| Vec::new())
             }
             _ => docker.down(&[]).await.map(|()| Vec::new()),
         };
         assert_eq!(containers(&cluster), expected.unwrap(), "{command}");
         cluster.settle().await;
         assert_eq!(cluster.status(1).await, "", "{command}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_while_a_successor_starts_causes_no_rollback() {
+    let cluster = start().await;
+    interrupt(&cluster, web("2")).await;
+    let docker = cluster.docker(1);
+    let listed = docker
+        .list(json!({"label": ["com.docker.compose.project"]}))
+        .await;
+    try_join_all(listed.iter().map(|it| docker.act("stop", id(it))))
+        .await
+        .unwrap();
+    sleep(Duration::from_secs(20)).await;
+    let all = containers(&cluster);
+    assert!(
+        all.len() == 3
+            && all
+                .iter()
+                .all(|it| it.contains(" 2 ") && !it.ends_with("running")),
+        "{all:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_partition_only_delays_a_deploy() {
+    for host in [1, 2] {
+        let cluster = start().await;
+        let partition = async {
+            sleep(Duration::from_secs(1)).await;
+            cluster.cut(host).await;
+            sleep(Duration::from_secs(5)).await;
+            cluster.heal().await;
+        };
+        let (docker, services) = (cluster.docker(0), [web("2")]);
+        tokio::join!(docker.up(&services), partition).0.unwrap();
+        assert_eq!(containers(&cluster), running("2"));
     }
 }
 

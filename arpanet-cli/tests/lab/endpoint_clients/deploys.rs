@@ -7,7 +7,7 @@ use super::load::{Load, repeat};
 use super::project::lines;
 use super::shop::Shop;
 use crate::test_lab::assert_contains;
-use crate::waiting::{wait_for, wait_for_eq};
+use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_within};
 
 const COMPOSE: &str = "docker compose -f deploys.yaml";
 const NODE1: &str = "http://192.168.8.120";
@@ -121,6 +121,19 @@ fn no_request_fails(shop: &Shop) {
         expect_version(&format!("restart of {restarted}"), version);
     }
     assert_eq!(unchanged(), before);
+
+    // An attached `up` must not take the end of a predecessor for that of a replica.
+    let attached = format!(
+        "VERSION=13 setsid {COMPOSE} up --abort-on-container-exit api >attached.log 2>&1 </dev/null &"
+    );
+    shop.run("node2", &attached);
+    let versions = || shop.responses("node2", &format!("{NODE3}:8080/api"));
+    wait_for_within("the new version", TIMEOUT * 3, versions, |it| {
+        *it == lines("version 13")
+    });
+    wait_for_eq(8, || names(shop).len());
+    load.expect_no_failure("an attached up");
+    assert_eq!(shop.containers("api").len(), 3);
 }
 
 #[track_caller]

@@ -254,7 +254,16 @@ export function statusOfInstance(health, isDrained) {
  */
 export function statusOfServing(state) {
   /** @type {Record<string, Level>} */
-  const levels = { running: "ok", starting: "pending", created: "pending", standby: "pending", replaced: "off", lost: "unknown", stopped: "off", hidden: "warning" };
+  const levels = {
+    running: "ok",
+    starting: "pending",
+    created: "pending",
+    standby: "pending",
+    replaced: "off",
+    lost: "unknown",
+    stopped: "off",
+    hidden: "warning",
+  };
   return status(levels[state] ?? "failure", state);
 }
 

@@ -25,8 +25,8 @@ fn no_request_fails(shop: &Shop) {
     for path in ["api?slow", "single", "plain"] {
         wait_for_eq("version 0", || page(&format!("{NODE3}:8080/{path}")));
     }
-    let curl = |url: String| repeat(&format!("curl -fsS -m 15 '{url}'"));
-    let wget = repeat("wget -qO- http://api:8000/cgi-bin/page");
+    let curl = |url: String| repeat("", &url);
+    let wget = "while :; do wget -qO- http://api:8000/cgi-bin/page; sleep 0.2; done";
     let client = HOSTS
         .into_iter()
         .find(|it| !shop.containers_on(it, "client").is_empty());

@@ -1,4 +1,4 @@
-//! Clients that send requests without a pause, while a test changes an application.
+//! Clients that send requests constantly, while a test changes an application.
 
 use std::path::PathBuf;
 
@@ -48,7 +48,9 @@ impl Load {
     }
 }
 
-/// Returns a script that repeats a request. A response starts with `version`.
-pub(super) fn repeat(request: &str) -> String {
-    format!("while :; do {request} || date '+failed at %T'; sleep 0.05; done")
+/// Returns a script that repeats a request, with a new connection each time. A response starts with `version`.
+///
+/// A process for each request would take the processors from the tests that run at the same time.
+pub(super) fn repeat(options: &str, url: &str) -> String {
+    format!("curl -fsSN -m 15 --rate 5/s -H 'Connection: close' {options} '{url}#[1-999999]'")
 }

@@ -55,11 +55,7 @@ fn containers_move_without_a_failed_request_and_fail_over() {
     wait_for_eq("version 1", || page("120:8081/cgi-bin/page?cache"));
     let counts = || HOSTS.map(|host| shop.containers_on(host, "web").len());
 
-    let curl = |url: &str| {
-        repeat(&format!(
-            "curl -fsS -m 15 http://192.168.8.{url}/cgi-bin/page"
-        ))
-    };
+    let curl = |url: &str| repeat("", &format!("http://192.168.8.{url}/cgi-bin/page"));
     let load = Load::start(
         &shop,
         &[("node2", curl("121:8080")), ("node2", curl("120:8081"))],

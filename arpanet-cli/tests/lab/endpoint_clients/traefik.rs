@@ -66,9 +66,11 @@ fn balances_over_three_hosts_and_follows_their_failures() {
     );
 
     // Traefik skips a container whose engine has not run its check yet, which takes 30 s.
-    let request =
-        "curl -fsS -m 15 -o /dev/null -w 'version %{http_code}\\n' http://192.168.8.120:8080";
-    let load = Load::start(&project, &[("node3", repeat(request))]);
+    let options = "-o /dev/null -w '%{stderr}version %{http_code}\\n'";
+    let load = Load::start(
+        &project,
+        &[("node3", repeat(options, "http://192.168.8.120:8080/"))],
+    );
     std::fs::write(
         project.path("check.yaml"),
         "services: {web: {healthcheck: {test: wget -qO- localhost}}}",

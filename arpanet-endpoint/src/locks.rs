@@ -1,12 +1,14 @@
 //! Locks on names, without a leader: each name belongs to one of the nodes that are up.
 //!
-//! A lock is held as long as the body of its request is open. So it ends with its holder's agent, and needs no lease.
+//! A lock is held as long as the body of its request is open. So it ends with its holder's agent or host, and needs no lease.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::task::spawn_boxed;
 use http_body_util::BodyExt;
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::engine::Engine;
@@ -17,6 +19,7 @@ use crate::response::{self, Body, BodySender, Response};
 use crate::shared::SharedByName;
 
 pub(crate) const LOCK_PATH: &str = "/arpanet2/lock";
+const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The locks that this node grants.
 pub(crate) type LockTable = SharedByName<tokio::sync::Mutex<()>>;
@@ -52,6 +55,7 @@ pub(crate) async fn lock(context: &Context, names: BTreeSet<String>) -> HeldLock
         engines.sort_by_key(|engine| rank(&name, engine.node));
         for engine in engines {
             let request = ApiRequest::post(LOCK_PATH).param("name", &name);
+            let request = request.param("holder", context.local.node);
             if let Ok(mut lock) = HeldLocks::request(engine, request).await {
                 held.0.append(&mut lock.0);
                 break;
@@ -67,12 +71,30 @@ fn rank(name: &str, node: NodeAddr) -> u64 {
 }
 
 /// Responds when the lock is acquired, and releases it at the end of the request's body.
+///
+/// A host that dies closes no connection, so the lock also ends when its `holder` is down.
 pub(crate) async fn grant(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let lock = context.locks.get(request.query.get("name"));
     let guard = lock.lock_owned().await;
     let (sender, response) = response::json_stream();
+    let (cluster, holder) = (
+        context.cluster.clone(),
+        request.query.get("holder").parse().ok(),
+    );
     context.spawn(async move {
-        let _ = response::read_body(request.body).await;
+        let down = async {
+            // A holder that has just returned can still count as down.
+            let granted = Instant::now();
+            while (holder.and_then(|it| cluster.downtime(it)))
+                .is_none_or(|it| it >= granted.elapsed())
+            {
+                sleep(HOLDER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            _ = response::read_body(request.body) => {}
+            () = down => {}
+        }
         drop((guard, sender));
     });
     Ok(response)

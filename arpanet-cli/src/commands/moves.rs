@@ -167,7 +167,7 @@ pub(crate) fn finish(
     };
     let lines = failed.detail.iter().flat_map(|it| it.lines());
     let detail = lines.map(printable).join("\n");
-    let hint = "it stays on its node; correct the cause, or choose another node with --to";
+    let hint = "it stays on its node; correct the cause, and repeat the command";
     let (cause, hint) = detail.split_once("; hint: ").unwrap_or((&detail, hint));
     let message = format!("could not move {}: {cause}", printable(&failed.name));
     Err(Error::new(ErrorKind::Conflict, message).with_hint(hint.to_owned()))

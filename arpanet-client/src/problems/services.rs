@@ -100,8 +100,9 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
     });
     let message = format!("the deploy of {name} is stuck after {replaced} of {total} replicas");
     let hint = "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one";
+    let causes = Some(abbreviate(causes, "; ")).filter(|it| !it.is_empty());
     let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint)
-        .detail(format!("{}.", abbreviate(causes, "; ")));
+        .detail(causes.map(|it| format!("{it}.")));
     Some(problem.about([Subject::new("service", name)]))
 }
 

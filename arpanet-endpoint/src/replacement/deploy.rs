@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::member::{Member, Order, Place, name_and_labels};
+use super::member::{Generation, Member, Order, Place, name_and_labels};
 use super::plan::{Action, Situation};
 use super::{addresses, readiness, retirement};
 use crate::context::Context;
@@ -196,7 +196,8 @@ impl<'a> Driver<'a> {
     async fn run(&mut self) -> ApiResult<Vec<Member>> {
         let mut failing_since = None;
         loop {
-            let members = self.service.members(self.context).await?;
+            let mut members = self.service.members(self.context).await?;
+            self.fail_lost_move(&mut members, failing_since.unwrap_or_else(Instant::now));
             let situation = Situation {
                 members: &members,
                 requested: self.requested,
@@ -223,7 +224,7 @@ impl<'a> Driver<'a> {
                     Err(self.unreachable(member))
                 }
                 None => {
-                    self.give_up(member, action).await?;
+                    self.give_up(member, action, &members).await?;
                     continue;
                 }
             };
@@ -237,6 +238,23 @@ impl<'a> Driver<'a> {
                 }
                 tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
                 sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Counts the successor of a move as failed if its node stays unreachable, so that its predecessor returns.
+    fn fail_lost_move(&mut self, members: &mut [Member], since: Instant) {
+        for member in members.iter_mut().filter(|it| it.is_lost) {
+            let Generation { number, order } = member.generation;
+            let has_failed = self.failure.as_ref().is_some_and(|it| it.0 == number);
+            if member.place == Place::Next
+                && [Order::MoveStartFirst, Order::MoveStopFirst].contains(&order)
+                && self.context.cluster.has_quorum()
+                && (has_failed || !can_return(self.context, member.node, since))
+            {
+                let node = self.context.nodes().name(member.node);
+                self.failure = Some((number, format!("{node} has become unreachable")));
+                (member.place, member.is_running) = (Place::Failed, false);
             }
         }
     }
@@ -313,9 +331,17 @@ impl<'a> Driver<'a> {
 
     /// Has a lost container removed when its node returns.
     ///
-    /// Without a client, a predecessor stays: the other side of a partition can be rolling back to it.
-    async fn give_up(&self, member: &Member, action: Action) -> ApiResult<()> {
-        match action == Action::Launch || (member.place == Place::Old && self.requested.is_none()) {
+    /// The other side of a partition can be rolling back to a predecessor. So the majority decides for a move, and a client for a deploy.
+    async fn give_up(&self, member: &Member, action: Action, members: &[Member]) -> ApiResult<()> {
+        let mut later = members.iter().filter(|it| {
+            it.replica == member.replica && it.generation.number > member.generation.number
+        });
+        let stays = match later.any(|it| it.generation.order.is_move() && it.place != Place::Failed)
+        {
+            true => !self.context.cluster.has_quorum(),
+            false => member.place == Place::Old && self.requested.is_none(),
+        };
+        match action == Action::Launch || stays {
             true => Err(self.unreachable(member)),
             false => remove_later(self.context, member).await,
         }

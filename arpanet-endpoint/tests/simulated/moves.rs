@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arpanet_core::relocation::{MoveGoal, MoveRequest};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::client::{Outcome, Service, assert_refused};
 use crate::cluster::SimulatedCluster;
@@ -208,4 +208,25 @@ async fn a_move_that_cannot_work_leaves_the_container_where_it_is() {
         &["because it is drained"],
     );
     assert_eq!(cluster.layout(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_container_soon_runs_again_if_any_node_of_its_move_is_cut_off() {
+    for victim in 0..3 {
+        let cluster = SimulatedCluster::start().await;
+        let job = Service::stateless("job", 1).label("arpanet.node", "!0.3");
+        cluster.docker(0).run(&job).await.unwrap();
+        cluster.settle().await;
+        let goal = cluster.to("job", 1 - cluster.hosts_of("job")[0]);
+        let command = timeout(Duration::from_secs(1), cluster.relocate(2, goal, false));
+        assert!(command.await.is_err());
+        cluster.cut(victim).await;
+        sleep(Duration::from_secs(20)).await;
+        let mut layout = cluster.layout();
+        layout[victim].clear();
+        assert_eq!(layout.concat(), "job", "{victim}");
+        cluster.heal().await;
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(cluster.layout().concat(), "job", "{victim}");
+    }
 }

@@ -347,9 +347,12 @@ async fn stages_32_packets_until_the_handshake_completes() {
     block_until(&"there is a session", LIMIT, &mut || {
         a.peer_status(&b).unwrap().last_handshake.is_some()
     });
-    client.send(&[255; 100]).unwrap();
     let mut received = Vec::new();
     while received.last() != Some(&255) {
+        // A packet that is sent earlier can overtake the staged ones.
+        if received.len() == 32 {
+            client.send(&[255; 100]).unwrap();
+        }
         let mut buffer = [0; 100];
         assert_eq!(server.recv(&mut buffer).unwrap(), 100);
         received.push(buffer[0]);

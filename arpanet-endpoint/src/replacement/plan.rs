@@ -119,7 +119,10 @@ impl<'a> Situation<'a> {
         let (successor, current) = (replica.successor(), replica.find(Place::Current));
         let mut next = replica.0.iter().filter(|it| it.place == Place::Next);
         if let Some(superseded) = next.find(|it| Some(**it) != successor) {
-            return Some(discard(superseded));
+            // Another node can be restoring it, because it has given up the move.
+            let is_lost_move =
+                successor.is_some_and(|it| it.is_lost && it.generation.order.is_move());
+            return (!is_lost_move).then(|| discard(superseded));
         }
         let Some(successor) = successor else {
             let abandoned = replica.find(Place::Old).filter(|_| current.is_none());

@@ -152,7 +152,7 @@ async fn two_nodes_report_that_nothing_fails_over() {
 #[test]
 fn random_moves_partitions_and_power_cuts_leave_each_container_once() {
     for_each_seed(
-        10,
+        22,
         "cargo test -p arpanet-endpoint --test simulated random_moves",
         |seed| {
             let runtime = tokio::runtime::Builder::new_current_thread()

@@ -11,11 +11,10 @@ use super::{homes, uploads};
 use crate::containers::OriginalRequest;
 use crate::context::Context;
 use crate::error::ApiResult;
-use crate::files::{self};
 use crate::json::Json;
 use crate::replacement::{Generation, addresses};
 use crate::request::ApiRequest;
-use crate::{labels, mounts, networks};
+use crate::{files, labels, mounts, networks};
 
 /// The request for a successor.
 #[derive(Debug, Serialize, Deserialize)]

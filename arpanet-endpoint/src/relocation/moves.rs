@@ -16,9 +16,10 @@ use super::plan::{Host, Move, Planner};
 use super::recipe::{Recipe, Resident};
 use super::{homes, peer_request};
 use crate::context::Context;
+use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
-use crate::nodes::Node;
+use crate::nodes::{Node, Nodes};
 use crate::placement::Candidate;
 use crate::replacement::{self, Generation, Order, Place, Service};
 use crate::{containers, images, locks};
@@ -255,6 +256,11 @@ async fn select(context: &Context, hosts: &[Host], reference: &str) -> ApiResult
     }
 }
 
+fn live_engine(nodes: &Nodes, node: NodeAddr) -> ApiResult<&Engine> {
+    let down = || ApiError::unavailable(format!("{} is down", nodes.name(node)));
+    nodes.engine(node).ok_or_else(down)
+}
+
 async fn move_one(
     context: &Context,
     id: &str,
@@ -262,12 +268,7 @@ async fn move_one(
     starts_first: bool,
 ) -> ApiResult<()> {
     let nodes = context.nodes();
-    let engine = |node| {
-        nodes
-            .engine(node)
-            .ok_or_else(|| ApiError::unavailable(format!("{} is down", nodes.name(node))))
-    };
-    let (source, target) = (engine(from)?, engine(to)?);
+    let (source, target) = (live_engine(&nodes, from)?, live_engine(&nodes, to)?);
     let service = Service::of_live(&source.inspect(id).await?);
     let arrival: Arrival = source
         .typed(
@@ -299,9 +300,7 @@ async fn move_one(
 /// Copies the image of a container of this node to another one, and returns the request for its successor there.
 pub(super) async fn send(context: &Context, id: &str, node: NodeAddr) -> ApiResult<Arrival> {
     let (inspected, nodes) = (context.local.inspect(id).await?, context.nodes());
-    let target = nodes
-        .engine(node)
-        .ok_or_else(|| ApiError::unavailable(format!("{} is down", nodes.name(node))))?;
+    let target = live_engine(&nodes, node)?;
     let mut recipe = Recipe::capture(context, &inspected).await?;
     recipe.image = images::replicate(context, &inspected, target).await?;
     let from = context.local.name.to_string();

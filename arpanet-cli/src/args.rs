@@ -191,9 +191,9 @@ pub(crate) enum Command {
         /// The name or the address of the node
         node: NodeRef,
     },
-    /// Move containers without data to other nodes
+    /// Move containers to other nodes
     ///
-    /// Each is created again from its image and its settings. If it does not become ready there, it stays on its node.
+    /// Each is created again from its image and its settings. If one without volumes does not become ready there, it stays on its node.
     Move(commands::moves::MoveArgs),
     /// Spread the containers without data evenly over the nodes, with as few moves as possible
     Rebalance {
@@ -203,6 +203,8 @@ pub(crate) enum Command {
     },
     /// Show or change when containers of a dead host start on another node
     Failover(commands::moves::FailoverArgs),
+    /// Export or import the files of a volume, on any node
+    Volume(commands::volume::VolumeArgs),
     /// Run the Docker client for the engine of a node
     Docker(commands::docker::DockerArgs),
     /// Run the program consul for the Consul agent of this node

@@ -156,6 +156,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Move(args) => commands::moves::run(context, args).await,
         Command::Rebalance { dry_run } => commands::moves::rebalance(context, dry_run).await,
         Command::Failover(args) => commands::moves::failover(context, args).await,
+        Command::Volume(args) => commands::volume::run(context, args).await,
         Command::Consul(args) => return commands::consul::run(context, &args).await,
         Command::Kv(args) => return commands::kv::run(context, args).await,
         Command::Demo { ui } => commands::demo::run(context, ui).await,

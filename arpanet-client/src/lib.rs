@@ -10,6 +10,7 @@ mod streams;
 mod types;
 
 pub use self::client::NodeClient;
+pub use self::client::volumes::{VolumeArchive, WRITERS_HEADER};
 pub use self::error_report::ErrorReport;
 pub use self::streams::{JsonLines, ServerEvents};
 pub use self::types::*;

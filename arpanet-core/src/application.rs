@@ -3,6 +3,7 @@
 //! The cluster endpoint collects them from all Docker engines; see [`Cluster::applications`](crate::Cluster::applications).
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
@@ -47,18 +48,51 @@ pub struct ApplicationService {
     pub deploy: Option<Deploy>,
 }
 
-/// The replacement of a service's containers by successors that start first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor, Display, Serialize, Deserialize)]
+/// The replacement of a service's containers by successors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[display("{state}, {replaced} of {total} replaced")]
 #[non_exhaustive]
 pub struct Deploy {
+    /// The cause.
+    #[serde(default)]
+    pub kind: DeployKind,
     /// Whether it makes progress.
     pub state: DeployState,
     /// The number of replicas that run the new version.
     pub replaced: usize,
     /// The number of replicas.
     pub total: usize,
+}
+
+impl fmt::Display for Deploy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.kind, self.state) {
+            (DeployKind::Deploy, state) => {
+                write!(f, "{state}, {} of {} replaced", self.replaced, self.total)
+            }
+            (DeployKind::Move, DeployState::Deploying) => write!(f, "moving"),
+            (DeployKind::Failover, DeployState::Deploying) => write!(f, "failing over"),
+            (kind, DeployState::Stuck) => write!(f, "{kind} stuck"),
+            (kind, state) => write!(f, "{kind} {state}"),
+        }
+    }
+}
+
+/// The cause of a [`Deploy`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DeployKind {
+    /// An operator moves a container to another node.
+    Move,
+    /// A container of a dead host starts on another node.
+    Failover,
+    /// A client has created a new version.
+    #[default]
+    #[serde(other)]
+    Deploy,
 }
 
 /// The progress of a [`Deploy`].
@@ -126,8 +160,11 @@ pub struct ServiceContainer {
     pub reason: Option<String>,
 }
 
-/// The [reasons](ServiceContainer::reason) of a container that is [failing](ServingState::Failing).
+/// The [reasons](ServiceContainer::reason) of a container that is [failing](ServingState::Failing) or [lost](ServingState::Lost).
 pub mod reason {
+    /// Its node is down, and a deputy is about to take it over.
+    pub const AWAITS_FAILOVER: &str =
+        "is lost with its node, and fails over after the grace period";
     /// It fails a check of its engine, or of the label `arpanet.check`.
     pub const UNHEALTHY: &str = "fails its health check";
     /// A client has paused it.

@@ -32,7 +32,7 @@ pub enum MoveGoal {
 }
 
 /// A request to move containers.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct MoveRequest {
@@ -42,6 +42,21 @@ pub struct MoveRequest {
     /// Whether only the plan is returned.
     #[serde(default)]
     pub dry_run: bool,
+    /// Whether containers move with their volumes, and with the other containers that use those. A rebalance ignores it.
+    #[serde(default)]
+    pub volumes: bool,
+}
+
+impl MoveRequest {
+    /// Creates a request that moves no volumes.
+    #[must_use]
+    pub const fn new(goal: MoveGoal, dry_run: bool) -> Self {
+        Self {
+            goal,
+            dry_run,
+            volumes: false,
+        }
+    }
 }
 
 /// The plan, the progress or the result for one container.
@@ -57,7 +72,7 @@ pub struct MoveEvent {
     pub to: Option<String>,
     /// The stage of its move.
     pub state: MoveState,
-    /// Why it cannot move or has not moved, or else whether it stops first.
+    /// Why it cannot move or has not moved, whether it stops first, how much has been copied, or the numbers of the ports.
     pub detail: Option<String>,
 }
 
@@ -76,13 +91,27 @@ pub enum MoveState {
     Ports,
     /// The move has begun.
     Moving,
+    /// Its volumes are being copied. This event is repeated.
+    Copying,
     /// The container is on its new node.
     Moved,
-    /// The move has failed, and the container stays.
+    /// The move has failed. The container stays, unless the detail says that its volumes have arrived.
     Failed,
     /// A stage of a later version.
     #[serde(other)]
     Unknown,
+}
+
+/// The options of an import of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct VolumeImport {
+    /// The node for a new volume. By default, the node that receives the request.
+    pub node: Option<NodeAddr>,
+    /// Whether the files of an existing volume are deleted, after the whole archive has arrived.
+    #[serde(default)]
+    pub replace: bool,
 }
 
 /// The cluster's settings for failover. They are the [record](Cluster::put_record) [`KEY`](Self::KEY), as JSON.

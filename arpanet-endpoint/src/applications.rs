@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::{
-    ApplicationService, Applications, Duplicate, DuplicateKind, ServiceContainer, ServingState,
+    ApplicationService, Applications, Deploy, DeployKind, DeployState, Duplicate, DuplicateKind,
+    ServiceContainer, ServingState, reason,
 };
 use arpanet_core::discovery::MemberState;
 use arpanet_core::relocation::FailoverObstacle;
@@ -18,6 +19,7 @@ use crate::duplicates::{self, Contender};
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{self, ContainerSummary, Inventory};
 use crate::nodes::Node;
+use crate::relocation::transfer::Transfers;
 use crate::removals::Removals;
 use crate::replacement::{Place, describe_deploy};
 use crate::request::ApiRequest;
@@ -124,10 +126,23 @@ fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> Cont
 fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, ContainerSet) {
     let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
     let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
+    let members = sources.iter().filter(|it| it.1 != Presence::Former);
+    let transfers = Transfers::in_inventories(members.map(|it| (it.0, it.2)));
+    let is_up = |node: NodeAddr| {
+        sources
+            .iter()
+            .any(|it| (it.0, it.1) == (node, Presence::Up))
+    };
     for &source @ (node, presence, inventory) in sources {
         let is_former = presence == Presence::Former;
         let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
         for container in inventory.containers.values() {
+            if transfers
+                .open()
+                .any(|it| it.to == node && it.has_container(container.key()))
+            {
+                continue;
+            }
             if applies_removals && removals.covers(container.key(), container.is_running) {
                 hidden.insert((node, container.name.clone()));
                 continue;
@@ -160,7 +175,7 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
     }
     applications
         .duplicates
-        .extend(duplicate_volumes(sources).chain(duplicate_paths(sources)));
+        .extend(duplicate_volumes(sources, &transfers).chain(duplicate_paths(sources)));
     let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut names: BTreeMap<&String, (Vec<NodeAddr>, bool)> = BTreeMap::new();
     for (source, container) in remaining {
@@ -208,18 +223,32 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
             container
         });
         let mut service = ApplicationService::new(name, project, containers.collect());
-        service.deploy = deploy;
+        let transfer = transfers
+            .open()
+            .find(|it| all.iter().any(|member| it.has_container(member.0.key())));
+        let state = transfer.map(|it| match is_up(it.from) && is_up(it.to) {
+            true => DeployState::Deploying,
+            false => DeployState::Stuck,
+        });
+        service.deploy = state
+            .map(|it| Deploy::new(DeployKind::Move, it, 0, all.len()))
+            .or(deploy);
         service
     });
     applications.services = services.collect();
     (applications, hidden)
 }
 
-fn duplicate_volumes(sources: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
+fn duplicate_volumes(
+    sources: &[Source<'_>],
+    transfers: &Transfers,
+) -> impl Iterator<Item = Duplicate> {
     let mut by_name: BTreeMap<&String, Vec<_>> = BTreeMap::new();
     for (node, _, inventory) in sources.iter().filter(|it| it.1 != Presence::Former) {
         for (name, volume) in &inventory.volumes {
-            by_name.entry(name).or_default().push((*node, volume));
+            if !transfers.hides_volume(*node, name) {
+                by_name.entry(name).or_default().push((*node, volume));
+            }
         }
     }
     let conflicts = by_name.into_values().filter(|copies| {
@@ -265,6 +294,13 @@ fn describe(
     let (state, reason) = match state {
         _ if is_hidden => (ServingState::Hidden, None),
         ServingState::Stopped => (state, reason),
+        _ if presence == Presence::Down
+            && container
+                .protection()
+                .is_some_and(|it| !it.deputies.is_empty()) =>
+        {
+            lost(reason::AWAITS_FAILOVER)
+        }
         _ if presence == Presence::Down => lost("is lost with its node"),
         _ if inventory.info.as_ref().is_some_and(|it| it.is_stopped) => {
             lost("has an engine that does not respond")

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 
 use arpanet_core::cluster::{CallStream, CallTransport};
-use arpanet_core::relocation::{MoveEvent, MoveRequest};
+use arpanet_core::relocation::{MoveEvent, MoveRequest, VolumeImport};
 use arpanet_core::{Cluster, NodeAddr, Result};
+use bytes::Bytes;
+use futures_util::Stream;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -23,6 +26,7 @@ use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
 use crate::replacement::{self, requests::Recreations};
 use crate::request::ApiRequest;
+use crate::volumes::backup::{self, VolumeExport};
 use crate::{applications, containers, files, relocation, removals, router};
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
@@ -100,7 +104,7 @@ impl Endpoint {
         inventory::start(&context, peers).await?;
         context.spawn(files::follow(Arc::clone(&context)));
         context.spawn(removals::apply_removals(Arc::clone(&context)));
-        relocation::start(&context);
+        relocation::start(&context).await;
         context.spawn(replacement::follow(Arc::clone(&context)));
         context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {
@@ -130,7 +134,7 @@ impl Endpoint {
         Ok(self.context.complete(creation).await?)
     }
 
-    /// Moves containers without data to other nodes, one after another. The events have the plan, and then the progress.
+    /// Moves containers to other nodes, one after another. The events have the plan, and then the progress.
     ///
     /// If the receiver is dropped, the current move is completed, and no further one begins. A second call plans anew.
     ///
@@ -144,6 +148,33 @@ impl Endpoint {
         request: MoveRequest,
     ) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
         Ok(relocation::move_containers(&self.context, request).await?)
+    }
+
+    /// Returns the files of a volume of any node. Dropping the archive ends the export.
+    ///
+    /// # Errors
+    /// - [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an invalid name, and [`NotFound`](arpanet_core::ErrorKind::NotFound) for an unknown one
+    /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if the volume is moving, was never used, or has a driver or options
+    /// - [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if its node is unreachable
+    pub async fn export_volume(&self, name: &str) -> Result<VolumeExport> {
+        Ok(backup::export(&self.context, name).await?)
+    }
+
+    /// Fills a new or existing volume from a tar archive, which can have gzip. Returns the name of its node, when its disk has the files.
+    ///
+    /// The volume changes in one step, after the whole archive has arrived. So an error or an earlier cancellation leaves it unchanged.
+    ///
+    /// # Errors
+    /// - [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an invalid name, and an invalid or incomplete archive
+    /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if a running container uses the volume, or without `replace` if it has files, as after an earlier call
+    /// - [`Exhausted`](arpanet_core::ErrorKind::Exhausted) if the disk is full, and [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the node is unreachable
+    pub async fn import_volume(
+        &self,
+        name: &str,
+        options: &VolumeImport,
+        archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<String> {
+        Ok(backup::import(&self.context, name, options, archive).await?)
     }
 
     /// Returns the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.

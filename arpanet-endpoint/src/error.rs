@@ -80,6 +80,7 @@ impl From<ApiError> for arpanet_core::Error {
             StatusCode::NOT_FOUND => ErrorKind::NotFound,
             StatusCode::CONFLICT => ErrorKind::Conflict,
             StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Unavailable,
+            StatusCode::INSUFFICIENT_STORAGE => ErrorKind::Exhausted,
             _ => ErrorKind::Internal,
         };
         match source.message.split_once("; hint: ") {

@@ -26,6 +26,8 @@ pub(crate) const FILES: &str = "arpanet.placement.files";
 pub(crate) const GENERATION: &str = "arpanet.placement.generation";
 /// The parts of the client's request that the engine has not received.
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
+/// Marks a [staging volume](crate::volumes::disk::LocalVolume::stage).
+pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
 
 /// The settings of a container of `arpanet2 run`, as JSON.
 pub(crate) const SPEC: &str = "arpanet.spec";

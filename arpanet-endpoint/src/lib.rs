@@ -43,3 +43,6 @@ pub use self::endpoint::Endpoint;
 pub use self::host::EngineHost;
 #[cfg(any(test, fuzzing))]
 pub use self::images::fuzzing;
+#[doc(hidden)]
+pub use self::relocation::ExampleCluster;
+pub use self::volumes::backup::VolumeExport;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::json::Json;
 use crate::labels;
@@ -38,7 +39,7 @@ pub(crate) fn is_anonymous(name: &str) -> bool {
 }
 
 /// A volume or bind mount.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
     /// A clean path, which starts with a slash, or the name of a volume. Empty for a new anonymous volume.
     pub(crate) source: String,
@@ -145,6 +146,46 @@ pub(crate) fn renew_volume(host_config: &mut Value, volume: &str) {
     }
 }
 
+/// Makes an inspected `HostConfig` name the volume of a mount, also an anonymous one. With `no_copy`, the image does not fill it.
+pub(crate) fn pin_volume(host_config: &mut Value, mount: &Mount, no_copy: bool) {
+    if let Some(binds) = host_config["Binds"].as_array_mut() {
+        binds.retain(|it| clean(it.text()) != mount.target);
+        let has_target = |bind: &&mut Value| {
+            bind.text().split(':').nth(1).map(clean).as_ref() == Some(&mount.target)
+        };
+        if let Some(bind) = binds.iter_mut().find(has_target) {
+            if no_copy
+                && !bind
+                    .text()
+                    .split([':', ','])
+                    .skip(2)
+                    .any(|it| it == "nocopy")
+            {
+                let separator = if bind.text().matches(':').count() > 1 {
+                    ','
+                } else {
+                    ':'
+                };
+                *bind = format!("{}{separator}nocopy", bind.text()).into();
+            }
+            return;
+        }
+    }
+    let mut all = host_config["Mounts"].take().into_items();
+    let index = all
+        .iter()
+        .position(|it| clean(it["Target"].text()) == mount.target);
+    let index = index.unwrap_or_else(|| {
+        all.push(json!({"Type": "volume", "Target": mount.target, "ReadOnly": !mount.is_writable}));
+        all.len() - 1
+    });
+    all[index]["Source"] = mount.source.as_str().into();
+    if no_copy {
+        all[index]["VolumeOptions"]["NoCopy"] = true.into();
+    }
+    host_config["Mounts"] = all.into();
+}
+
 /// Replaces the sources of bind mounts, given their clean source and target. Returns the old sources by these targets.
 pub(crate) fn replace_sources(
     host_config: &mut Value,
@@ -176,9 +217,33 @@ pub(crate) fn replace_sources(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+
+    #[test]
+    fn pins_named_and_anonymous_volumes() {
+        let mut config = json!({"Binds": ["/a", "b:/b/:ro", "c:/c"], "Mounts": [{"Type": "volume", "Target": "/d"}]});
+        for (name, no_copy) in [
+            ("a", false),
+            ("b", true),
+            ("b", true),
+            ("c", true),
+            ("d", true),
+        ] {
+            pin_volume(
+                &mut config,
+                &Mount::new(name, &format!("/{name}"), true),
+                no_copy,
+            );
+        }
+        let mounts = json!([
+            {"Type": "volume", "Target": "/d", "Source": "d", "VolumeOptions": {"NoCopy": true}},
+            {"Type": "volume", "Target": "/a", "Source": "a", "ReadOnly": false},
+        ]);
+        assert_eq!(
+            config,
+            json!({"Binds": ["b:/b/:ro,nocopy", "c:/c:nocopy"], "Mounts": mounts})
+        );
+    }
 
     #[test]
     fn reads_and_changes_binds_and_mounts() {

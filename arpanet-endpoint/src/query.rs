@@ -43,6 +43,10 @@ impl Query {
 
     pub(crate) fn set(&mut self, name: &str, value: impl ToString) {
         self.0.retain(|(key, _)| key != name);
+        self.append(name, value);
+    }
+
+    pub(crate) fn append(&mut self, name: &str, value: impl ToString) {
         self.0.push((name.to_owned(), value.to_string()));
     }
 

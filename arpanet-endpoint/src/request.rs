@@ -1,6 +1,8 @@
 //! A request of Docker's API, from a client or to an engine.
 
-use hyper::body::Incoming;
+use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
@@ -124,6 +126,29 @@ impl ApiRequest {
             headers,
             ..Self::new(self.method.clone(), self.path.clone())
         }
+    }
+
+    /// Returns a copy with the body, unless that exceeds a limit or fails. This request keeps its whole body in any case.
+    pub(crate) async fn try_clone(&mut self, max_bytes: usize) -> Option<Self> {
+        let (mut bytes, mut failure) = (Vec::new(), None);
+        while bytes.len() <= max_bytes && failure.is_none() {
+            match self.body.frame().await {
+                Some(Ok(frame)) => bytes.extend(frame.into_data().unwrap_or_default()),
+                Some(Err(error)) => failure = Some(Err(error)),
+                None => {
+                    self.headers = self.head().headers;
+                    self.body = full_body(bytes.clone());
+                    return Some(Self {
+                        body: full_body(bytes),
+                        ..self.head()
+                    });
+                }
+            }
+        }
+        let start = stream::iter([Ok(Frame::data(bytes.into()))].into_iter().chain(failure));
+        let rest = BodyStream::new(std::mem::take(&mut self.body));
+        self.body = BodyExt::boxed(StreamBody::new(start.chain(rest)));
+        None
     }
 
     /// Takes the body, which must be a JSON object.

@@ -9,8 +9,10 @@ use crate::inventory::{self, REFRESH_PATH};
 use crate::locks::{self, LOCK_PATH};
 use crate::paths::{self, PATH_ROUTE};
 use crate::pool::TUNNEL_PATH;
+use crate::relocation::transfer::Transfers;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
+use crate::volumes::backup;
 use crate::{
     containers, events, files, images, networks, proxy, relocation, replacement, system, volumes,
 };
@@ -24,6 +26,13 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         ("GET", "/version", _) => system::version(context, request).await,
         ("GET", "/info", _) => system::info(context, request).await,
         ("GET", "/events", _) => events::stream(context, request).await,
+        // The containers of a transfer are stopped only for the time being.
+        ("POST", "/containers/prune" | "/volumes/prune", _)
+            if let Err(error) =
+                Transfers::of(context).check("nothing is pruned while data", |_| true) =>
+        {
+            Err(error)
+        }
         ("GET", "/system/df", _) | ("POST", "/containers/prune" | "/build/prune", _) => {
             // Versions before 1.48 would ignore this limit, and delete the whole build cache.
             let bytes = request.query.get("reserved-space").to_owned();
@@ -46,6 +55,8 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         ("POST", files::READ_PATH, _) => files::respond_with_original(context, request).await,
         ("POST", files::COPY_PATH, _) => files::respond_with_copy(context, request).await,
         ("GET", PATH_ROUTE, _) => paths::respond(context, &request).await,
+        ("GET", backup::EXPORT_PATH, _) => backup::respond_with_archive(context, &request).await,
+        ("POST", backup::IMPORT_PATH, _) => backup::receive_archive(context, request).await,
         ("GET", DATA_PATH, _) => applications::respond_with_data(context, &request),
         ("POST", path, _) if path.starts_with(replacement::ROUTE_PREFIX) => {
             replacement::route_peer(context, request).await

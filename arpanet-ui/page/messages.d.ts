@@ -90,7 +90,7 @@ export interface Application {
   running: number;
   expected: number;
   containers: { node: string; name: string; state: string; reason: string | null }[];
-  deploy?: { state: string; replaced: number; total: number };
+  deploy?: { kind: string; state: string; replaced: number; total: number };
 }
 
 export interface Details {

@@ -230,7 +230,7 @@ function buildServices(state, nodeAt, containerAt) {
     for (const { state } of application?.containers ?? [])
       if (providers.length === 0 || state !== "running") states.push(statusOfServing(state));
     let summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
-    if (application?.deploy && summary.level !== "failure") summary = statusOfDeploy(application.deploy.state);
+    if (application?.deploy && summary.level !== "failure") summary = statusOfDeploy(application.deploy);
     return { name, href: path("services", name), order, status: summary, providers, isBuiltIn, application };
   });
   return services.sort(byOrder);
@@ -268,12 +268,13 @@ export function statusOfServing(state) {
 }
 
 /**
- * @param {string} state That of a deploy.
+ * @param {{ kind: string, state: string }} deploy
  * @returns {Status}
  */
-function statusOfDeploy(state) {
-  if (state === "stuck") return status("warning", "deploy stuck");
-  return state === "rolling_back" ? status("warning", "rolling back") : status("pending", "deploying");
+function statusOfDeploy({ kind, state }) {
+  if (state === "stuck") return status("warning", `${kind} stuck`);
+  if (state === "rolling_back") return status("warning", "rolling back");
+  return status("pending", { move: "moving", failover: "failing over" }[kind] ?? "deploying");
 }
 
 /**

@@ -2,14 +2,13 @@
 
 use std::fs;
 
-use super::{Row, engine_process, run_client};
+use super::{Row, engine_process, run_client, with_memory_growth};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, time};
 use crate::report::median;
 
 const BASE_MEGABYTES: u16 = 495;
 const LAST_LAYER_MEGABYTES: u16 = 5;
-const AGENT: &str = "/proc/$(cat /run/arpanet2/agent.lock)";
 /// The source and the targets of the copies.
 const HOSTS: [u8; 3] = [1, 2, 3];
 
@@ -69,19 +68,10 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
         hosts,
         &format!("echo '{dockerfile}' | docker build -q --network none -t {image} -"),
     )?;
-    let mut memory_before = Vec::new();
-    for host in HOSTS {
-        // Resets the peak of the resident memory.
-        hosts.shell(host, &format!("echo 5 > {AGENT}/clear_refs"))?;
-        memory_before.push(peak_memory(hosts, host)?);
-    }
     let traffic_before = traffic(hosts)?;
-    let milliseconds = time(|| hosts.arpanet2(1, &format!("push {image} node2 node3")))?;
+    let push = || hosts.arpanet2(1, &format!("push {image} node2 node3"));
+    let (milliseconds, memory_growth) = with_memory_growth(hosts, || time(push))?;
     let megabytes = traffic(hosts)? - traffic_before;
-    let mut memory_growth = 0.0;
-    for (host, before) in HOSTS.into_iter().zip(memory_before) {
-        memory_growth = f64::max(memory_growth, peak_memory(hosts, host)? - before);
-    }
     let check = format!("run --rm --network none {image} test -s /version-{version}");
     for host in HOSTS {
         hosts.docker(host, &check)?;
@@ -92,12 +82,6 @@ fn build_and_copy(hosts: &LabHosts, version: u16) -> Outcome<CopyCosts> {
         milliseconds,
         save_milliseconds: time(|| hosts.shell(1, &format!("docker save {image} >/dev/null")))?,
     })
-}
-
-/// Returns the peak of an agent's resident memory in MB.
-fn peak_memory(hosts: &LabHosts, host: u8) -> Outcome<f64> {
-    let kib = hosts.shell(host, &format!("awk '/^VmHWM/ {{print $2}}' {AGENT}/status"))?;
-    Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
 }
 
 /// Returns the MB that the first target has received and sent on the underlay.

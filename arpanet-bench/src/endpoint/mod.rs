@@ -3,9 +3,12 @@
 mod application;
 mod containers;
 mod deploy;
+mod failover;
 mod http;
 mod images;
 mod load;
+mod moves;
+mod service;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,6 +26,7 @@ use crate::system::{System, SystemKind};
 
 const ENDPOINT_SOCKET: &str = "run/arpanet2/docker.sock";
 const ENGINE_SOCKET: &str = "run/docker.sock";
+const AGENT: &str = "/proc/$(cat /run/arpanet2/agent.lock)";
 
 /// A group of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -30,6 +34,8 @@ pub(crate) enum Part {
     Images,
     Application,
     Deploy,
+    Failover,
+    Moves,
     Containers,
 }
 
@@ -71,10 +77,18 @@ impl EndpointBenchmark {
         if start(Part::Application, "starting the application") {
             self.rows.extend(application::measure(&swarm, rounds)?);
         }
+        swarm.prepare()?;
         if start(Part::Deploy, "deploying") {
             self.rows.extend(deploy::measure(&swarm, rounds)?);
         }
+        if start(Part::Failover, "disconnecting a host") {
+            self.rows.push(failover::measure(&swarm, rounds)?);
+        }
+        swarm.remove_containers()?;
         swarm.remove_cluster()?;
+        if start(Part::Moves, "moving a volume") {
+            self.rows.extend(moves::measure(hosts, rounds)?);
+        }
         if start(Part::Containers, "creating and listing containers") {
             self.rows.extend(containers::measure(hosts, rounds)?);
         }
@@ -122,4 +136,28 @@ fn run_client(hosts: &LabHosts, script: &str) -> Outcome<String> {
 fn engine_process(hosts: &LabHosts, host: u8) -> Outcome<PathBuf> {
     let process = hosts.processes(host, &["dockerd "])?.pop();
     process.ok_or_else(|| Failure::new(format!("node{host} runs no Docker engine")))
+}
+
+/// Runs an action, and returns its result with the largest growth of an agent's resident memory in MB.
+fn with_memory_growth<T>(
+    hosts: &LabHosts,
+    action: impl FnOnce() -> Outcome<T>,
+) -> Outcome<(T, f64)> {
+    let mut before = Vec::new();
+    for host in 1..=HOST_COUNT {
+        // Resets the peak.
+        hosts.shell(host, &format!("echo 5 > {AGENT}/clear_refs"))?;
+        before.push(peak_memory(hosts, host)?);
+    }
+    let (result, mut growth) = (action()?, 0.0);
+    for (host, before) in (1..).zip(before) {
+        growth = f64::max(growth, peak_memory(hosts, host)? - before);
+    }
+    Ok((result, growth))
+}
+
+/// Returns the peak of an agent's resident memory in MB.
+fn peak_memory(hosts: &LabHosts, host: u8) -> Outcome<f64> {
+    let kib = hosts.shell(host, &format!("awk '/^VmHWM/ {{print $2}}' {AGENT}/status"))?;
+    Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
 }

@@ -21,9 +21,12 @@ use crate::{applications, node_lookup};
 pub(crate) struct DrainArgs {
     /// The name or the address of the node
     node: NodeRef,
-    /// First move its containers without data to other nodes
+    /// First move its containers to other nodes
     #[arg(long = "move")]
     moves: bool,
+    /// Also move the containers with volumes, which are stopped during the copy
+    #[arg(long, requires = "moves")]
+    volumes: bool,
     /// Retire it as a home node: its published ports open on this node from now on
     #[arg(long, value_name = "NODE", requires = "moves")]
     home: Option<NodeRef>,
@@ -41,7 +44,7 @@ pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()>
         node: node_lookup::resolve(context, &args.node).await?,
         home: moves::resolve(context, args.home.as_ref()).await?,
     };
-    let results = moves::apply(context, goal, args.dry_run).await?;
+    let results = moves::apply(context, goal, args.dry_run, args.volumes).await?;
     match args.dry_run || results.iter().any(|it| it.state == MoveState::Failed) {
         true => moves::finish(context, &results, &[MoveState::Failed]),
         false => set(context, &args.node, true, Some(&results)).await,

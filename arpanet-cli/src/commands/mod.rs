@@ -38,4 +38,5 @@ pub(crate) mod stop;
 pub(crate) mod token;
 pub(crate) mod ui;
 pub(crate) mod upgrade;
+pub(crate) mod volume;
 pub(crate) mod why;

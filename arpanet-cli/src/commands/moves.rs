@@ -1,6 +1,6 @@
 //! `arpanet2 move`, `rebalance` and `failover`, and the moves of `drain --move`
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arpanet_core::relocation::{FailoverSettings, MoveEvent, MoveGoal, MoveRequest, MoveState};
 use arpanet_core::roster::NodeRef;
@@ -13,6 +13,9 @@ use crate::context::CommandContext;
 use crate::node_lookup;
 use crate::output::{or_dash, print_message, printable, table};
 
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+const AGENT_ENDED: &str = "the agent has ended before the moves";
+
 #[derive(Debug, Args)]
 pub(crate) struct MoveArgs {
     /// The names or ids of the containers
@@ -21,6 +24,9 @@ pub(crate) struct MoveArgs {
     /// Their new node, by name or address [default: the best other node for each]
     #[arg(long, value_name = "NODE")]
     to: Option<NodeRef>,
+    /// Move their volumes, too, and the other containers that use those. All are stopped during the copy
+    #[arg(long)]
+    volumes: bool,
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
@@ -63,13 +69,14 @@ pub(crate) async fn run(context: &CommandContext, args: MoveArgs) -> Result<()> 
         context,
         MoveGoal::Containers { containers, to },
         args.dry_run,
+        args.volumes,
     )
     .await?;
     finish(context, &results, &[MoveState::Refused, MoveState::Failed])
 }
 
 pub(crate) async fn rebalance(context: &CommandContext, dry_run: bool) -> Result<()> {
-    let results = apply(context, MoveGoal::Rebalance, dry_run).await?;
+    let results = apply(context, MoveGoal::Rebalance, dry_run, false).await?;
     finish(context, &results, &[MoveState::Failed])
 }
 
@@ -78,13 +85,25 @@ pub(crate) async fn apply(
     context: &CommandContext,
     goal: MoveGoal,
     dry_run: bool,
+    volumes: bool,
 ) -> Result<Vec<MoveEvent>> {
-    let mut events = context
-        .client()?
-        .move_containers(&MoveRequest::new(goal, dry_run))
-        .await?;
-    let mut results = Vec::<MoveEvent>::new();
-    while let Some(event) = events.next().await? {
+    let mut request = MoveRequest::new(goal, dry_run);
+    request.volumes = volumes;
+    tokio::select! {
+        results = follow(context, &request) => results,
+        _ = tokio::signal::ctrl_c() => Err(unfinished("interrupted")),
+    }
+}
+
+fn unfinished(message: &'static str) -> Error {
+    Error::new(ErrorKind::Unavailable, message)
+        .with_hint("the nodes complete the move that has begun, as arpanet2 status shows; repeat the command for the others")
+}
+
+async fn follow(context: &CommandContext, request: &MoveRequest) -> Result<Vec<MoveEvent>> {
+    let mut events = context.client()?.move_containers(request).await?;
+    let (mut results, mut printed) = (Vec::<MoveEvent>::new(), Instant::now());
+    while let Some(event) = events.next().await.map_err(|_| unfinished(AGENT_ENDED))? {
         let MoveEvent {
             name,
             from,
@@ -97,15 +116,21 @@ pub(crate) async fn apply(
             (MoveState::Moving, Some(to), order) => {
                 Some(format!("moving {name} from {from} to {to} ({order})"))
             }
-            (MoveState::Ports, Some(to), _) => Some(format!(
-                "the published ports of {name} pass from {from} to {to}"
+            (MoveState::Copying, _, amount) if printed.elapsed() >= PROGRESS_INTERVAL => {
+                Some(format!("copied {amount} for {name}"))
+            }
+            (MoveState::Ports, Some(to), ports) => Some(format!(
+                "the published ports of {name} ({ports}) pass from {from} to {to}"
             )),
-            (MoveState::Ports, None, _) => Some(format!(
-                "warning: the published ports of {name} stay on {from}; to retire it, add --home NODE"
+            (MoveState::Ports, None, ports) => Some(format!(
+                "warning: the published ports of {name} ({ports}) stay on {from}; to retire it, add --home NODE"
             )),
             _ => None,
         };
-        line.iter().for_each(|line| print_message(printable(line)));
+        if let Some(line) = line {
+            print_message(printable(&line));
+            printed = Instant::now();
+        }
         let is_same = |it: &&mut MoveEvent| {
             (&it.name, &it.from) == (name, from) && it.state != MoveState::Ports
         };
@@ -118,18 +143,11 @@ pub(crate) async fn apply(
             None => results.push(event),
         }
     }
-    match !dry_run
-        && results
-            .iter()
-            .any(|it| [MoveState::Planned, MoveState::Moving].contains(&it.state))
-    {
-        true => Err(Error::new(
-            ErrorKind::Unavailable,
-            "the agent has ended before the moves",
-        )
-        .with_hint(
-            "the nodes complete the move that has begun; repeat the command for the others",
-        )),
+    match !request.dry_run
+        && results.iter().any(|it| {
+            [MoveState::Planned, MoveState::Moving, MoveState::Copying].contains(&it.state)
+        }) {
+        true => Err(unfinished(AGENT_ENDED)),
         false => Ok(results),
     }
 }
@@ -191,6 +209,11 @@ pub(crate) async fn failover(context: &CommandContext, args: FailoverArgs) -> Re
         client
             .put_record(FailoverSettings::KEY, &json!(settings).to_string())
             .await?;
+    }
+    if client.nodes().await?.len() < 3 {
+        print_message(
+            "warning: nothing fails over, because a majority remains only in a cluster of at least 3 nodes",
+        );
     }
     context.print(&settings, |it| {
         let further = match it.by_restart_policy {

@@ -2,6 +2,7 @@
 
 mod containers;
 mod store;
+pub(crate) mod volumes;
 
 use std::io;
 use std::net::Ipv4Addr;

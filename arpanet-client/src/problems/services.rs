@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{
-    ApplicationService, DeployState, Duplicate, DuplicateKind, ServiceContainer, ServingState,
-    reason,
+    ApplicationService, DeployKind, DeployState, Duplicate, DuplicateKind, ServiceContainer,
+    ServingState, reason,
 };
 use arpanet_core::discovery::Health;
 use arpanet_core::ingress::{IngressStatus, InstanceState};
@@ -98,10 +98,23 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
             state.node_name(it.node)
         ))
     });
-    let message = format!("the deploy of {name} is stuck after {replaced} of {total} replicas");
-    let hint = "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one";
+    let (message, hint) = match deploy.kind {
+        DeployKind::Deploy => (
+            format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
+            "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one",
+        ),
+        kind => (
+            format!("the {kind} of {name} waits for an unreachable node"),
+            "bring that node back; `arpanet2 forget NODE` gives it up, with its data",
+        ),
+    };
+    let level = if service.running == 0 && deploy.kind == DeployKind::Move {
+        Failure
+    } else {
+        Warning
+    };
     let causes = Some(abbreviate(causes, "; ")).filter(|it| !it.is_empty());
-    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint)
+    let problem = Problem::new(ProblemKind::DeployStuck, level, message, hint)
         .detail(causes.map(|it| format!("{it}.")));
     Some(problem.about([Subject::new("service", name)]))
 }
@@ -144,8 +157,11 @@ fn of_application(
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }
-    if has(ServingState::Lost) {
-        hints.push("bring the node and its engine back, or replace containers without data by `docker compose up`".to_owned());
+    let mut lost = failed.iter().filter(|it| it.state == ServingState::Lost);
+    if lost.any(|it| it.reason.as_deref() != Some(reason::AWAITS_FAILOVER)) {
+        hints.push("bring the node and its engine back; `docker compose up` replaces only containers without data".to_owned());
+    } else if has(ServingState::Lost) {
+        hints.push("bring the node back, or wait; failover needs a majority of the nodes, and `arpanet2 failover` shows its grace period".to_owned());
     }
     let containers = failed
         .iter()

@@ -120,6 +120,7 @@ impl NodeInner {
         let (runtime, name) = (self.runtime()?, container.name.clone());
         if AddressOverrides::from_spec(&container.spec) != *overrides {
             let label = overrides.to_label();
+            self.store_container_addresses(overrides.added()).await;
             runtime.set_label(&name, ADDRESSES_LABEL, label).await?;
             container = runtime.inspect(&name).await?;
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use hyper::StatusCode;
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 
 use super::lookup::{self, Found};
 use super::occupants::Creation;
@@ -13,13 +14,14 @@ use super::plan::{Operation, Plan, plan};
 use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::context::Context;
+use crate::data::data_of;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
-use crate::replacement::Place;
+use crate::replacement::{self, Place};
 use crate::request::ApiRequest;
-use crate::{files, images, labels, locks, networks, volumes};
+use crate::{files, images, labels, locks, mounts, networks, volumes};
 
 /// Returns the response of the engine, with the id and the warnings. `head` has the client's version and parameters.
 pub(crate) async fn create(
@@ -40,11 +42,48 @@ pub(crate) async fn create(
     let mut names = BTreeSet::from_iter(container.volumes().map(volumes::lock_name));
     names.extend((!container.name.is_empty()).then(|| lookup::lock_name(&container.name)));
     let _locks = locks::lock(&context, names).await;
-    remove_abandoned(&context, &container).await?;
-    let mut survey = Survey::take(&context, &container).await?;
-    survey.image.request_platform(head.query.get("platform"))?;
-    let attempt = || place_and_create(&context, &container, &survey, head.head());
-    survey.image.try_nodes(attempt).await
+    let since = Instant::now();
+    loop {
+        remove_abandoned(&context, &container).await?;
+        let mut survey = Survey::take(&context, &container).await?;
+        survey.image.request_platform(head.query.get("platform"))?;
+        let may_wait = |it: &Found| can_be_restarting(&context, it, since);
+        let is_absent = |it: &Found| {
+            matches!(it, Found::Lost(_))
+                || survey
+                    .unreachable_nodes()
+                    .any(|node| node.address == it.node())
+        };
+        if !survey
+            .predecessor
+            .as_ref()
+            .is_some_and(|it| is_absent(it) && may_wait(it))
+        {
+            let attempt = || place_and_create(&context, &container, &survey, head.head());
+            match survey.image.try_nodes(attempt).await {
+                Err(error)
+                    if error.status == StatusCode::SERVICE_UNAVAILABLE
+                        && survey.predecessor.as_ref().is_some_and(may_wait) => {}
+                result => return result,
+            }
+        }
+        sleep(replacement::RETRY_INTERVAL).await;
+    }
+}
+
+/// Whether the creation of a successor waits for an agent that can be restarting. A predecessor that counts as lost would be killed.
+fn can_be_restarting(context: &Context, predecessor: &Found, since: Instant) -> bool {
+    let is_stateless = match predecessor {
+        Found::Live(_, it) => data_of(&mounts::listed(it), predecessor.labels()).is_empty(),
+        Found::Lost(it) => {
+            it.summary.data.is_none()
+                && it
+                    .node
+                    .info()
+                    .is_some_and(|it| !it.is_stopped && !it.is_hidden)
+        }
+    };
+    is_stateless && replacement::can_return(context, predecessor.node(), since)
 }
 
 /// Removes the successor that an interrupted command has left under the same temporary name. Compose does not see it.

@@ -1,5 +1,6 @@
 //! Finds the engine of a container by its id, its name or the start of its id, in this order.
 
+use arpanet_core::NodeAddr;
 use serde_json::Value;
 
 use super::lost::{LostContainer, lost_on};
@@ -31,6 +32,20 @@ impl Found {
         match self {
             Self::Live(_, it) => &it["Config"]["Labels"],
             Self::Lost(it) => &it.summary.labels,
+        }
+    }
+
+    pub(super) fn place(&self) -> Place {
+        match self {
+            Self::Live(_, it) => Place::of_live(it).1,
+            Self::Lost(it) => it.summary.place().1,
+        }
+    }
+
+    pub(super) fn node(&self) -> NodeAddr {
+        match self {
+            Self::Live(engine, _) => engine.node,
+            Self::Lost(it) => it.node.address,
         }
     }
 

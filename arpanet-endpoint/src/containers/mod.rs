@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::create::create;
 use self::lookup::Found;
 pub(crate) use self::lookup::engine_of;
-pub(crate) use self::lost::{LOST_EXIT_CODE, LostContainer, StoppedContainers, lost_on};
+pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
 pub(crate) use self::occupants::Creations;
 pub(crate) use self::original::{OriginalRequest, take_labels};
 use self::ports::display::PortDisplay;
@@ -37,6 +37,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
+use crate::relocation::transfer::Transfers;
 use crate::relocation::uploads;
 use crate::removals::is_running;
 use crate::replacement::{self, Place, addresses, requests};
@@ -73,22 +74,52 @@ async fn call(
     context: &Arc<Context>,
     reference: &str,
     action: &str,
-    request: ApiRequest,
+    mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let inspection = match action {
         "json" => request.head(),
         _ => ApiRequest::get(""),
     };
     let since = Instant::now();
-    let (engine, mut inspected) = loop {
-        match lookup::find(context, reference, inspection.head()).await? {
-            Found::Live(engine, inspected) => break (engine, inspected),
-            Found::Lost(lost) if requests::waits_for_node(context, &lost, action, since) => {
-                sleep(replacement::RETRY_INTERVAL).await;
-            }
-            Found::Lost(lost) => return lost.respond(context, action, &request).await,
+    loop {
+        let found = lookup::find(context, reference, inspection.head()).await?;
+        let (id, name) = found.id_and_name();
+        if request.method != Method::GET && action != "wait" {
+            let key = labels::key(found.labels(), id);
+            Transfers::of(context).check(name, |it| it.has_container(key))?;
         }
-    };
+        let node = found.node();
+        let may_wait = requests::is_part_of_deploy(context, (id, found.place()), &request, action)
+            && replacement::can_return(context, node, since);
+        match found {
+            Found::Lost(lost) if !may_wait => return lost.respond(context, action, &request).await,
+            Found::Lost(_) => {}
+            Found::Live(engine, inspected) => {
+                let copy = match may_wait {
+                    true => request.try_clone(uploads::MAX_BYTES).await,
+                    false => None,
+                };
+                let Some(copy) = copy else {
+                    return call_live(context, (engine, inspected), action, request).await;
+                };
+                match call_live(context, (engine, inspected), action, copy).await {
+                    Err(error)
+                        if error.status == StatusCode::SERVICE_UNAVAILABLE
+                            && replacement::can_return(context, node, since) => {}
+                    result => return result,
+                }
+            }
+        }
+        sleep(replacement::RETRY_INTERVAL).await;
+    }
+}
+
+async fn call_live(
+    context: &Arc<Context>,
+    (engine, mut inspected): (Engine, Value),
+    action: &str,
+    request: ApiRequest,
+) -> ApiResult<Response> {
     let (container, done) = (
         (&engine, &inspected),
         response::empty(StatusCode::NO_CONTENT),

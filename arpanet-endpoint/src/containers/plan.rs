@@ -47,7 +47,7 @@ pub(super) enum Operation {
         name: Option<String>,
         body: Value,
     },
-    /// Waits until all nodes know where the new data is, so that a power failure of its host cannot hide it.
+    /// Waits until all nodes know the new data or the successor, so that a failure of its host cannot hide it.
     Announce,
     /// Removes the placeholders of the new volumes from their nodes.
     RemovePlaceholders,
@@ -135,7 +135,9 @@ pub(super) fn plan(
     operations.push(Operation::CreateContainer { name, body });
     let has_new_volume = ties.volumes.iter().any(|it| it.is_new());
     let has_path = survey.paths.iter().any(|it| it.is_writable);
-    operations.extend((has_new_volume || has_path).then_some(Operation::Announce));
+    operations.extend(
+        (has_new_volume || has_path || generation.is_some()).then_some(Operation::Announce),
+    );
     operations.extend(has_new_volume.then_some(Operation::RemovePlaceholders));
     operations.extend(lost_predecessor.map(Operation::MarkStopped));
     let kept = container.predecessor().filter(|_| generation.is_some());

@@ -278,7 +278,7 @@ impl<'a> Ties<'a> {
             .zip(&self.path_homes)
             .filter(|it| it.1.is_some());
         if is_conflict && homes.len() > 1 {
-            Some("copy the data of the volumes and paths to one node".to_owned())
+            Some("bring the data to one node: arpanet2 move CONTAINER --volumes --to NODE moves volumes".to_owned())
         } else if self.has_port_tie && (homes.is_empty() != is_conflict) {
             let name = if is_conflict { &name } else { "NODE" };
             Some(format!(

@@ -86,7 +86,7 @@ impl FileBundle {
 
     /// Writes the copies for a new container of this node with this [id](CopiedFiles::id). [`settle`](copies::settle) must follow.
     pub(crate) async fn install(
-        self,
+        &mut self,
         context: &Context,
         id: &str,
     ) -> ApiResult<Option<CopiedFiles>> {
@@ -96,10 +96,10 @@ impl FileBundle {
         let files = CopiedFiles {
             id: id.to_owned(),
             source: self.source,
-            originals: self.originals,
+            originals: self.originals.clone(),
         };
         context.copies.expect(id);
-        for (index, tree) in self.trees.into_iter().enumerate() {
+        for (index, tree) in std::mem::take(&mut self.trees).into_iter().enumerate() {
             let copy = files.path(&copies::directory(context), index);
             copies::write(tree, copy, &files.originals[index]).await?;
         }

@@ -22,13 +22,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::local::LocalInventory;
-pub(crate) use self::publisher::{REFRESH_PATH, change_removals, refresh_now, set_protection};
+pub(crate) use self::publisher::{
+    REFRESH_PATH, change_removals, change_transfers, refresh_now, set_protection,
+};
 use self::records::Records;
 pub(crate) use self::records::{PREFIX, published_by, stable_hash};
 pub(crate) use self::summary::ContainerSummary;
 use crate::context::Context;
 use crate::data::DataKind;
 use crate::paths::UsedPath;
+use crate::relocation::transfer::Transfer;
 use crate::state_file;
 use crate::version::ApiVersions;
 
@@ -44,6 +47,8 @@ pub(crate) struct Inventory {
     /// Containers of other nodes that clients of this one have removed.
     pub(crate) removals: BTreeSet<Removal>,
     pub(crate) paths: BTreeMap<String, UsedPath>,
+    /// Those that leave this node, and the receipts of those that have arrived.
+    pub(crate) transfers: BTreeSet<Transfer>,
 }
 
 impl Inventory {
@@ -139,6 +144,8 @@ struct StoredState {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     former: Vec<StoredNode>,
     removals: BTreeSet<Removal>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    transfers: BTreeSet<Transfer>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -157,7 +164,7 @@ pub(crate) struct InventoryState {
     /// The key of this node. After its removal, the roster has none, or already that with which it joins again.
     key: Option<NodePublicKey>,
     /// See [`EngineInfo::joined`].
-    joined: i64,
+    pub(crate) joined: i64,
     /// See [`StoredState::former`].
     former: parking_lot::Mutex<BTreeMap<NodeAddr, Arc<Inventory>>>,
 }
@@ -175,6 +182,7 @@ impl InventoryState {
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
         inventory.removals.clone_from(&state.removals);
+        inventory.transfers.clone_from(&state.transfers);
         if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
             // Nothing is published until the engine has confirmed it.
             inventory.info = None;
@@ -206,6 +214,11 @@ impl InventoryState {
     /// Returns the removals of this node's clients.
     pub(crate) fn removals(&self) -> BTreeSet<Removal> {
         self.stored.get().removals.clone()
+    }
+
+    /// See [`Inventory::transfers`].
+    pub(crate) fn transfers(&self) -> BTreeSet<Transfer> {
+        self.stored.get().transfers.clone()
     }
 }
 

@@ -17,12 +17,13 @@ use tokio::time::{sleep, timeout};
 
 use super::local::{Changes, LocalInventory};
 use super::records::{self, INDEX_KEY};
-use super::{EngineInfo, Removal};
+use super::{EngineInfo, Removal, StoredState};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::mounts::is_anonymous;
 use crate::relocation::Protection;
+use crate::relocation::transfer::Transfer;
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
@@ -50,6 +51,10 @@ pub(super) async fn run(context: Arc<Context>) {
         loop {
             if let Err(error) = follow(&context).await {
                 tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
+            }
+            // The end of this endpoint also closes its connections.
+            if context.stopped.is_cancelled() {
+                return;
             }
             // Without an engine, other nodes need the last inventory.
             let _ = change_info(&context, |info| info.is_stopped = true).await;
@@ -264,10 +269,27 @@ pub(crate) async fn change_removals(
     context: &Context,
     change: impl FnOnce(&mut BTreeSet<Removal>),
 ) -> ApiResult<()> {
+    change_stored(context, |state| change(&mut state.removals)).await
+}
+
+/// Stores and publishes a change of this node's transfers, together with further removals.
+pub(crate) async fn change_transfers(
+    context: &Context,
+    change: impl FnOnce(&mut BTreeSet<Transfer>),
+    removals: impl IntoIterator<Item = Removal>,
+) -> ApiResult<()> {
+    change_stored(context, |state| {
+        change(&mut state.transfers);
+        state.removals.extend(removals);
+    })
+    .await
+}
+
+async fn change_stored(context: &Context, change: impl FnOnce(&mut StoredState)) -> ApiResult<()> {
     let local = &mut *context.inventory.local.lock().await;
-    let stored = &context.inventory.stored;
-    stored.change(|state| change(&mut state.removals)).await?;
+    context.inventory.stored.change(change).await?;
     local.inventory.removals = context.inventory.removals();
+    local.inventory.transfers = context.inventory.transfers();
     publish(context, local).await
 }
 

@@ -51,6 +51,11 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     add_lists(&mut records, "volumes", &inventory.volumes);
     let removals = inventory.removals.iter().map(|it| (&it.placement, it));
     add_lists(&mut records, "removals", removals);
+    add_lists(
+        &mut records,
+        "transfers",
+        inventory.transfers.iter().map(|it| (&it.id, it)),
+    );
     let keys = records.keys().cloned().collect();
     records.insert(
         INDEX_KEY.to_owned(),
@@ -121,6 +126,7 @@ pub(super) fn decode(records: &Records) -> Inventory {
         volumes: volumes.map(|it| (it.name.clone(), it)).collect(),
         paths: paths.map(|it| (it.path.clone(), it)).collect(),
         removals: items(records, "removals").collect(),
+        transfers: items(records, "transfers").collect(),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::data::{Data, DataKind, data_of};
 use crate::json::Json;
 use crate::relocation::Protection;
 use crate::removals::is_running;
-use crate::replacement::{Generation, Place};
+use crate::replacement::{Generation, Order, Place};
 use crate::{labels, mounts};
 
 /// The limits of a summary, so that it fits into a record.
@@ -165,6 +165,7 @@ impl Observation<'_> {
             {
                 failure(ServingState::Crashed, "could not start")
             }
+            ("created", _) if self.has_moved_stopped() => (ServingState::Stopped, None),
             ("created", _)
                 if self.is_overdue
                     || previous.is_some_and(|it| it.state == ServingState::Crashed) =>
@@ -181,6 +182,12 @@ impl Observation<'_> {
             },
             _ => (ServingState::Stopped, None),
         }
+    }
+
+    fn has_moved_stopped(&self) -> bool {
+        let generation = Generation::of(&self.listed["Labels"]);
+        generation.is_some_and(|it| it.order == Order::MoveStopped)
+            && Place::of_live(self.listed).1 == Place::Current
     }
 
     /// Engines do not report whether a command has stopped a container, except by an event.

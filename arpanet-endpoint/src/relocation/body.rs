@@ -24,13 +24,33 @@ pub(super) struct Arrival {
     pub(super) from: String,
 }
 
+/// The settings that only the successor has.
+#[derive(Debug)]
+pub(super) struct Successor<'a> {
+    /// The value of [`labels::ID`].
+    pub(super) key: String,
+    pub(super) generation: Generation,
+    /// The engine would fill these from the image, and change their owner.
+    pub(super) empty_volumes: &'a [&'a str],
+}
+
+impl Successor<'_> {
+    pub(super) fn new(generation: Generation) -> Self {
+        Self {
+            key: labels::new_id(),
+            generation,
+            empty_volumes: &[],
+        }
+    }
+}
+
 /// Returns the id of the successor. It has a temporary name, and is removed after a minute unless it gets another one.
 pub(super) async fn create(
     context: &Context,
     arrival: Arrival,
-    generation: Generation,
+    successor: Successor<'_>,
 ) -> ApiResult<String> {
-    let (Arrival { mut recipe, from }, engine, id) = (arrival, &context.local, labels::new_id());
+    let (Arrival { mut recipe, from }, engine, id) = (arrival, &context.local, successor.key);
     for (name, _) in recipe.networks.entries() {
         networks::wait_on(context, engine, name).await?;
     }
@@ -48,13 +68,17 @@ pub(super) async fn create(
         )
     };
     replace_mounts(context, &mut body, &mut original, copy_of);
+    for mount in &recipe.volumes {
+        let is_empty = successor.empty_volumes.contains(&mount.source.as_str());
+        mounts::pin_volume(&mut body["HostConfig"], mount, is_empty);
+    }
     let named = ApiRequest::get(format!("/images/{}/json", body["Image"].text()));
     if !engine
         .json(named)
         .await
         .is_ok_and(|it| it["Id"] == *recipe.image)
     {
-        let name = std::mem::replace(&mut body["Image"], recipe.image.into());
+        let name = std::mem::replace(&mut body["Image"], recipe.image.as_str().into());
         original.image.get_or_insert_with(|| name.text().to_owned());
     }
     let bindings = body["HostConfig"]["PortBindings"].take();
@@ -63,7 +87,7 @@ pub(super) async fn create(
     }
 
     let all = &mut body["Labels"];
-    if let Some(mut ports) = recipe.ports {
+    if let Some(mut ports) = recipe.ports.take() {
         ports.home = homes::current(&context.cluster, ports.home, all[labels::ID].text());
         // A value that an image has inherited would not count.
         let mut value = json!(ports);
@@ -84,7 +108,7 @@ pub(super) async fn create(
         ),
         (labels::ID, id),
         (labels::NODE, node.to_string()),
-        (labels::GENERATION, generation.to_label()),
+        (labels::GENERATION, successor.generation.to_label()),
         (labels::PORTS, String::new()),
         (labels::REQUEST, json!(original).to_string()),
         (
@@ -101,7 +125,7 @@ pub(super) async fn create(
         }
     }
     let name = format!("{:.12}_{}", recipe.id, recipe.name);
-    let created = apply(context, &name, body, (&recipe.networks, &recipe.uploads)).await;
+    let created = apply(context, &name, body, &recipe).await;
     if let Some(files) = &files {
         files::settle(engine, files).await;
     }
@@ -139,8 +163,9 @@ async fn apply(
     context: &Context,
     name: &str,
     mut body: Value,
-    (networks, all_uploads): (&Value, &[uploads::Upload]),
+    recipe: &Recipe,
 ) -> ApiResult<String> {
+    let (networks, all_uploads) = (&recipe.networks, &recipe.uploads);
     let (engine, mode) = (
         &context.local,
         body["HostConfig"]["NetworkMode"].text().to_owned(),
@@ -151,8 +176,9 @@ async fn apply(
         body["HostConfig"]["NetworkMode"] = first.as_str().into();
         body["NetworkingConfig"] = json!({"EndpointsConfig": {*first: settings}});
     }
-    let remove =
-        |reference: &str| ApiRequest::delete(format!("/containers/{reference}")).param("v", true);
+    let remove = |reference: &str| {
+        ApiRequest::delete(format!("/containers/{reference}")).param("v", recipe.volumes.is_empty())
+    };
     // An interrupted attempt can have left one.
     let _ = engine.json(remove(name)).await;
     let created = engine

@@ -15,7 +15,7 @@ use super::body::Arrival;
 use super::plan::Host;
 use super::recipe::Recipe;
 use super::store::{self, Kind};
-use super::{moves, peer_request};
+use super::{peer_request, survey};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -120,24 +120,26 @@ pub(super) async fn follow(context: Arc<Context>) {
         }
         if swept.elapsed() > CHECK_INTERVAL {
             swept = Instant::now();
-            store::sweep(&context, |kind, id| is_needed(&context, kind, id)).await;
+            sweep(&context).await;
         }
     }
 }
 
-fn is_needed(context: &Context, kind: Kind, id: &str) -> bool {
+async fn sweep(context: &Context) {
     let (nodes, local) = (context.nodes(), context.local.node);
-    let mut known = nodes
-        .iter()
-        .filter_map(|it| it.inventory.as_ref()?.containers.get(id));
-    match kind {
-        Kind::Recipe => known.any(|it| {
-            it.protection()
-                .is_some_and(|it| it.deputies.contains(&local))
-        }),
-        Kind::Uploads => {
-            known.next().is_some() || nodes.0.get(&local).is_none_or(|it| it.info().is_none())
-        }
+    let known = |id: &str| {
+        nodes
+            .iter()
+            .find_map(|it| it.inventory.as_ref()?.containers.get(id))
+    };
+    let is_deputy = |id: &str| {
+        known(id)
+            .and_then(ContainerSummary::protection)
+            .is_some_and(|it| it.deputies.contains(&local))
+    };
+    store::sweep(context, Kind::Recipe, is_deputy).await;
+    if nodes.0.get(&local).is_some_and(|it| it.info().is_some()) {
+        store::sweep(context, Kind::Uploads, |id| known(id).is_some()).await;
     }
 }
 
@@ -160,7 +162,7 @@ async fn protect(
             ..Protection::default()
         }))
     };
-    let (nodes, mut hosts) = (context.nodes(), moves::candidates(context).await?);
+    let (nodes, mut hosts) = (context.nodes(), survey::candidates(context).await?);
     if nodes.0.len() < MIN_NODES {
         return refused(format!(
             "a majority remains only in a cluster of at least {MIN_NODES} nodes"
@@ -168,7 +170,7 @@ async fn protect(
     } else if context.is_hidden() {
         return refused("its node has hidden its Docker API".to_owned());
     }
-    let recipe = match Recipe::capture(context, &inspected).await {
+    let recipe = match Recipe::capture(context, &inspected, false).await {
         Err(error) if error.status == StatusCode::CONFLICT => return refused(error.message),
         recipe => recipe?,
     };

@@ -77,17 +77,22 @@ async fn grace_period(context: &Context, node: &Node) -> Duration {
     context.cluster.failover_settings().grace() * if can_be_booting { REBOOT_FACTOR } else { 1 }
 }
 
+/// Whether its label requests failover, or else the setting for restart policies can.
+pub(crate) fn is_failover_requested(context: &Context, container: &ContainerSummary) -> bool {
+    let label = super::parse_failover(&container.labels).ok().flatten();
+    label.unwrap_or_else(|| context.cluster.failover_settings().by_restart_policy)
+}
+
 fn is_due(
     context: &Context,
     lost: &ContainerSummary,
     live: &BTreeSet<NodeAddr>,
     overdue: Duration,
 ) -> bool {
-    let is_requested = super::parse_failover(&lost.labels).ok().flatten();
     let deputies = lost.protection().into_iter().flat_map(|it| &it.deputies);
     let mut turns = deputies.filter(|it| live.contains(it)).zip(0..);
     lost.is_running
-        && is_requested.unwrap_or(context.cluster.failover_settings().by_restart_policy)
+        && is_failover_requested(context, lost)
         && turns.any(|(node, turn)| *node == context.local.node && overdue >= DEPUTY_DELAY * turn)
 }
 
@@ -132,7 +137,7 @@ async fn take_over(context: &Context, lost: &ContainerSummary) -> ApiResult<bool
     let successor = body::create(
         context,
         arrival,
-        Generation::after(&members, Order::Failover),
+        body::Successor::new(Generation::after(&members, Order::Failover)),
     )
     .await?;
     replacement::take_over(context, (&service, lock), &context.local, &successor).await?;

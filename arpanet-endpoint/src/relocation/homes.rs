@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use arpanet_core::runtime::PublishedPort;
 use arpanet_core::{Cluster, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -43,23 +44,40 @@ pub(crate) fn current(cluster: &Cluster, mut home: NodeAddr, id: &str) -> NodeAd
     home
 }
 
-/// Returns the projects whose published ports open on a node, and the other containers with such ports.
-pub(super) fn projects_of(context: &Context, node: NodeAddr) -> BTreeSet<String> {
-    let (nodes, mut names) = (context.nodes(), BTreeSet::new());
+/// Returns the published ports that open on a node, by their project or their other container.
+///
+/// Unless volumes move, this leaves out those that the engine binds for a container with data.
+pub(super) fn ports_of(
+    context: &Context,
+    node: NodeAddr,
+    with_volumes: bool,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let (nodes, mut all) = (context.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
     for owner in nodes.iter() {
         for container in owner.inventory.iter().flat_map(|it| it.containers.values()) {
-            let is_bound = !container.labels[labels::PORTS].text().is_empty();
-            let home = match home_ports(&container.labels).filter(|_| !is_bound) {
-                Some(ports) => Some(current(&context.cluster, ports.home, container.key())),
-                None => (is_bound && container.data.is_none()).then_some(owner.address),
+            let bound = container.labels[labels::PORTS].text();
+            let (home, ports) = match home_ports(&container.labels).filter(|_| bound.is_empty()) {
+                Some(ports) => (
+                    current(&context.cluster, ports.home, container.key()),
+                    Vec::from_iter(ports.ports.iter().map(PublishedPort::public)),
+                ),
+                None if container.data.is_some() && !with_volumes => continue,
+                None => (
+                    owner.address,
+                    bound.split(',').flat_map(str::parse).collect(),
+                ),
             };
             let name = container.labels[labels::PROJECT]
                 .as_str()
                 .unwrap_or(&container.name);
-            names.extend((home == Some(node)).then(|| name.to_owned()));
+            for port in ports.iter().filter(|_| home == node) {
+                all.entry(name.to_owned())
+                    .or_default()
+                    .insert(port.to_string());
+            }
         }
     }
-    names
+    all
 }
 
 /// The home nodes that the cluster logic has for this node's containers, by their ids.

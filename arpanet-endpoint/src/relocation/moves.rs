@@ -6,23 +6,24 @@ use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
-use arpanet_core::roster::NodeRef;
-use serde_json::json;
+use hyper::StatusCode;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::body::Arrival;
-use super::plan::{Host, Move, Planner};
+use super::plan::{Move, Planner};
 use super::recipe::{Recipe, Resident};
+use super::survey::{self, check_source, check_target, select};
+use super::transfer::Report;
+use super::transfer::source::Started;
 use super::{homes, peer_request};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::nodes::{Node, Nodes};
-use crate::placement::Candidate;
+use crate::nodes::Nodes;
 use crate::replacement::{self, Generation, Order, Place, Service};
-use crate::{containers, images, locks};
+use crate::{images, locks};
 
 /// A free lock is granted within this time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,18 +43,17 @@ pub(crate) async fn move_containers(
         ApiError::conflict("another command is moving containers")
             .with_hint("wait for its end; arpanet2 status shows its service")
     })?;
-    let hosts = survey(context).await?;
-    let mut planner = Planner::new(&hosts);
+    let with_volumes = request.volumes && request.goal != MoveGoal::Rebalance;
+    let mut hosts = survey::take(context, with_volumes).await?;
     let (sender, events) = mpsc::unbounded_channel();
-    let mut handover = None;
+    let (mut ids, mut evacuated, mut target, mut handover) = (BTreeSet::new(), None, None, None);
     match &request.goal {
         MoveGoal::Containers { containers, to } => {
             to.iter().try_for_each(|to| check_target(&hosts, *to))?;
-            let mut ids = BTreeSet::new();
             for reference in containers {
                 ids.insert(select(context, &hosts, reference).await?);
             }
-            planner.relocate(*to, |_, it| ids.contains(&it.id));
+            target = *to;
         }
         MoveGoal::Evacuate { node, home } => {
             check_source(context, &hosts, *node)?;
@@ -65,62 +65,92 @@ pub(crate) async fn move_containers(
                         .with_hint("name another node"),
                 );
             }
-            planner.relocate(None, |from, _| from == *node);
             let name = |node| context.nodes().name(node);
-            for project in homes::projects_of(context, *node) {
+            for (project, ports) in homes::ports_of(context, *node, with_volumes) {
+                let ports = Some(Vec::from_iter(ports).join(", "));
                 let _ = sender.send(MoveEvent::new(
                     project,
                     name(*node),
                     home.map(name),
                     MoveState::Ports,
-                    None,
+                    ports,
                 ));
             }
-            handover = home.map(|home| (*node, home));
+            for volume in survey::unused_volumes(context, &hosts, *node)
+                .into_iter()
+                .filter(|_| with_volumes)
+            {
+                let reason = Some("no container uses this volume".to_owned());
+                let _ = sender.send(MoveEvent::new(
+                    volume,
+                    name(*node),
+                    None,
+                    MoveState::Refused,
+                    reason,
+                ));
+            }
+            (evacuated, handover) = (Some(*node), home.map(|home| (*node, home)));
         }
-        MoveGoal::Rebalance => planner.rebalance(),
+        MoveGoal::Rebalance => {}
         _ => return Err(ApiError::invalid("this version does not know that goal")),
     }
-    let mut pending = Vec::new();
+    let is_selected = |node, it: &Resident| Some(node) == evacuated || ids.contains(&it.id);
+    if with_volumes {
+        survey::measure_disks(context, &mut hosts, is_selected).await?;
+    }
+    let mut planner = Planner::new(&hosts);
+    match request.goal {
+        MoveGoal::Rebalance => planner.rebalance(),
+        _ => planner.relocate(target, is_selected),
+    }
+    let mut jobs = Vec::new();
     for planned in &planner.moves {
-        let event = describe(planned);
-        let _ = sender.send(event.clone());
-        if let Some(to) = planned.to.as_ref().ok().filter(|_| !request.dry_run) {
-            pending.push((
-                event,
-                planned.resident.id.clone(),
-                [planned.from.address, to.address],
-                planned.starts_first,
-            ));
-        }
+        let events = Vec::from_iter(planned.party.iter().map(|it| describe(planned, it)));
+        events
+            .iter()
+            .for_each(|event| drop(sender.send(event.clone())));
+        jobs.extend(
+            planned
+                .to
+                .iter()
+                .filter(|_| !request.dry_run)
+                .map(|to| Job {
+                    events: events.clone(),
+                    ids: planned.party.iter().map(|it| it.id.clone()).collect(),
+                    nodes: [planned.from.address, to.address],
+                    starts_first: planned.starts_first,
+                    bytes: planned.party[0].has_volumes.then_some(planned.bytes),
+                }),
+        );
     }
     if let Some((from, to)) = handover.filter(|_| !request.dry_run) {
         homes::hand_over(&context.cluster, from, to).await?;
     }
     let shared = Arc::clone(context);
     context.spawn(async move {
-        for (mut event, id, nodes, starts_first) in pending {
-            event.state = MoveState::Moving;
-            if sender.send(event.clone()).is_err() {
-                break;
-            }
-            (event.state, event.detail) = match move_one(&shared, &id, nodes, starts_first).await {
-                Ok(()) => (MoveState::Moved, None),
-                Err(error) => (MoveState::Failed, Some(error.message)),
-            };
-            let _ = sender.send(event);
+        for job in jobs.iter().take_while(|_| !sender.is_closed()) {
+            job.run(&shared, &sender).await;
         }
         drop(lock);
     });
     Ok(events)
 }
 
-fn describe(planned: &Move<'_>) -> MoveEvent {
-    let (name, from) = (planned.resident.name.clone(), planned.from.name.clone());
-    let order = match (planned.resident.is_running, planned.starts_first) {
+fn mebibytes(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
+}
+
+fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
+    let (name, from) = (resident.name.clone(), planned.from.name.clone());
+    let order = match (resident.is_running, planned.starts_first) {
         (false, _) => "stays stopped",
         (true, true) => "starts first",
         (true, false) => "stops first",
+    };
+    let load = match planned.party[0] {
+        first if first.id != resident.id => format!(", together with {}", first.name),
+        first if first.volumes.is_empty() => String::new(),
+        _ => format!(", with {} MiB of volumes", mebibytes(planned.bytes)),
     };
     match &planned.to {
         Ok(to) => MoveEvent::new(
@@ -128,135 +158,93 @@ fn describe(planned: &Move<'_>) -> MoveEvent {
             from,
             Some(to.name.clone()),
             MoveState::Planned,
-            Some(order.to_owned()),
+            Some(format!("{order}{load}")),
         ),
         Err(reason) => MoveEvent::new(name, from, None, MoveState::Refused, Some(reason.clone())),
     }
 }
 
-/// Returns all members as the targets of a move.
-pub(super) async fn candidates(context: &Context) -> ApiResult<Vec<Host>> {
-    let (statuses, nodes) = (context.cluster.nodes().await?, context.nodes());
-    let host = |node: &Node| {
-        let (mut candidate, info) = (Candidate::new(node.address, &node.name), node.info());
-        let status = statuses.iter().find(|it| it.address == node.address);
-        let resources = status.and_then(|it| it.resources);
-        candidate.free_memory = resources.map_or(u64::MAX, |it| {
-            it.memory_bytes.saturating_sub(it.memory_used_bytes)
-        });
-        candidate.labels = status.map(|it| it.labels.clone()).unwrap_or_default();
-        let obstacle = match info {
-            _ if node.engine.is_none() => Some(node.absence()),
-            Some(info) if info.is_stopped || info.is_hidden => Some(node.absence()),
-            Some(info) if !info.replaces_containers => Some("has an earlier version of arpanet2"),
-            Some(info) if info.is_podman => Some("has Podman"),
-            _ => context
-                .cluster
-                .is_drained(node.address)
-                .then_some("is drained"),
+/// A planned move of containers that share volumes, or of a single one.
+struct Job {
+    /// The plan for each container.
+    events: Vec<MoveEvent>,
+    ids: Vec<String>,
+    nodes: [NodeAddr; 2],
+    starts_first: bool,
+    /// `None` without volumes.
+    bytes: Option<u64>,
+}
+
+impl Job {
+    async fn run(&self, context: &Context, sender: &mpsc::UnboundedSender<MoveEvent>) {
+        let report = |event: &MoveEvent, state, detail| {
+            let mut event = event.clone();
+            (event.state, event.detail) = (state, detail);
+            let _ = sender.send(event);
         };
-        candidate.obstacle = obstacle.map(str::to_owned);
-        Host {
-            candidate,
-            architecture: info.map(|it| it.architecture.clone()).unwrap_or_default(),
-            residents: Vec::new(),
-        }
-    };
-    Ok(nodes.iter().map(host).collect())
-}
-
-/// Asks all nodes for their containers.
-async fn survey(context: &Context) -> ApiResult<Vec<Host>> {
-    let nodes = context.nodes();
-    if let Some(node) = nodes
-        .iter()
-        .find(|it| it.info().is_some_and(|it| !it.replaces_containers))
-    {
-        let message = format!(
-            "containers cannot move while {} has an earlier version of arpanet2",
-            node.name
-        );
-        return Err(
-            ApiError::conflict(message).with_hint(format!("run arpanet2 upgrade on {}", node.name))
-        );
-    }
-    let mut lists = nodes
-        .ask_all(&peer_request("list"))
-        .await?
-        .typed::<Vec<Resident>>();
-    let mut hosts = candidates(context).await?;
-    for host in &mut hosts {
-        match lists
-            .iter_mut()
-            .find(|it| it.0.node == host.candidate.address)
-        {
-            Some((_, residents)) => host.residents = std::mem::take(residents),
-            None => drop(
-                host.candidate
-                    .obstacle
-                    .get_or_insert_with(|| "does not respond".to_owned()),
-            ),
+        self.events
+            .iter()
+            .for_each(|it| report(it, MoveState::Moving, it.detail.clone()));
+        let result = match self.bytes {
+            None => move_one(context, &self.ids[0], self.nodes, self.starts_first).await,
+            Some(total) => {
+                let progress = |bytes: u64| {
+                    let detail = format!(
+                        "{} of {} MiB",
+                        mebibytes(bytes.min(total)),
+                        mebibytes(total)
+                    );
+                    report(&self.events[0], MoveState::Copying, Some(detail));
+                };
+                self.transfer(context, progress).await
+            }
+        };
+        for event in &self.events {
+            match &result {
+                Ok(()) => report(event, MoveState::Moved, None),
+                Err(error) => report(event, MoveState::Failed, Some(error.message.clone())),
+            }
         }
     }
-    Ok(hosts)
-}
 
-fn find_host(hosts: &[Host], node: NodeAddr) -> ApiResult<&Host> {
-    let found = hosts.iter().find(|it| it.candidate.address == node);
-    found.ok_or_else(|| {
-        ApiError::not_found(ApiError::from(NodeRef::Address(node).not_found()).message)
-    })
-}
-
-fn check_target(hosts: &[Host], node: NodeAddr) -> ApiResult<()> {
-    let Candidate { name, obstacle, .. } = &find_host(hosts, node)?.candidate;
-    let Some(obstacle) = obstacle else {
-        return Ok(());
-    };
-    Err(
-        ApiError::conflict(format!("nothing can move to {name}, because it {obstacle}"))
-            .with_hint("choose another node; arpanet2 nodes shows their states"),
-    )
-}
-
-fn check_source(context: &Context, hosts: &[Host], node: NodeAddr) -> ApiResult<()> {
-    let (host, nodes) = (find_host(hosts, node)?, context.nodes());
-    let is_lost =
-        |node: &&Node| host.residents.is_empty() && !containers::lost_on(context, node).is_empty();
-    match nodes.0.get(&node).filter(is_lost) {
-        Some(Node { name, .. }) => Err(ApiError::unavailable(format!(
-            "the containers of {name} cannot move, because it is unreachable"
-        ))
-        .with_hint(format!(
-            "start {name}, or replace them with docker compose up"
-        ))),
-        None => Ok(()),
-    }
-}
-
-/// Returns the id of a container.
-async fn select(context: &Context, hosts: &[Host], reference: &str) -> ApiResult<String> {
-    let engine = containers::engine_of(context, reference)
-        .await
-        .map_err(|error| match error.is_not_found() {
-            true => error.with_hint("docker --context arpanet2 ps -a lists the containers"),
-            false => error,
+    /// A successor that has started can have written data, so it is not rolled back.
+    async fn transfer(&self, context: &Context, progress: impl FnMut(u64)) -> ApiResult<()> {
+        let ([from, to], nodes) = (self.nodes, context.nodes());
+        let (source, target) = (live_engine(&nodes, from)?, live_engine(&nodes, to)?);
+        let mut request = peer_request("transfer").param("node", to);
+        self.ids
+            .iter()
+            .for_each(|id| request.query.append("container", id));
+        let started = Report::<Started>::follow(source, request, progress).await;
+        let started = started.map_err(|error| match error.status {
+            StatusCode::SERVICE_UNAVAILABLE if !error.message.contains("; hint: ") => error
+                .with_hint(format!(
+                    "{} completes or undoes the move when it returns",
+                    source.name
+                )),
+            _ => error,
         })?;
-    let id = engine.inspect(reference).await?["Id"].text().to_owned();
-    match find_host(hosts, engine.node)?
-        .residents
-        .iter()
-        .any(|it| it.id == id)
-    {
-        true => Ok(id),
-        false => Err(ApiError::conflict(format!(
-            "{reference} cannot move, because it was not created through the cluster endpoint"
-        ))
-        .with_hint("create it again with docker --context arpanet2")),
+        for (name, result) in started {
+            let verdict = match result {
+                Ok(id) => replacement::wait_until_ready(context, target, &id).await?,
+                Err(error) => Err(format!("could not start: {error}")),
+            };
+            verdict.map_err(|cause| {
+                ApiError::conflict(format!(
+                    "its volumes have arrived on {}, but {name} {cause}",
+                    target.name
+                ))
+                .with_hint(format!(
+                    "correct the cause there, or run arpanet2 move {name} --volumes --to {}",
+                    source.name
+                ))
+            })?;
+        }
+        Ok(())
     }
 }
 
-fn live_engine(nodes: &Nodes, node: NodeAddr) -> ApiResult<&Engine> {
+pub(super) fn live_engine(nodes: &Nodes, node: NodeAddr) -> ApiResult<&Engine> {
     let down = || ApiError::unavailable(format!("{} is down", nodes.name(node)));
     nodes.engine(node).ok_or_else(down)
 }
@@ -297,12 +285,21 @@ async fn move_one(
     replacement::take_over(context, (&service, lock), target, &successor).await
 }
 
-/// Copies the image of a container of this node to another one, and returns the request for its successor there.
+/// Same as [`pack`], for a container without data, given its id and the address of the target.
 pub(super) async fn send(context: &Context, id: &str, node: NodeAddr) -> ApiResult<Arrival> {
     let (inspected, nodes) = (context.local.inspect(id).await?, context.nodes());
-    let target = live_engine(&nodes, node)?;
-    let mut recipe = Recipe::capture(context, &inspected).await?;
-    recipe.image = images::replicate(context, &inspected, target).await?;
+    pack(context, &inspected, live_engine(&nodes, node)?, false).await
+}
+
+/// Copies the image of an inspected container of this node to another one, and returns the request for its successor there.
+pub(super) async fn pack(
+    context: &Context,
+    inspected: &Value,
+    target: &Engine,
+    with_volumes: bool,
+) -> ApiResult<Arrival> {
+    let mut recipe = Recipe::capture(context, inspected, with_volumes).await?;
+    recipe.image = images::replicate(context, inspected, target).await?;
     let from = context.local.name.to_string();
     Ok(Arrival { recipe, from })
 }

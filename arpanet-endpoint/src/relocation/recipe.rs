@@ -10,13 +10,15 @@ use serde_json::Value;
 
 use super::uploads::{self, Upload};
 use crate::context::Context;
-use crate::data::{DataKind, data_of};
+use crate::data::{DataKind, data_of, is_disposable};
 use crate::error::{ApiError, ApiResult};
 use crate::files::FileBundle;
 use crate::json::Json;
+use crate::mounts::Mount;
 use crate::removals::is_running;
 use crate::replacement::{Place, addresses};
 use crate::request::ApiRequest;
+use crate::volumes::{self, disk};
 use crate::{containers, labels, mounts};
 
 /// Everything that a successor needs, except for the content of the image.
@@ -35,12 +37,41 @@ pub(super) struct Recipe {
     pub(super) addresses: Vec<AppAddr>,
     /// The id of its image on the node that gets the recipe.
     pub(super) image: String,
+    /// The volumes that arrive before it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) volumes: Vec<Mount>,
+}
+
+/// Returns the volumes that are data of an inspected container.
+pub(super) fn volumes_of(inspected: &Value) -> Vec<Mount> {
+    let is_disposable = is_disposable(&inspected["Config"]["Labels"]) == Some(true);
+    let mut all = mounts::listed(inspected);
+    all.retain(|it| !(it.is_bind() || it.is_anonymous() && is_disposable));
+    all
+}
+
+/// Returns why an inspected container cannot leave without its data, as a clause.
+fn data_obstacle(inspected: &Value) -> Option<String> {
+    let data = data_of(&mounts::listed(inspected), &inspected["Config"]["Labels"])
+        .into_iter()
+        .next()?;
+    Some(match data.kind {
+        DataKind::Anonymous => format!("it uses {data} (arpanet.disposable=true gives that up)"),
+        _ => format!("it uses {data}"),
+    })
 }
 
 impl Recipe {
     /// # Errors
     /// 409 if the container cannot leave its node. Its message is a clause about the container.
-    pub(super) async fn capture(context: &Context, inspected: &Value) -> ApiResult<Self> {
+    pub(super) async fn capture(
+        context: &Context,
+        inspected: &Value,
+        with_volumes: bool,
+    ) -> ApiResult<Self> {
+        if let Some(obstacle) = data_obstacle(inspected).filter(|_| !with_volumes) {
+            return Err(ApiError::conflict(obstacle));
+        }
         let list = ApiRequest::get("/containers/json").param("all", true);
         let checked = check(context, inspected, &context.local.json(list).await?).await;
         let (mut files, ports) = checked.map_err(ApiError::conflict)?;
@@ -81,6 +112,7 @@ impl Recipe {
             ),
             uploads: uploads::of_container(context, inspected).await?,
             image: String::new(),
+            volumes: volumes_of(inspected),
             settings,
             ports,
             files,
@@ -88,7 +120,7 @@ impl Recipe {
     }
 }
 
-/// Returns the files and the ports of a container that can leave, or else why it cannot. `list` has all containers of the engine.
+/// Returns the files and the ports of a container that can leave with its volumes, or else why it cannot. `list` has all containers of the engine.
 async fn check(
     context: &Context,
     inspected: &Value,
@@ -117,16 +149,11 @@ async fn check(
     };
     let obstacle = if !all[labels::ID].is_string() {
         "it was not created through the cluster endpoint".to_owned()
-    } else if let Some(data) = data_of(&mounts::listed(inspected), all).first() {
-        let hint = " (arpanet.disposable=true gives that up)";
-        format!(
-            "it uses {data}{}",
-            if data.kind == DataKind::Anonymous {
-                hint
-            } else {
-                ""
-            }
-        )
+    } else if let Some(path) = data_of(&mounts::listed(inspected), all)
+        .iter()
+        .find(|it| it.kind == DataKind::Path)
+    {
+        format!("it uses {path}")
     } else if labels::is_one_off(all) || host["AutoRemove"] == true {
         "it runs only once".to_owned()
     } else if place != Place::Current {
@@ -179,20 +206,40 @@ pub(super) struct Resident {
     pub(super) can_overlap: bool,
     /// Whether its labels request that, or `None` if the number of replicas decides.
     pub(super) starts_first: Option<bool>,
+    /// Its Compose project.
+    #[serde(default)]
+    pub(super) project: String,
+    /// Whether it needs a [transfer](super::transfer).
+    #[serde(default)]
+    pub(super) has_volumes: bool,
+    /// Those of its volumes that only its node has.
+    #[serde(default)]
+    pub(super) volumes: Vec<String>,
 }
 
-/// Returns the containers of this node that an endpoint has created, and the others that run.
-pub(super) async fn list(context: &Context) -> ApiResult<Vec<Resident>> {
+/// Returns the containers of this node that an endpoint has created, and the others that run, or that can hold a volume of those.
+pub(super) async fn list(context: &Context, with_volumes: bool) -> ApiResult<Vec<Resident>> {
     let request = ApiRequest::get("/containers/json").param("all", true);
     let (list, mut residents) = (context.local.json(request).await?, Vec::new());
-    for listed in list
-        .items()
-        .iter()
-        .filter(|it| is_running(it) || it["Labels"][labels::ID].is_string())
-    {
+    let all_volumes = context.local.json(ApiRequest::get("/volumes")).await?;
+    let is_relevant = |it: &&Value| {
+        is_running(it)
+            || it["Labels"][labels::ID].is_string()
+            || (with_volumes && mounts::listed(it).iter().any(|it| !it.is_bind()))
+    };
+    for listed in list.items().iter().filter(is_relevant) {
         match context.local.inspect(listed["Id"].text()).await {
             Err(error) if error.is_not_found() => {}
-            inspected => residents.push(Resident::describe(context, &inspected?, &list).await),
+            Err(error) => return Err(error),
+            Ok(inspected) => {
+                let mut resident = Resident::describe(context, &inspected, &list).await;
+                resident.add_volumes(&inspected, all_volumes["Volumes"].items());
+                if resident.obstacle.is_none() && !with_volumes {
+                    resident.obstacle = data_obstacle(&inspected)
+                        .map(|it| format!("{it}, and moves only with --volumes"));
+                }
+                residents.push(resident);
+            }
         }
     }
     Ok(residents)
@@ -226,6 +273,24 @@ impl Resident {
                     labels::service("", all).is_none().then_some(false)
                 }),
             obstacle: checked.err(),
+            project: all[labels::PROJECT].text().to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// `all` has the volumes of the engine.
+    fn add_volumes(&mut self, inspected: &Value, all: &[Value]) {
+        for Mount { source: name, .. } in volumes_of(inspected) {
+            (self.has_volumes, self.can_overlap) = (true, false);
+            if let Some(volume) = all
+                .iter()
+                .find(|it| it["Name"] == name && !volumes::is_shared(it))
+            {
+                let obstacle = disk::obstacle(volume)
+                    .map(|it| format!("it uses the volume {name}, which {it}"));
+                self.obstacle = self.obstacle.take().or(obstacle);
+                self.volumes.push(name);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The recipes and uploads on this node's disk. They have secrets, so only root can enter their directory.
+//! The recipes, uploads and departures on this node's disk. They have secrets, so only root can enter their directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +11,6 @@ use sha2::{Digest, Sha256};
 
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
-use crate::labels;
 use crate::request::ApiRequest;
 use crate::response::read_body;
 
@@ -26,10 +25,12 @@ pub(super) enum Kind {
     Recipe,
     /// Of a container on this node.
     Uploads,
+    /// A [transfer](super::transfer) from this node, by its id.
+    Departure,
 }
 
 fn path(context: &Context, kind: Kind, id: &str) -> ApiResult<PathBuf> {
-    match labels::is_container_id(id) {
+    match (1..=64).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_hexdigit()) {
         true => Ok(context
             .config
             .state_dir
@@ -96,6 +97,10 @@ pub(super) async fn remove(context: &Context, kind: Kind, id: &str) -> ApiResult
     access(context, (kind, id), remove).await
 }
 
+pub(super) async fn contains(context: &Context, kind: Kind, id: &str) -> ApiResult<bool> {
+    access(context, (kind, id), |path| path.try_exists()).await
+}
+
 pub(super) fn digest(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
@@ -111,25 +116,31 @@ pub(super) async fn put_recipe(context: &Context, id: &str, request: ApiRequest)
     write(context, Kind::Recipe, id, bytes.into()).await
 }
 
-/// Removes the files that are not needed, unless they are new.
-pub(super) async fn sweep(context: &Context, is_needed: impl Fn(Kind, &str) -> bool) {
+/// Returns the ids of the files of a kind that are older than `min_age`.
+pub(super) async fn list(context: &Context, kind: Kind, min_age: Option<Duration>) -> Vec<String> {
     let directory = context.config.state_dir.join(DIRECTORY);
     let list = move || {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let age = |it: &std::fs::DirEntry| it.metadata().ok()?.modified().ok()?.elapsed().ok();
-        let old = entries.filter(|it| age(it).is_some_and(|age| age > MIN_AGE));
-        Ok(Vec::from_iter(
-            old.filter_map(|it| it.file_name().into_string().ok()),
-        ))
+        let old = entries.filter(|it| age(it) >= min_age);
+        let id = |it: std::fs::DirEntry| {
+            Some(
+                it.file_name()
+                    .to_str()?
+                    .strip_suffix(&format!(".{kind}"))?
+                    .to_owned(),
+            )
+        };
+        Ok(old.filter_map(id).collect())
     };
-    for name in run_blocking(list).await.unwrap_or_default() {
-        for kind in [Kind::Recipe, Kind::Uploads] {
-            if let Some(id) = name
-                .strip_suffix(&format!(".{kind}"))
-                .filter(|id| !is_needed(kind, id))
-            {
-                let _ = remove(context, kind, id).await;
-            }
+    run_blocking(list).await.unwrap_or_default()
+}
+
+/// Removes the files of a kind that are not needed, unless they are new.
+pub(super) async fn sweep(context: &Context, kind: Kind, is_needed: impl Fn(&str) -> bool) {
+    for id in list(context, kind, Some(MIN_AGE)).await {
+        if !is_needed(&id) {
+            let _ = remove(context, kind, &id).await;
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::response::{Response, full_body, read_body};
 use crate::{labels, proxy};
 
 /// The limit of all uploads of a container.
-const MAX_BYTES: usize = 4 << 20;
+pub(crate) const MAX_BYTES: usize = 4 << 20;
 /// The field of a tar header that has the name of its file.
 const NAME_BYTES: usize = 100;
 /// Limits the search in a container of the release bc144eeb.

@@ -1,101 +1,35 @@
 //! Applies the steps of the [plan](super::plan) to a service: for a client's `start`, or after its client or entry node has gone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::ServingState;
 use hyper::StatusCode;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
-use super::member::{Generation, Member, Order, Place, name_and_labels};
+use super::member::{Generation, Member, Order, Place};
 use super::plan::{Action, Situation};
+use super::service::Service;
 use super::{addresses, readiness, retirement};
+use crate::containers;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
-use crate::locks::{self, HeldLocks};
-use crate::removals::Removals;
+use crate::locks::HeldLocks;
 use crate::request::ApiRequest;
-use crate::{containers, labels};
 
 /// Time for which a step waits for an unreachable node, whose agent can be restarting.
 pub(super) const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a node checks whether it must continue the deploys of its containers.
-const RESUME_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The containers that are replaced together.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-pub(crate) enum Service {
-    #[display("{project}/{name}")]
-    Compose { project: String, name: String },
-    /// The containers with one name, outside of Compose.
-    Single(String),
-}
-
-impl Service {
-    pub(crate) fn of(name: &str, all: &Value) -> Self {
-        match labels::service("", all).and_then(|it| it.1) {
-            Some(project) => Self::Compose {
-                name: all[labels::SERVICE].text().to_owned(),
-                project,
-            },
-            None => Self::Single(Place::of(name, all, false).0.to_owned()),
-        }
-    }
-
-    /// Same as [`of`](Self::of), for a listed or inspected container.
-    pub(crate) fn of_live(container: &Value) -> Self {
-        let (name, all) = name_and_labels(container);
-        Self::of(name, all)
-    }
-
-    pub(crate) async fn lock(&self, context: &Context) -> HeldLocks {
-        locks::lock(context, [format!("service {self}")].into()).await
-    }
-
-    /// Asks all engines for its containers.
-    pub(crate) async fn members(&self, context: &Context) -> ApiResult<Vec<Member>> {
-        let filter = match self {
-            Self::Compose { project, name } => {
-                vec![
-                    format!("{}={project}", labels::PROJECT),
-                    format!("{}={name}", labels::SERVICE),
-                ]
-            }
-            Self::Single(_) => vec![labels::ID.to_owned()],
-        };
-        let list = ApiRequest::get("/containers/json").param("all", true);
-        let answers = context
-            .nodes()
-            .ask_all(&list.filter("label", filter))
-            .await?;
-        let (removed, mut members) = (Removals::of(context), Vec::new());
-        for (engine, list) in &answers.found {
-            let listed = list.items().iter();
-            let listed = listed.filter(|it| Self::of_live(it) == *self && !removed.covers_live(it));
-            members.extend(listed.map(|it| Member::from_live(engine.node, it)));
-        }
-        for node in &answers.unreachable {
-            let lost = containers::lost_on(context, node)
-                .into_iter()
-                .map(|it| it.summary);
-            let lost = lost.filter(|it| Self::of(&it.name, &it.labels) == *self);
-            members.extend(lost.map(|it| Member::from_summary(node.address, &it)));
-        }
-        Ok(members)
-    }
-}
 
 /// Whether an unreachable node can be restarting, given since when the caller waits for it.
-pub(super) fn can_return(context: &Context, node: NodeAddr, since: Instant) -> bool {
+pub(crate) fn can_return(context: &Context, node: NodeAddr, since: Instant) -> bool {
     let downtime = context.cluster.downtime(node).unwrap_or_default();
     since.elapsed().max(downtime) < RESTART_TIME
 }
@@ -169,6 +103,11 @@ pub(crate) async fn take_over(
             "a client has stopped or replaced it meanwhile",
         )),
     }
+}
+
+/// Applies the steps that need no client. The caller holds the lock of the service.
+pub(super) async fn resume(context: &Context, service: &Service) -> ApiResult<()> {
+    Driver::new(context, service, None).run().await.map(drop)
 }
 
 struct Driver<'a> {
@@ -390,54 +329,4 @@ pub(super) async fn remove_later(context: &Context, member: &Member) -> ApiResul
 async fn announce(engine: &Engine, member: &Member) {
     let request = ApiRequest::post(REFRESH_PATH).param("container", &member.id);
     let _ = engine.json(request).await;
-}
-
-/// Retires the replaced containers of this node, removes its abandoned ones, and continues their deploys.
-pub(crate) async fn follow(context: Arc<Context>) {
-    let (mut changes, mut due) = (context.nodes.subscribe(), None);
-    loop {
-        let (nodes, mut services) = (context.nodes(), BTreeSet::new());
-        let local = nodes.0.get(&context.local.node);
-        let local = local.iter().flat_map(|it| &it.inventory);
-        for summary in local.flat_map(|it| it.containers.values()) {
-            let is_overdue = (summary.details.iter()).any(|it| it.state == ServingState::Crashed);
-            match summary.place().1 {
-                Place::Current => continue,
-                Place::Temporary if is_overdue => {
-                    let member = Member::from_summary(context.local.node, summary);
-                    let _ = remove(&context.local, &member).await;
-                }
-                Place::Old if summary.is_running => retirement::begin(&context, &summary.id),
-                _ => {}
-            }
-            services.insert(Service::of(&summary.name, &summary.labels));
-        }
-        if due.take_if(|at| *at <= Instant::now()).is_some() {
-            services.iter().for_each(|it| resume(&context, it.clone()));
-        }
-        let next = due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
-        due = (!services.is_empty()).then_some(next);
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = sleep_until(next), if due.is_some() => {}
-        }
-    }
-}
-
-fn resume(context: &Arc<Context>, service: Service) {
-    let Ok(guard) = context
-        .locks
-        .get(&format!("deploy {service}"))
-        .try_lock_owned()
-    else {
-        return;
-    };
-    let shared = Arc::clone(context);
-    context.spawn(async move {
-        let _lock = service.lock(&shared).await;
-        if let Err(error) = Driver::new(&shared, &service, None).run().await {
-            tracing::debug!(%error, %service, "could not continue a deploy");
-        }
-        drop(guard);
-    });
 }

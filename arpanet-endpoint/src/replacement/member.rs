@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_core::application::{Deploy, DeployState, ServingState};
+use arpanet_core::application::{Deploy, DeployKind, DeployState, ServingState};
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
@@ -220,5 +220,15 @@ pub(crate) fn describe_deploy(all: &[(&ContainerSummary, ServingState)]) -> Opti
     };
     let replaced = in_place(Place::Current).filter(|it| number(it.0) == latest);
     let replicas = BTreeSet::from_iter(all.iter().map(|it| it.0.place().0));
-    Some(Deploy::new(state, replaced.count(), replicas.len()))
+    let generations = all.iter().filter_map(|it| Generation::of(&it.0.labels));
+    let kind = match generations
+        .max_by_key(|it| it.number)
+        .unwrap_or_default()
+        .order
+    {
+        Order::Deploy | Order::DeployAdded => DeployKind::Deploy,
+        Order::Failover => DeployKind::Failover,
+        _ => DeployKind::Move,
+    };
+    Some(Deploy::new(kind, state, replaced.count(), replicas.len()))
 }

@@ -11,12 +11,16 @@ mod plan;
 mod readiness;
 pub(crate) mod requests;
 mod retirement;
+mod service;
 mod sockets;
+mod upkeep;
 pub(crate) mod view;
 
-pub(crate) use self::deploy::{RETRY_INTERVAL, Service, deploy, follow, take_over};
+pub(crate) use self::deploy::{RETRY_INTERVAL, can_return, deploy, take_over};
 pub(crate) use self::member::{Generation, Order, Place, describe_deploy};
-pub(crate) use self::readiness::{is_marked_ready, parse_timeout};
+pub(crate) use self::readiness::{is_marked_ready, parse_timeout, wait_until_ready};
+pub(crate) use self::service::Service;
+pub(crate) use self::upkeep::follow;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::request::ApiRequest;

@@ -70,6 +70,19 @@ pub(super) async fn verify(
         .await
 }
 
+/// Same as [`verify`], for a started container without a running predecessor. The inner error ends with the last lines of its log.
+pub(crate) async fn wait_until_ready(
+    context: &Context,
+    engine: &Engine,
+    id: &str,
+) -> ApiResult<Result<(), String>> {
+    let member = Member::from_live(engine.node, &engine.inspect(id).await?);
+    match verify(context, engine, &member, None, &member.former_addresses).await? {
+        Ok(()) => Ok(Ok(())),
+        Err(cause) => Ok(Err(cause + &last_lines(engine, id).await)),
+    }
+}
+
 pub(super) async fn respond(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let inspected = context
         .local

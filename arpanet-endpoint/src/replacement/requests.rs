@@ -10,9 +10,9 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use super::deploy::{Service, can_return, remove, remove_later, rename};
+use super::deploy::{remove, remove_later, rename};
 use super::member::{Member, Place};
-use crate::containers::LostContainer;
+use super::service::Service;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
@@ -22,8 +22,8 @@ use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::state_file;
 
-/// Compose stops and removes a predecessor right after the creation of its successor, but the agent can restart in between.
-const RECREATION_TIME: Duration = Duration::from_secs(10);
+/// Compose stops and removes a predecessor right after the creation of its successor, but an agent can restart in between.
+const RECREATION_TIME: Duration = Duration::from_secs(25);
 /// A client that lists a project later than this after a creation has begun another command.
 const COMMAND_TIME: Duration = Duration::from_secs(1);
 /// A stop must not wait until a successor is ready.
@@ -191,22 +191,28 @@ async fn end(
     }
 }
 
-/// Whether a request for a lost container should wait for its node, whose agent can be restarting.
-pub(crate) fn waits_for_node(
+/// Whether a request is a step of Compose's deploy, which must outlast a restart of the agent on its container's node.
+pub(crate) fn is_part_of_deploy(
     context: &Context,
-    lost: &LostContainer,
+    (id, place): (&str, Place),
+    request: &ApiRequest,
     action: &str,
-    since: Instant,
 ) -> bool {
-    ["start", "archive"].contains(&action)
-        && lost.summary.place().1 == Place::Next
-        && can_return(context, lost.node.address, since)
+    match action {
+        "stop" | "" => context.recreations.contains(id, RECREATION_TIME),
+        "json" | "rename" | "start" => [Place::Temporary, Place::Next].contains(&place),
+        "archive" => place == Place::Next && request.method == hyper::Method::PUT,
+        _ => false,
+    }
 }
 
 /// Gives an inspected successor its suffix in place of the name that Compose requests. Returns false for other containers.
 pub(crate) async fn enlist(engine: &Engine, inspected: &Value, name: &str) -> ApiResult<bool> {
-    if Place::of_live(inspected) != (name, Place::Temporary) {
+    // The second place is that after a lost response.
+    if ![(name, Place::Temporary), (name, Place::Next)].contains(&Place::of_live(inspected)) {
         return Ok(false);
+    } else if Place::of_live(inspected).1 == Place::Next {
+        return Ok(true);
     }
     let member = Member::from_live(engine.node, inspected);
     rename(engine, &member, Place::Next).await.map(|()| true)

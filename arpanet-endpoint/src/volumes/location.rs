@@ -10,6 +10,7 @@ use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
 use crate::labels;
 use crate::mounts::is_anonymous;
+use crate::relocation::transfer::Transfers;
 use crate::request::ApiRequest;
 
 /// Marks the empty volume that stores the request for another one, until a container uses that.
@@ -32,12 +33,30 @@ pub(crate) struct VolumeLocation {
 
 impl VolumeLocation {
     /// # Errors
-    /// 503 if the volume can be on an unreachable node, and 409 if several nodes have their own.
+    /// 503 if the volume can be on an unreachable node, and 409 if it is moving, or several nodes have their own.
     pub(crate) async fn find(context: &Context, name: &str) -> ApiResult<Self> {
+        let check = || {
+            Transfers::of(context).check(&format!("the volume {name}"), |it| {
+                it.volumes.contains(name)
+            })
+        };
+        check()?;
+        let location = Self::find_even_if_moving(context, name).await?;
+        check().map(|()| location)
+    }
+
+    pub(super) async fn find_even_if_moving(context: &Context, name: &str) -> ApiResult<Self> {
         // The filter is a regular expression.
         let pattern = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), ".");
         let request = ApiRequest::get("/volumes").filter("name", [pattern]);
-        let answers = context.nodes().ask_all(&request).await?;
+        let mut answers = context.nodes().ask_all(&request).await?;
+        let transfers = Transfers::of(context);
+        answers
+            .found
+            .retain(|it| !transfers.hides_volume(it.0.node, name));
+        answers
+            .unreachable
+            .retain(|it| !transfers.hides_volume(it.address, name));
         let named = |name: &str| -> Vec<(Engine, Value)> {
             let found = answers.found.iter().filter_map(|(engine, list)| {
                 let volume = list["Volumes"]

@@ -1,7 +1,11 @@
 //! The routes of volumes. A volume lives on one node, which its first container decides.
 
+pub(crate) mod backup;
+mod content;
+pub(crate) mod disk;
 mod list;
 mod location;
+mod pipe;
 mod prune;
 
 use std::sync::Arc;
@@ -9,9 +13,9 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
+pub(crate) use self::content::Usage;
 pub(crate) use self::list::present_usage;
-use self::location::announce;
-pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, is_shared};
+pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, announce, is_shared};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::VolumeSummary;
@@ -74,7 +78,7 @@ fn present_lost(volume: &VolumeSummary, node: &Node) -> Value {
 
 /// A volume of an unreachable node still exists. Compose inspects all volumes of a project, even to repair a service that uses none.
 async fn inspect(context: &Context, name: &str) -> ApiResult<Response> {
-    let volume = match VolumeLocation::find(context, name).await {
+    let volume = match VolumeLocation::find_even_if_moving(context, name).await {
         Ok(location) => shown(location),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             let lost = |node: &Node| {
@@ -97,7 +101,7 @@ async fn create(context: &Context, mut request: ApiRequest) -> ApiResult<Respons
     let name = body.field("Name").text().to_owned();
     let _lock = lock(context, &name).await;
     if !name.is_empty()
-        && let Some(existing) = shown(VolumeLocation::find(context, &name).await?)
+        && let Some(existing) = shown(VolumeLocation::find_even_if_moving(context, &name).await?)
     {
         return Ok(response::json(StatusCode::CREATED, &existing));
     }

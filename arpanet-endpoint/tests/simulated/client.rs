@@ -295,6 +295,10 @@ impl Docker {
                     .iter()
                     .any(|it| it.name == label(&container, "service"))
             {
+                if container["Labels"]["secret"].is_string() {
+                    let upload = format!("PUT /containers/{}/archive?path=/", id(&container));
+                    self.send_with(&upload, &"secret".into()).await?;
+                }
                 self.act("start", id(&container)).await?;
             }
         }
@@ -307,14 +311,17 @@ impl Docker {
             service.container(number),
         );
         if body["Image"] == IMAGE_WITH_VOLUME
-            && let Some(volume) = self.inspect(old).await?["Mounts"][0].get("Name")
+            && let Some(mount) = self.inspect(old).await?["Mounts"]
+                .as_array()
+                .and_then(|it| it.last())
         {
             body["HostConfig"]["Mounts"] =
-                json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+                json!([{"Type": "volume", "Source": mount["Name"], "Target": "/data"}]);
         }
         let new = self
             .create(&format!("{}_{name}", &old[..12]), &body)
             .await?;
+        self.inspect(&new).await?;
         self.act("stop", old).await?;
         self.remove(old, "").await?;
         self.act(&format!("rename?name={name}"), &new).await

@@ -16,6 +16,7 @@ use arpanet_core::runtime::{ContainerSpec, PublishedPort};
 use arpanet_core::{Cluster, ContainerName, NodeAddr, label};
 use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions, EngineHost};
 use arpanet_test_support::engine::{Container, FakeEngine};
+use arpanet_testkit::random_tests::for_each_seed;
 use arpanet_testkit::simulation::World;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -74,6 +75,28 @@ impl Host {
     }
 }
 
+/// Runs a test with each seed, in virtual time. `filter` selects that test.
+pub(crate) fn simulate_each_seed<F: Future<Output = ()>>(
+    seeds: u64,
+    filter: &str,
+    test: impl Fn(u64) -> F + Sync,
+) {
+    let command = format!("cargo test -p arpanet-endpoint --test simulated {filter}");
+    for_each_seed(seeds, &command, |seed| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(test(seed));
+    });
+}
+
+pub(crate) async fn wait(seconds: u64) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+}
+
 pub(crate) struct SimulatedCluster {
     pub(crate) world: World,
     pub(crate) hosts: Vec<Host>,
@@ -114,6 +137,9 @@ impl SimulatedCluster {
             endpoints,
         };
         for host in 0..3 {
+            let root = cluster.hosts[host].path("/");
+            std::fs::create_dir_all(root.join("var/lib/docker/volumes")).unwrap();
+            cluster.hosts[host].engine.state().root = Some(root);
             cluster.mirror_containers(host);
             cluster.start_endpoint(host).await;
         }

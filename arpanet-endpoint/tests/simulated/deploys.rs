@@ -244,6 +244,42 @@ async fn a_short_partition_only_delays_a_deploy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restart_of_an_agent_at_any_step_only_delays_a_deploy() {
+    let version = |number: usize| [web(&number.to_string()).scale(2).label("secret", "").on(2)];
+    let cluster = SimulatedCluster::start().await;
+    cluster.docker(0).up(&version(0)).await.unwrap();
+    for step in 0.. {
+        cluster.settle().await;
+        let (paused, docker) = (
+            cluster.hosts[2].engine.state().pause_after(step),
+            cluster.docker(0),
+        );
+        let restart = async {
+            let pause = timeout(Duration::from_secs(60), paused).await.ok()?;
+            cluster.stop_endpoint(2).await;
+            drop(pause);
+            sleep(Duration::from_secs(2)).await;
+            cluster.start_endpoint(2).await;
+            for _ in 0..100 {
+                sleep(Duration::from_millis(100)).await;
+                assert!(cluster.resolve(1, "web").await.len() >= 2, "step {step}");
+            }
+            Some(())
+        };
+        let services = version(step + 1);
+        let (result, restarted) = tokio::join!(docker.up(&services), restart);
+        assert_eq!(
+            (result, containers(&cluster)),
+            (Ok(()), running(&(step + 1).to_string())[..2].to_vec()),
+            "step {step}"
+        );
+        if restarted.is_none() {
+            return assert!(step > 10);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_other_nodes_roll_back_after_the_loss_of_the_entry_node() {
     let (mut cluster, on_others) = (SimulatedCluster::start().await, |it: Service| {
         it.label("arpanet.node", "!0.1")

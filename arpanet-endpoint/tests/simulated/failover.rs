@@ -3,20 +3,16 @@
 use std::time::Duration;
 
 use arpanet_core::relocation::{FailoverSettings, MoveGoal};
-use arpanet_testkit::random_tests::for_each_seed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::client::Service;
-use crate::cluster::SimulatedCluster;
+use crate::cluster::{SimulatedCluster, simulate_each_seed, wait};
+use crate::volumes::Rows;
 
 const SECRET: &str = "PASSWORD=hunter2";
-
-async fn wait(seconds: u64) {
-    sleep(Duration::from_secs(seconds)).await;
-}
 
 /// Starts these services, with failover for their restart policy.
 async fn start(project: &[Service]) -> SimulatedCluster {
@@ -149,19 +145,31 @@ async fn two_nodes_report_that_nothing_fails_over() {
     assert!(reason.contains("at least 3 nodes"), "{reason}");
 }
 
-#[test]
-fn random_moves_partitions_and_power_cuts_leave_each_container_once() {
-    for_each_seed(
-        22,
-        "cargo test -p arpanet-endpoint --test simulated random_moves",
-        |seed| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_time()
-                .start_paused(true)
-                .build();
-            runtime.unwrap().block_on(run(seed));
-        },
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_host_that_joins_again_removes_its_replaced_containers() {
+    let mut cluster = start(&[Service::stateless("web", 3).restarting()]).await;
+    cluster.power_off(2).await;
+    let status = cluster.status(0).await;
+    assert!(
+        status.contains("fails over after the grace period"),
+        "{status}"
     );
+    wait(70).await;
+    cluster
+        .node(0)
+        .forget(cluster.hosts[2].address)
+        .await
+        .unwrap();
+    cluster.settle().await;
+    cluster.rejoin(2, 0).await;
+    wait(5).await;
+    assert_eq!(names(&cluster, &[0, 1]), "web-1 web-2 web-3");
+    assert_eq!(names(&cluster, &[2]), "");
+}
+
+#[test]
+fn random_moves_partitions_and_power_cuts_leave_each_container_and_volume_once() {
+    simulate_each_seed(22, "random_moves", run);
 }
 
 #[allow(clippy::print_stdout, reason = "the steps explain a failure")]
@@ -170,24 +178,36 @@ async fn run(seed: u64) {
         Service::stateless("web", 3),
         Service::stateless("job", 1),
         Service::with_volume("db"),
-    ];
-    let (mut cluster, mut random) = (
-        start(&project.map(Service::restarting)).await,
-        StdRng::seed_from_u64(seed),
-    );
+    ]
+    .map(Service::restarting);
+    let (mut cluster, mut random) = (start(&project).await, StdRng::seed_from_u64(seed));
+    let mut rows = Rows::default();
     for _ in 0..6 {
         for _ in 0..3 {
-            let [entry, host, victim] = [(); 3].map(|()| random.random_range(0..3));
-            let goal = match random.random_range(0..4) {
+            rows.write(&cluster);
+            let [entry, host, victim, paused] = [(); 4].map(|()| random.random_range(0..3));
+            let goal = match random.random_range(0..6) {
                 0 => MoveGoal::Rebalance,
                 1 => cluster.evacuation(host, None),
                 2 => cluster.to("shop-job-1", host),
-                _ => cluster.to("shop-web-1", host),
+                3 => cluster.to("shop-web-1", host),
+                _ => cluster.to("shop-db-1", host),
             };
+            // The fault follows after some time, or in the middle of a request to an engine.
+            let (step, mut pause) = (random.random_range(0..6), None);
             if cluster.hosts[entry].node.is_some() {
                 let limit = Duration::from_millis(random.random_range(0..6_000));
-                let outcome = timeout(limit, cluster.relocate(entry, goal.clone(), false)).await;
-                println!("{goal:?} on {entry}: {outcome:?} after {limit:?}");
+                let paused = cluster.hosts[paused].engine.state().pause_after(step);
+                tokio::select! {
+                    biased;
+                    outcome = timeout(limit, cluster.relocate_volumes(entry, goal.clone())) => {
+                        println!("{goal:?} on {entry}: {outcome:?} after {limit:?}");
+                    }
+                    guard = paused => {
+                        println!("{goal:?} on {entry}: interrupted at step {step}");
+                        pause = Some(guard);
+                    }
+                }
             }
             let (fault, seconds) = (
                 random.random_range(0..5),
@@ -204,6 +224,15 @@ async fn run(seed: u64) {
                 (_, false) => cluster.power_on(victim).await,
                 _ => {}
             }
+            drop(pause);
+            rows.write(&cluster);
+            if cluster.hosts[entry].node.is_some() && random.random() {
+                let (docker, is_forced) = (cluster.docker(entry), random.random());
+                println!(
+                    "up on {entry}: {:?}",
+                    docker.converge(&project[2..], is_forced).await
+                );
+            }
             wait(seconds).await;
         }
         cluster.heal().await;
@@ -215,5 +244,6 @@ async fn run(seed: u64) {
         wait(80).await;
         assert_eq!(names(&cluster, &[0, 1, 2]), "db-1 job-1 web-1 web-2 web-3");
         assert_eq!(cluster.status(0).await, "");
+        rows.assert_complete(&cluster);
     }
 }

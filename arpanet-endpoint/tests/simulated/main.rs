@@ -16,3 +16,4 @@ mod placement;
 mod ports;
 mod property;
 mod spreading;
+mod volumes;

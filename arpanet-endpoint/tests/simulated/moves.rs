@@ -17,10 +17,18 @@ impl SimulatedCluster {
         goal: MoveGoal,
         dry_run: bool,
     ) -> Outcome<String> {
-        let events = self
-            .endpoint(entry)
-            .move_containers(MoveRequest::new(goal, dry_run))
-            .await;
+        self.request_moves(entry, MoveRequest::new(goal, dry_run))
+            .await
+    }
+
+    pub(crate) async fn relocate_volumes(&self, entry: usize, goal: MoveGoal) -> Outcome<String> {
+        let mut request = MoveRequest::new(goal, false);
+        request.volumes = true;
+        self.request_moves(entry, request).await
+    }
+
+    async fn request_moves(&self, entry: usize, request: MoveRequest) -> Outcome<String> {
+        let events = self.endpoint(entry).move_containers(request).await;
         let (mut events, mut lines) = (events.map_err(|it| it.to_string())?, String::new());
         while let Some(it) = events.recv().await {
             let (to, detail) = (it.to.unwrap_or_default(), it.detail.unwrap_or_default());
@@ -86,7 +94,7 @@ async fn an_evacuation_and_a_rebalance_keep_all_replicas_serving_and_compose_con
         .await
         .unwrap();
     for text in [
-        "shop ports",
+        "shop ports 8080",
         "shop-db-1 refused it uses the volume shop_db",
         "starts first",
     ] {
@@ -136,7 +144,11 @@ async fn a_single_container_never_runs_twice_and_a_stopped_one_stays_stopped() {
     let cluster = SimulatedCluster::start().await;
     let docker = cluster.docker(0);
     docker
-        .run(&Service::stateless("job", 1).publish("8080"))
+        .run(
+            &Service::stateless("job", 1)
+                .publish("8080")
+                .label("arpanet.service", "job"),
+        )
         .await
         .unwrap();
     cluster.settle().await;
@@ -164,6 +176,8 @@ async fn a_single_container_never_runs_twice_and_a_stopped_one_stays_stopped() {
         .await
         .unwrap();
     assert_eq!(cluster.layout(), ["", "", "(job)"]);
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(cluster.status(0).await, "");
 }
 
 #[tokio::test(start_paused = true)]

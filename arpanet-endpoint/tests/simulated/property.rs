@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use arpanet_core::replacement::Suffix;
 use arpanet_test_support::engine::{Container, filters};
-use arpanet_testkit::random_tests::for_each_seed;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -13,7 +12,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::client::{Docker, Outcome, Service, id};
-use crate::cluster::SimulatedCluster;
+use crate::cluster::{SimulatedCluster, simulate_each_seed};
 
 const SEEDS: u64 = 25;
 const STEPS: usize = 50;
@@ -67,17 +66,7 @@ struct Run {
 
 #[test]
 fn random_commands_and_failures_lose_no_data() {
-    for_each_seed(
-        SEEDS,
-        "cargo test -p arpanet-endpoint --test simulated property",
-        |seed| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_time()
-                .start_paused(true)
-                .build();
-            runtime.unwrap().block_on(run(seed));
-        },
-    );
+    simulate_each_seed(SEEDS, "property", run);
 }
 
 async fn run(seed: u64) {

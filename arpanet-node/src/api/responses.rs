@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::marker::PhantomData;
 
-use arpanet_client::UPGRADE_PROTOCOL;
 use arpanet_client::kv::REVISION_HEADER;
+use arpanet_client::{UPGRADE_PROTOCOL, WRITERS_HEADER};
 use arpanet_core::cluster::StateEvent;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
@@ -123,5 +123,24 @@ impl Output for StoredValue {
         description.respond_with_bytes("The value");
         description.operation["responses"]["200"]["headers"][REVISION_HEADER] =
             json!({ "description": "The revision", "schema": { "type": "integer" } });
+    }
+}
+
+/// The tar archive of a volume, and the running containers that can write to that.
+pub(crate) struct VolumeArchive(pub(super) Body, pub(super) Vec<String>);
+
+impl IntoResponse for VolumeArchive {
+    fn into_response(self) -> Response {
+        let content_type = [(header::CONTENT_TYPE, BINARY)];
+        (content_type, [(WRITERS_HEADER, self.1.join(","))], self.0).into_response()
+    }
+}
+
+impl Output for VolumeArchive {
+    fn describe(description: &mut Description<'_>) {
+        description.respond_with_bytes("A tar archive. After an error, the body is aborted");
+        let text = "The running containers that can write to the volume, separated by commas";
+        description.operation["responses"]["200"]["headers"][WRITERS_HEADER] =
+            json!({ "description": text, "schema": { "type": "string" } });
     }
 }

@@ -79,6 +79,8 @@ fn containers() -> Routes<NodeParts> {
     Routes::new("containers")
         .add(GET, "/v1/cluster/containers", "list_cluster_containers", containers::list_all, "Lists the containers of all nodes, and the nodes that do not respond")
         .add(POST, "/v1/moves", "move_containers", moves::run, "Moves containers of the cluster endpoint to other nodes, and streams the plan and the progress")
+        .add(GET, "/v1/volumes/{name}/archive", "export_volume", moves::export_volume, "Streams the files of a volume of any node as a tar archive")
+        .add(PUT, "/v1/volumes/{name}/archive", "import_volume", moves::import_volume, "Fills a new or existing volume from a tar archive in one step, and returns the name of its node")
         .add_for_any_node(GET, "/containers", "list_containers", containers::list, "Lists the containers, without the values of environment variables")
         .add_for_any_node(POST, "/containers", "run_container", containers::run, "Starts a container, or returns the running one with this name and spec")
         .add_for_any_node(GET, "/containers/{name}", "inspect_container", containers::inspect, "Returns a container, without the values of environment variables")

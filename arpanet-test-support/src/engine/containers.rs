@@ -121,6 +121,11 @@ impl EngineState {
                 return Ok((304, Value::Null));
             }
             "start" => self.start(id),
+            "archive" => {}
+            "update" => {
+                let settings = &mut self.containers.get_mut(id).unwrap().body["HostConfig"];
+                settings["RestartPolicy"] = request.body["RestartPolicy"].clone();
+            }
             "stop" => {
                 self.kill(id, 15);
                 self.emit_container("stop", id, None);

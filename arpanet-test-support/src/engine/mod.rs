@@ -11,6 +11,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -20,7 +21,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::io::DuplexStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 pub use self::client::{Reply, call, filters};
@@ -31,6 +32,8 @@ pub use self::transcript::transcript;
 pub const IMAGE: &str = "arpanet2-lab";
 /// The same with `VOLUME /data`.
 pub const IMAGE_WITH_VOLUME: &str = "database";
+
+const DATA_ROOT: &str = "/var/lib/docker";
 
 /// The status and the body of a response.
 type Outcome = Result<(u16, Value), (u16, String)>;
@@ -57,6 +60,10 @@ pub struct EngineState {
     pub removed_containers: Vec<Container>,
     /// The names of the volumes that were removed with content.
     pub removed_data: Vec<String>,
+    /// The directory that stands for `/` of its host. With one, each volume has a directory.
+    pub root: Option<PathBuf>,
+    /// The number of changes until a response is delayed, and the receiver of the value that delays it.
+    pause: Option<(usize, oneshot::Sender<oneshot::Sender<()>>)>,
     /// The minor number of the latest API version.
     version: u16,
     /// Makes ids unique among engines.
@@ -80,6 +87,8 @@ impl FakeEngine {
             networks: BTreeMap::new(),
             removed_containers: Vec::new(),
             removed_data: Vec::new(),
+            root: None,
+            pause: None,
             version,
             seed,
             count: 0,
@@ -123,6 +132,13 @@ impl EngineState {
     ) {
         observer(&self.containers);
         self.observer = Some(Box::new(observer));
+    }
+
+    /// Lets a number of changing requests pass. The next one is applied, and gets its response when the received value is dropped.
+    pub fn pause_after(&mut self, changes: usize) -> oneshot::Receiver<oneshot::Sender<()>> {
+        let (sender, receiver) = oneshot::channel();
+        self.pause = Some((changes, sender));
+        receiver
     }
 
     /// Ends all connections and containers, without events. Also ends the observation.

@@ -9,9 +9,9 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use super::{EngineState, FakeEngine, IMAGE, IMAGE_WITH_VOLUME, Outcome};
+use super::{DATA_ROOT, EngineState, FakeEngine, IMAGE, IMAGE_WITH_VOLUME, Outcome};
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -80,7 +80,22 @@ pub(super) async fn respond(
         .await
         .map(|it| it.to_bytes())
         .unwrap_or_default();
-    let state = &mut *engine.state();
+    let response = answer(&mut engine.state(), &head, &body);
+    let (release, released) = oneshot::channel();
+    let pause = engine.state().pause.take_if(|(remaining, _)| {
+        head.method != "GET" && std::mem::replace(remaining, remaining.saturating_sub(1)) == 0
+    });
+    if pause.is_some_and(|it| it.1.send(release).is_ok()) {
+        let _ = released.await;
+    }
+    response
+}
+
+fn answer(
+    state: &mut EngineState,
+    head: &hyper::http::request::Parts,
+    body: &[u8],
+) -> hyper::Response<Body> {
     let (version, path) = match head.uri.path().strip_prefix("/v1.") {
         Some(rest) => (rest[..2].parse().unwrap(), &rest[2..]),
         None => (state.version, head.uri.path()),
@@ -96,7 +111,7 @@ pub(super) async fn respond(
             .flatten()
             .map(|(name, values)| (name, texts(&values)))
             .collect(),
-        body: serde_json::from_slice(&body).unwrap_or_default(),
+        body: serde_json::from_slice(body).unwrap_or_default(),
         version,
         query,
     };
@@ -144,6 +159,7 @@ impl EngineState {
             ["version"] => Some(
                 json!({"Version": version, "ApiVersion": version, "MinAPIVersion": "1.24", "Arch": "amd64"}),
             ),
+            ["info"] => Some(json!({"DockerRootDir": DATA_ROOT})),
             ["images", "json"] => [IMAGE, IMAGE_WITH_VOLUME].into_iter().map(image).collect(),
             ["images", name, "json"] => image(name),
             ["networks"] => Some(self.networks.iter().map(network).collect()),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::routes::{Request, text};
-use super::{EngineState, Outcome};
+use super::{DATA_ROOT, EngineState, Outcome};
 
 pub(super) fn is_anonymous(name: &str) -> bool {
     name.len() == 64
@@ -81,7 +81,12 @@ impl EngineState {
             name => name.to_owned(),
         };
         if !self.volumes.contains_key(&name) {
-            let volume = json!({"Name": name, "Driver": "local", "Scope": "local", "Labels": body["Labels"], "Options": body["DriverOpts"]});
+            let mut volume = json!({"Name": name, "Driver": "local", "Scope": "local", "Labels": body["Labels"], "Options": body["DriverOpts"]});
+            if let Some(root) = &self.root {
+                let path = format!("{DATA_ROOT}/volumes/{name}/_data");
+                std::fs::create_dir_all(root.join(&path[1..])).unwrap();
+                volume["Mountpoint"] = path.into();
+            }
             self.volumes.insert(name.clone(), volume);
             self.emit("volume", "create", &name, &json!({}));
         }
@@ -90,6 +95,10 @@ impl EngineState {
 
     pub(super) fn remove_volume(&mut self, name: &str) {
         self.volumes.remove(name);
+        if let Some(root) = &self.root {
+            let _ =
+                std::fs::remove_dir_all(root.join(format!("{}/volumes/{name}", &DATA_ROOT[1..])));
+        }
         if self
             .content
             .remove(name)

@@ -43,7 +43,7 @@ export function serviceView(service, model, problems) {
     const state = [badge(status), reason && h("p", { class: "reason" }, `It ${reason}.`)];
     return [`${address}/${name}`, container ? link(container) : name, state, node ? link(node) : address];
   });
-  const progress = application?.deploy ? `, ${application.deploy.replaced} of ${application.deploy.total} replaced` : "";
+  const progress = application?.deploy?.kind === "deploy" ? `, ${application.deploy.replaced} of ${application.deploy.total} replaced` : "";
   const trace = providers.length > 0 && button(withQuery("/why", { to: service.name }), "Trace a connection");
   return [
     itemHeader(["Services", "/services"], service, problems, trace),

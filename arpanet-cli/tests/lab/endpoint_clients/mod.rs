@@ -36,6 +36,7 @@ mod shop;
 mod testcontainers;
 mod traefik;
 mod upgrade;
+mod volumes;
 
 use crate::test_lab::TestLab;
 use crate::waiting::wait_for;

@@ -1,11 +1,13 @@
 //! An application survives the maintenance of its hosts, and the death of its entry node.
 
+use std::time::{Duration, Instant};
+
 use super::load::{Load, repeat};
 use super::project::Compose;
 use super::shop::Shop;
 use super::{HOSTS, wait_for_all_engines};
 use crate::test_lab::assert_contains;
-use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_within};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_within};
 
 /// `web` has a built image, two networks, a mounted file, an inline config and an alias.
 const FILE: &str = r#"
@@ -102,14 +104,17 @@ fn containers_move_without_a_failed_request_and_fail_over() {
         it.contains("shop-db-1 cannot fail over, because it uses the volume")
     });
     lab.power_off("node1");
+    let deadline = Instant::now() + Duration::from_secs(5 + 10);
     let running = || {
         HOSTS[1..]
             .iter()
             .map(|it| shop.containers_on(it, "web").len())
             .sum::<usize>()
     };
-    wait_for_within("three replicas", TIMEOUT * 2, running, |it| *it == 3);
-    wait_for_eq("version 1", || page("121:8081/cgi-bin/page?cache"));
+    let remaining = || deadline.saturating_duration_since(Instant::now());
+    wait_for_within("three replicas", remaining(), running, |it| *it == 3);
+    let cached = || page("121:8081/cgi-bin/page?cache");
+    wait_for_within("the cache", remaining(), cached, |it| it == "version 1");
     wait_for_eq(super::project::lines("version 1"), || {
         shop.responses("node2", "http://192.168.8.122:8080/cgi-bin/page?cache")
     });

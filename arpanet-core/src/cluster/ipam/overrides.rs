@@ -60,6 +60,10 @@ impl AddressOverrides {
         self
     }
 
+    pub(crate) fn added(&self) -> impl Iterator<Item = AppAddr> {
+        self.added.keys().copied()
+    }
+
     /// Whether the user has detached the container from this network.
     pub(crate) fn excludes(&self, net: AppNet) -> bool {
         self.excluded_nets.contains(&net)

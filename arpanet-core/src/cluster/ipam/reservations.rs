@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use super::address::address_held_error;
 use crate::addr::OVERLAY;
@@ -16,6 +17,8 @@ use crate::{AppAddr, AppNet, Claim, ContainerName, Error, NodeAddr, Result};
 
 /// The container name in claims for reserved addresses.
 const RESERVATION_NAME: &str = "reserved";
+/// Time for which the new address of a container waits for the store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a claim is a reservation of this node.
 pub(crate) fn is_reservation(node: NodeAddr, claim: &Claim) -> bool {
@@ -250,6 +253,15 @@ impl NodeInner {
     pub(crate) fn save_current_ipam_state(&self) -> Result<()> {
         // During startup, nothing is stored yet. The next reconciliation stores the state.
         self.membership.save_ipam_state(&self.view().ipam).map(drop)
+    }
+
+    /// Stores addresses before a container gets them. Otherwise, a node that restarts without its runtime could reserve them again.
+    pub(crate) async fn store_container_addresses(&self, addrs: impl Iterator<Item = AppAddr>) {
+        self.view().ipam.container_addrs.extend(addrs);
+        // A full or blocked disk must not keep a container from its network. The reconciler reports it.
+        if self.save_current_ipam_state().is_ok() {
+            let _ = tokio::time::timeout(STORE_TIMEOUT, self.membership.flush()).await;
+        }
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {

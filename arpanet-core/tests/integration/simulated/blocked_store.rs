@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use arpanet_core::admission::{Membership, MembershipStore};
 use arpanet_core::roster::Role;
+use arpanet_core::runtime::Runtime;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_testkit::simulation::{MemoryStore, World};
 use async_trait::async_trait;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::simulated::fixtures::{boot, builder, join, net, stored, web};
 
@@ -80,6 +81,30 @@ async fn a_blocked_store_does_not_block_the_node() {
     cluster.resume(stored()).await.unwrap();
     world.settle().await;
     assert_eq!(stored(), cluster.membership().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_external_container_gets_its_address_after_a_slow_store_or_without_a_blocked_one() {
+    let world = World::new(3);
+    let open = watch::Sender::new(true);
+    let store = Arc::new(BlockingStore {
+        store: world.store("0.1"),
+        open: open.subscribe(),
+    });
+    let builder = builder(&world, "0.1").runtime(Arc::new(world.runtime("0.1")));
+    let _cluster = boot(&world, builder.store(store).build().unwrap()).await;
+    world.start_external("0.1", &web("w1")).unwrap();
+    world.settle().await;
+
+    // A node that is killed now, and starts before its engine, knows only the stored addresses.
+    open.send_replace(false);
+    let name = world.start_external("0.1", &web("w2")).unwrap().name;
+    sleep(Duration::from_millis(500)).await;
+    let container = world.runtime("0.1").inspect(&name).await.unwrap();
+    assert_eq!(container.spec.labels.get("arpanet.addresses"), None);
+    sleep(Duration::from_secs(1)).await;
+    world.settle().await;
+    assert_eq!(world.lookup("0.1", "web").len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

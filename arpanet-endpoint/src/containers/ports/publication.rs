@@ -208,7 +208,7 @@ impl<'a> Publication<'a> {
             ))
         } else if survey.unreachable_nodes().any(|it| it.address == opening) {
             Some(format!(
-                "publishes {port} on {node}, which is unreachable; the label {}=NODE selects another node",
+                "publishes {port} on {node}, which is unreachable; failover or the label {}=NODE selects another node",
                 label::HOME
             ))
         } else {

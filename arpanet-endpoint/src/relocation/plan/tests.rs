@@ -18,6 +18,7 @@ fn hosts(layout: &[&str]) -> Vec<Host> {
             ),
             architecture: "amd64".to_owned(),
             residents: residents.collect(),
+            disk: Disk::default(),
         }
     };
     layout.iter().enumerate().map(host).collect()
@@ -25,8 +26,13 @@ fn hosts(layout: &[&str]) -> Vec<Host> {
 
 fn describe(planner: &Planner<'_>) -> String {
     let moves = planner.moves.iter().map(|it| match &it.to {
-        Ok(to) => format!("{}{}{}", it.resident.group, it.from.name, to.name),
-        Err(reason) => format!("{}: {reason}", it.resident.group),
+        Ok(to) => format!(
+            "{}{}{}",
+            String::from_iter(it.party.iter().map(|it| &*it.group)),
+            it.from.name,
+            to.name
+        ),
+        Err(reason) => format!("{}: {reason}", it.party[0].group),
     });
     Vec::from_iter(moves).join(" ")
 }
@@ -63,4 +69,26 @@ fn an_evacuation_spreads_replicas_and_names_each_cause() {
     assert_eq!(describe(&planner), expected);
     let orders = Vec::from_iter(planner.moves.iter().map(|it| it.starts_first));
     assert_eq!(orders, [true, true, false, false, false]);
+}
+
+#[test]
+fn containers_with_a_common_volume_move_together_to_a_node_with_room() {
+    let mut hosts = hosts(&["abcdEf", "", "x"]);
+    for (resident, volumes) in hosts[0]
+        .residents
+        .iter_mut()
+        .zip(["1", "2", "12", "3", "3", "4"])
+    {
+        resident.volumes = volumes.chars().map(String::from).collect();
+        resident.name = resident.group.clone();
+    }
+    hosts[0].disk.volumes = ["1", "2", "4"].map(|it| (it.to_owned(), 2 << 20)).into();
+    (hosts[1].disk.room, hosts[2].disk.room) = (1 << 20, 5 << 20);
+    let mut planner = Planner::new(&hosts);
+    planner.relocate(None, |node, it| {
+        node == hosts[0].candidate.address && it.group != "b"
+    });
+    let expected = "acb02 d: it shares a volume with e, and it has data e: it has data \
+        f: 1 has disk space for only 1 of 2 MiB, and 2 has disk space for only 1 of 2 MiB";
+    assert_eq!(describe(&planner), expected);
 }

@@ -84,6 +84,12 @@ impl Input for Bytes {
     }
 }
 
+impl Input for axum::body::Body {
+    fn describe(description: &mut Description<'_>) {
+        <Bytes as Input>::describe(description);
+    }
+}
+
 impl<T: JsonSchema> Input for Query<T> {
     fn describe(description: &mut Description<'_>) {
         let object = T::json_schema(description.schemas).to_value();
@@ -151,4 +157,4 @@ macro_rules! signatures {
     )*};
 }
 
-signatures!((), (A), (A, B), (A, B, C));
+signatures!((), (A), (A, B), (A, B, C), (A, B, C, D));

@@ -1,0 +1,184 @@
+//! `arpanet2 volume export` and `import`
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use arpanet_client::VolumeArchive;
+use arpanet_core::relocation::VolumeImport;
+use arpanet_core::roster::NodeRef;
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::files::file_error;
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::moves;
+use crate::context::CommandContext;
+use crate::error_output::usage_error;
+use crate::output::{print_message, printable};
+
+#[derive(Debug, Args)]
+pub(crate) struct VolumeArgs {
+    #[command(subcommand)]
+    command: VolumeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum VolumeCommand {
+    /// Write the files of a volume as a tar archive
+    ///
+    /// For a consistent archive, stop the containers that write to the volume first.
+    Export {
+        /// The name of the volume, on any node
+        name: String,
+        /// The file to write, with mode 0600, or - for standard output. An earlier file is replaced when the archive is complete
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+    /// Fill a new or existing volume from a tar archive
+    ///
+    /// No running container may use the volume. It changes in one step, after the whole archive has arrived.
+    Import {
+        /// The name of the volume
+        name: String,
+        /// The archive, which can have gzip, or - for standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+        /// The node for a new volume, by name or address [default: this node]
+        #[arg(long, value_name = "NODE")]
+        node: Option<NodeRef>,
+        /// Delete the files that the volume has
+        #[arg(long)]
+        replace: bool,
+    },
+}
+
+pub(crate) async fn run(context: &CommandContext, args: VolumeArgs) -> Result<()> {
+    let (VolumeCommand::Export { name, .. } | VolumeCommand::Import { name, .. }) = &args.command;
+    if name.trim_matches('.').is_empty() {
+        return Err(usage_error(
+            "the volume has no name",
+            "docker --context arpanet2 volume ls lists the volumes",
+        ));
+    }
+    match &args.command {
+        VolumeCommand::Export { file, .. } => export(context, name, file).await,
+        VolumeCommand::Import {
+            file,
+            node,
+            replace,
+            ..
+        } => {
+            let mut options = VolumeImport::default();
+            (options.node, options.replace) =
+                (moves::resolve(context, node.as_ref()).await?, *replace);
+            let archive = tokio::fs::File::from_std(open_input(file)?);
+            let node = context
+                .client()?
+                .import_volume(name, &options, archive)
+                .await?;
+            context.print(&json!({"volume": name, "node": node}), |_| {
+                format!("imported the volume {} on {node}", printable(name))
+            })
+        }
+    }
+}
+
+fn open_stream(stream: impl AsFd + IsTerminal, hint: &str) -> Result<File> {
+    if stream.is_terminal() {
+        return Err(usage_error(
+            "an archive cannot pass through a terminal",
+            hint,
+        ));
+    }
+    let descriptor = stream.as_fd().try_clone_to_owned();
+    descriptor
+        .map(File::from)
+        .map_err(file_error("open", Path::new("-")))
+}
+
+fn open_input(path: &Path) -> Result<File> {
+    let hint = "name an archive, as in arpanet2 volume import shop_data data.tar";
+    match path == "-" {
+        true => open_stream(io::stdin(), hint),
+        false if path.is_dir() => {
+            let hint = "pack it, as in tar -C DIRECTORY -c . | arpanet2 volume import NAME";
+            Err(usage_error(
+                format!("{} is a directory", path.display()),
+                hint,
+            ))
+        }
+        false if !path.exists() => Err(usage_error(
+            format!("there is no file {}", path.display()),
+            hint,
+        )),
+        false => File::open(path).map_err(file_error("read", path)),
+    }
+}
+
+async fn export(context: &CommandContext, name: &str, path: &Path) -> Result<()> {
+    let hint =
+        "name a file in an existing directory, as in arpanet2 volume export shop_data data.tar";
+    let failed = || file_error("write", path);
+    // A symbolic link stays.
+    let target = fs::canonicalize(path)
+        .or_else(|_| std::path::absolute(path))
+        .map_err(failed())?;
+    let directory = target.parent().filter(|it| it.is_dir() && !target.is_dir());
+    let mut temporary = None;
+    let mut output = match directory {
+        _ if path == "-" => open_stream(io::stdout(), hint)?,
+        None => {
+            return Err(usage_error(
+                format!("{} cannot be a file", path.display()),
+                hint,
+            ));
+        }
+        Some(_) if path.exists() && !target.is_file() => File::create(path).map_err(failed())?,
+        Some(directory) => {
+            let (file, name) = tempfile::NamedTempFile::new_in(directory)
+                .map_err(failed())?
+                .into_parts();
+            temporary = Some((name, directory));
+            file
+        }
+    };
+    let archive = context.client()?.export_volume(name).await?;
+    if let writers @ [_, ..] = &archive.writers()[..] {
+        let writers = printable(&writers.join(", "));
+        print_message(format!(
+            "warning: the archive can be inconsistent, because running containers can write to the volume: {writers}"
+        ));
+    }
+    tokio::select! {
+        copied = copy(archive, &mut output, path) => copied?,
+        _ = tokio::signal::ctrl_c(), if temporary.is_some() => {
+            return Err(Error::new(ErrorKind::Unavailable, "interrupted").with_hint("no file has changed"));
+        }
+    }
+    temporary.map_or(Ok(()), |(name, directory)| {
+        let store = || {
+            output.sync_all()?;
+            name.persist(&target)?;
+            File::open(directory)?.sync_all()
+        };
+        store().map_err(failed())
+    })
+}
+
+async fn copy(mut archive: VolumeArchive, output: &mut File, path: &Path) -> Result<()> {
+    let aborted = |_| {
+        Error::new(
+            ErrorKind::Unavailable,
+            "the export was aborted, so its archive is incomplete",
+        )
+        .with_hint("the log of the volume's node has the cause, unless arpanet2 status shows it")
+    };
+    while let Some(bytes) = archive.next().await.map_err(aborted)? {
+        output
+            .write_all(&bytes)
+            .map_err(file_error("write", path))?;
+    }
+    Ok(())
+}

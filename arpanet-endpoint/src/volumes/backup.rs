@@ -1,0 +1,268 @@
+//! Exports a volume of any node as a tar archive, and imports one.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::relocation::VolumeImport;
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
+use http_body_util::BodyExt;
+use hyper::StatusCode;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::disk::{LocalVolume, users};
+use super::location::{VolumeLocation, announce};
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::relocation::transfer;
+use crate::removals::is_running;
+use crate::request::ApiRequest;
+use crate::response::{self, Body, Response};
+use crate::{labels, mounts};
+
+pub(crate) const EXPORT_PATH: &str = "/arpanet2/volumes/export";
+pub(crate) const IMPORT_PATH: &str = "/arpanet2/volumes/import";
+/// How long a refused archive is still read. Its sender would otherwise get a broken pipe in place of the response.
+const LINGER_TIME: Duration = Duration::from_secs(2);
+
+/// The files of a volume.
+#[derive(derive_more::Debug)]
+#[non_exhaustive]
+pub struct VolumeExport {
+    /// The running containers that can write to the volume. With any, the archive can have files of different moments.
+    pub writers: Vec<String>,
+    /// A tar archive. After an error, it is incomplete, and the log of the volume's node has the cause.
+    #[debug(skip)]
+    pub archive: BoxStream<'static, io::Result<Bytes>>,
+}
+
+fn check_name(name: &str) -> ApiResult<()> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+    let starts_well = name.starts_with(|letter: char| letter.is_ascii_alphanumeric());
+    match (2..=255).contains(&name.len()) && starts_well && name.chars().all(is_allowed) {
+        true => Ok(()),
+        false => Err(
+            ApiError::invalid(format!("{name:?} is not the name of a volume"))
+                .with_hint("docker --context arpanet2 volume ls lists the volumes"),
+        ),
+    }
+}
+
+/// Returns the names of the running containers that mount a volume, optionally only as writable.
+async fn running_users(engine: &Engine, name: &str, must_write: bool) -> ApiResult<Vec<String>> {
+    let mut all = users(engine, name).await?;
+    all.retain(|user| {
+        let mut mounts = mounts::listed(user).into_iter();
+        is_running(user) && mounts.any(|it| it.source == name && (it.is_writable || !must_write))
+    });
+    Ok(all
+        .iter()
+        .map(|it| labels::container_name(it).to_owned())
+        .collect())
+}
+
+pub(crate) async fn export(context: &Context, name: &str) -> ApiResult<VolumeExport> {
+    check_name(name)?;
+    let location = VolumeLocation::find(context, name).await?;
+    let Some((engine, _)) = location.copies.first() else {
+        return Err(match location.requests.is_empty() {
+            true => ApiError::not_found(format!("there is no volume {name}"))
+                .with_hint("docker --context arpanet2 volume ls lists the volumes"),
+            false => ApiError::conflict(format!(
+                "the volume {name} has no data, because no container has used it"
+            ))
+            .with_hint("start a container with it first"),
+        });
+    };
+    let writers = running_users(engine, name, true).await?;
+    let archive = request_archive(engine, name)
+        .await?
+        .into_data_stream()
+        .boxed();
+    Ok(VolumeExport { writers, archive })
+}
+
+pub(crate) async fn request_archive(engine: &Engine, name: &str) -> ApiResult<Body> {
+    let response = engine
+        .call(ApiRequest::get(EXPORT_PATH).param("name", name))
+        .await?;
+    Ok(response.into_body())
+}
+
+/// Responds with the archive of a volume of this node.
+pub(crate) async fn respond_with_archive(
+    context: &Arc<Context>,
+    request: &ApiRequest,
+) -> ApiResult<Response> {
+    let (name, shared) = (request.query.get("name").to_owned(), Arc::clone(context));
+    let inode = async |context: &Context, name: &str| {
+        let volume = LocalVolume::open(context, name).await?;
+        volume
+            .access("read", |path| Ok(path.metadata()?.ino()))
+            .await
+    };
+    let (first, (sender, body)) = (inode(context, &name).await?, response::streamed_body());
+    context.spawn(async move {
+        let send = async {
+            LocalVolume::open(&shared, &name)
+                .await?
+                .pack(&sender)
+                .await?;
+            // The archive lacks the files that have disappeared meanwhile.
+            match inode(&shared, &name).await? == first {
+                true => Ok(()),
+                false => Err(ApiError::conflict(format!(
+                    "the volume {name} was replaced"
+                ))),
+            }
+        };
+        if let Err(error) = send.await
+            && sender
+                .send(Err(io::Error::other(error.clone())))
+                .await
+                .is_ok()
+        {
+            tracing::warn!(%error, "could not export a volume");
+        }
+    });
+    Ok(Response::new(body))
+}
+
+/// Returns the name of the volume's node.
+pub(crate) async fn import(
+    context: &Context,
+    name: &str,
+    options: &VolumeImport,
+    archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+) -> ApiResult<String> {
+    let (sender, body) = response::streamed_body();
+    context.spawn(async move {
+        let mut archive = std::pin::pin!(archive);
+        while let Some(part) = archive.next().await {
+            if sender.send(part).await.is_err() {
+                return drop(timeout(LINGER_TIME, archive.count()).await);
+            }
+        }
+    });
+    check_name(name)?;
+    let _lock = super::lock(context, name).await;
+    let (location, nodes) = (VolumeLocation::find(context, name).await?, context.nodes());
+    let existing = location.copies.first().map(|it| it.0.node);
+    let node = options.node.or(existing).unwrap_or(context.local.node);
+    if let Some(holder) = existing.filter(|it| *it != node).map(|it| nodes.name(it)) {
+        return Err(
+            ApiError::conflict(format!("the volume {name} exists on {holder}"))
+                .with_hint("name no node, or another volume"),
+        );
+    }
+    let Some(engine) = nodes.engine(node) else {
+        let message = match nodes.0.get(&node) {
+            Some(node) => format!("{} {}", node.name, node.absence()),
+            None => format!("{node} is no member"),
+        };
+        return Err(ApiError::conflict(message)
+            .with_hint("choose another node; arpanet2 nodes shows their states"));
+    };
+    let request = ApiRequest::post(IMPORT_PATH)
+        .param("name", name)
+        .param("replace", options.replace);
+    let request = request.param(
+        "labels",
+        &location.missing_on(node).unwrap_or_default()["Labels"],
+    );
+    // The messages of this route name the node.
+    match response::check_status(engine.send(request.body("application/x-tar", body)).await?).await
+    {
+        Err(error) if error.is_not_found() => {
+            return Err(ApiError::conflict(format!(
+                "{} has an earlier version of arpanet2",
+                engine.name
+            ))
+            .with_hint(format!("run arpanet2 upgrade on {}", engine.name)));
+        }
+        Err(error) if error.status == StatusCode::BAD_REQUEST => {
+            return Err(error.with_hint(
+                "the volume is unchanged; use a complete tar archive, plain or with gzip",
+            ));
+        }
+        result => result?,
+    };
+    announce(engine).await?;
+    location.remove_requests().await?;
+    Ok(engine.name.to_string())
+}
+
+/// Unpacks an archive into a staging volume of this node, and then gives its directory to the requested volume.
+pub(crate) async fn receive_archive(
+    context: &Arc<Context>,
+    mut request: ApiRequest,
+) -> ApiResult<Response> {
+    let (shared, mut body) = (Arc::clone(context), std::mem::take(&mut request.body));
+    let receive = async move {
+        let (context, query, id) = (&*shared, &request.query, labels::new_id());
+        let (name, may_replace) = (query.get("name"), query.is_true("replace"));
+        let fill = async {
+            check_import(context, name, may_replace).await?;
+            let _lock = transfer::lock(context, &id).await;
+            let staging = LocalVolume::stage(context, name, (context.local.node, &id)).await?;
+            let install = async {
+                staging.unpack(&mut body, |_| {}).await?;
+                staging.sync().await?;
+                check_import(context, name, may_replace).await?;
+                let all_labels: Value =
+                    serde_json::from_str(query.get("labels")).unwrap_or_default();
+                let (volume, staged) = (
+                    LocalVolume::create(context, name, &all_labels).await?,
+                    staging.path.clone(),
+                );
+                volume
+                    .access("replace", move |path| swap(&staged, path))
+                    .await?;
+                volume.sync().await
+            };
+            let result = install.await;
+            let _ = staging.remove().await;
+            result
+        };
+        let result = fill.await;
+        context.spawn(timeout(LINGER_TIME, body.into_data_stream().count()));
+        result
+    };
+    context.complete(receive).await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Replaces a directory in one step.
+fn swap(staged: &Path, path: &Path) -> io::Result<()> {
+    std::fs::rename(staged, path).or_else(|_| {
+        let exchanged = renameat_with(CWD, staged, CWD, path, RenameFlags::EXCHANGE);
+        exchanged.map_err(|error| io::Error::other(format!("{error}; remove the volume first")))
+    })
+}
+
+async fn check_import(context: &Context, name: &str, may_replace: bool) -> ApiResult<()> {
+    let volume = match LocalVolume::open(context, name).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        volume => volume?,
+    };
+    let running = running_users(&context.local, name, false).await?.join(" ");
+    if !running.is_empty() {
+        return Err(
+            ApiError::conflict(format!("running containers use the volume {name}")).with_hint(
+                format!("stop them first: docker --context arpanet2 stop {running}"),
+            ),
+        );
+    }
+    match may_replace || volume.is_empty().await? {
+        true => Ok(()),
+        false => Err(ApiError::conflict(format!("the volume {name} has files"))
+            .with_hint("--replace deletes them")),
+    }
+}

@@ -1,0 +1,85 @@
+//! Measures a directory tree, and compares it with its copy or its earlier state.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::Kind;
+use super::walk::{BLOCK_BYTES, entries, walk};
+
+/// The size and the state of a tree.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    /// The space on the disk.
+    pub(crate) bytes: u64,
+    /// Includes the root.
+    pub(crate) files: u64,
+    /// Changes with each write, but not with a reboot.
+    pub(crate) fingerprint: String,
+}
+
+/// Reads only the metadata.
+pub(crate) fn measure(root: &Path) -> io::Result<Usage> {
+    let (mut usage, mut hasher) = (Usage::default(), Sha256::new());
+    walk(root, |path, _, it| {
+        usage.files += 1;
+        usage.bytes += it.blocks() * 512 / if it.is_dir() { 1 } else { it.nlink().max(1) };
+        let changed = [it.ctime(), it.ctime_nsec()].map(i64::cast_unsigned);
+        add(
+            &mut hasher,
+            path.as_os_str().as_bytes(),
+            &[it.len(), changed[0], changed[1]],
+        );
+        Ok(())
+    })?;
+    usage.fingerprint = hex::encode(hasher.finalize());
+    Ok(usage)
+}
+
+/// Returns a hash of all entries with their content. It ignores what file systems store differently: holes, and fractions of seconds.
+pub(crate) fn digest(root: &Path) -> io::Result<String> {
+    let mut hasher = Sha256::new();
+    entries(root, |entry, content| {
+        let owner = [entry.mode, entry.uid, entry.gid].map(u64::from);
+        let (link, numbers) = match &entry.kind {
+            Kind::Directory => (Path::new(""), [0; 3]),
+            Kind::File { size, .. } => (Path::new(""), [1, *size, 0]),
+            Kind::Symlink(target) => (&**target, [2, 0, 0]),
+            Kind::HardLink(first) => (&**first, [3, 0, 0]),
+            Kind::Special(kind, [major, minor]) => (
+                Path::new(""),
+                [kind.as_raw_mode(), *major, *minor].map(u64::from),
+            ),
+        };
+        add(&mut hasher, entry.path.as_os_str().as_bytes(), &owner);
+        add(&mut hasher, link.as_os_str().as_bytes(), &numbers);
+        add(&mut hasher, b"", &[entry.modified.tv_sec.cast_unsigned()]);
+        for text in entry.attributes.iter().flat_map(<[_; 2]>::from) {
+            add(&mut hasher, text, &[]);
+        }
+        content.read(entry, |offset, chunk| {
+            let offsets = (offset..).step_by(BLOCK_BYTES);
+            for (block, offset) in chunk.chunks(BLOCK_BYTES).zip(offsets) {
+                if *block != [0; BLOCK_BYTES][..block.len()] {
+                    add(&mut hasher, block, &[offset]);
+                }
+            }
+            Ok(())
+        })
+    })?;
+    Ok(hex::encode(hasher.finalize()))
+}
+
+fn add(hasher: &mut Sha256, bytes: &[u8], numbers: &[u64]) {
+    for number in [bytes.len() as u64, numbers.len() as u64]
+        .iter()
+        .chain(numbers)
+    {
+        hasher.update(number.to_le_bytes());
+    }
+    hasher.update(bytes);
+}

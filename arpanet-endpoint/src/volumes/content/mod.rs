@@ -1,0 +1,94 @@
+//! The files of a volume, with their owners, modes, times, links, extended attributes and holes. All functions block.
+//!
+//! Containers and archives choose the names and the symbolic links. So each access goes through an open directory, and follows no link.
+
+mod checks;
+mod pack;
+mod restore;
+#[cfg(test)]
+mod tests;
+mod unpack;
+mod walk;
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, Mode, OFlags, Timespec};
+
+pub(crate) use self::checks::{Usage, digest, measure};
+pub(crate) use self::pack::pack;
+pub(crate) use self::unpack::unpack;
+
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// Each level needs a file descriptor.
+const MAX_DEPTH: usize = 256;
+/// This label belongs to the host, and its engine sets it.
+const SELINUX_LABEL: &[u8] = b"security.selinux";
+/// The prefix of an extended attribute in the header of an archive, as in GNU tar.
+const ATTRIBUTE_PREFIX: &[u8] = b"SCHILY.xattr.";
+const TAR_BLOCK_BYTES: u64 = 512;
+
+/// A file of any type, without its content.
+#[derive(Debug)]
+struct Entry {
+    /// Relative to the volume, and empty for its root.
+    path: PathBuf,
+    kind: Kind,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    modified: Timespec,
+    attributes: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Directory,
+    /// The parts outside of the extents are holes.
+    File {
+        size: u64,
+        extents: Vec<Range<u64>>,
+    },
+    Symlink(PathBuf),
+    /// A further name of an earlier entry.
+    HardLink(PathBuf),
+    /// A named pipe, or a device with its major and minor number.
+    Special(FileType, [u32; 2]),
+}
+
+/// An open directory.
+#[derive(Debug)]
+struct Directory(File);
+
+impl Directory {
+    fn open(path: &Path) -> io::Result<Self> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(Self(rustix::fs::open(path, flags, Mode::empty())?.into()))
+    }
+
+    /// Returns a path that stays in this directory, whatever happens to its parents.
+    fn join(&self, name: impl AsRef<OsStr>) -> PathBuf {
+        Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())).join(name.as_ref())
+    }
+}
+
+/// Adds the path of an entry to an error.
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| {
+        io::Error::new(
+            error.kind(),
+            format!("{:?}: {error}", Path::new(".").join(path)),
+        )
+    }
+}
+
+fn too_deep() -> io::Error {
+    io::Error::other(format!(
+        "it has more than {MAX_DEPTH} levels of directories"
+    ))
+}

@@ -1,0 +1,183 @@
+//! Creates the entries of an archive below a directory.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, BufRead};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Mode, Timestamps, XattrFlags, makedev};
+
+use super::{Directory, Entry, Kind, MAX_DEPTH, at, too_deep};
+
+/// A directory on the way to the current entry.
+struct Level {
+    name: OsString,
+    directory: Directory,
+    /// It is applied after the content, which would change its time, and inherit its default ACL.
+    entry: Option<Entry>,
+}
+
+/// The open directories, beginning with the root.
+pub(super) struct Restorer(Vec<Level>);
+
+impl Restorer {
+    pub(super) fn new(root: &Path) -> io::Result<Self> {
+        Ok(Self(vec![Level {
+            name: OsString::new(),
+            directory: Directory::open(root)?,
+            entry: None,
+        }]))
+    }
+
+    /// `content` has the extents of a regular file. A later entry replaces an earlier one, except for a directory.
+    pub(super) fn add(&mut self, entry: Entry, content: &mut impl BufRead) -> io::Result<()> {
+        if let Kind::Directory = entry.kind {
+            let depth = self.enter(&entry.path)?;
+            self.0[depth].entry = Some(entry);
+            return Ok(());
+        }
+        let (parent, name) = split(&entry.path)?;
+        let depth = self.enter(parent)?;
+        let location = self.0[depth].directory.join(name);
+        match self.create(&entry, &location, content) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                if matches!(&entry.kind, Kind::HardLink(first) if *first == entry.path) {
+                    return Ok(());
+                }
+                fs::remove_file(&location)?;
+                self.create(&entry, &location, content)?;
+            }
+            created => created?,
+        }
+        match entry.kind {
+            Kind::HardLink(_) => Ok(()),
+            _ => apply(&entry, &location),
+        }
+    }
+
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.leave(0)
+    }
+
+    /// Creates and opens the directories of a path, and returns the index of its last one.
+    fn enter(&mut self, path: &Path) -> io::Result<usize> {
+        let shared = self.0[1..]
+            .iter()
+            .zip(path)
+            .take_while(|it| it.0.name == it.1)
+            .count();
+        self.leave(shared + 1)?;
+        for (parent, name) in path.iter().enumerate().skip(shared) {
+            if self.0.len() >= MAX_DEPTH {
+                return Err(too_deep());
+            }
+            let location = self.0[parent].directory.join(name);
+            match DirBuilder::new().mode(0o755).create(&location) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => created?,
+            }
+            self.0.push(Level {
+                name: name.to_owned(),
+                directory: Directory::open(&location)?,
+                entry: None,
+            });
+        }
+        Ok(self.0.len() - 1)
+    }
+
+    fn leave(&mut self, remaining: usize) -> io::Result<()> {
+        for level in self.0.drain(remaining..).rev() {
+            if let Some(entry) = level.entry {
+                apply(&entry, &level.directory.join(".")).map_err(at(&entry.path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&self, entry: &Entry, location: &Path, content: &mut impl BufRead) -> io::Result<()> {
+        match &entry.kind {
+            Kind::Directory => Ok(()),
+            Kind::Symlink(target) => symlink(target, location),
+            Kind::Special(kind, [major, minor]) => Ok(rustix::fs::mknodat(
+                CWD,
+                location,
+                *kind,
+                Mode::RUSR,
+                makedev(*major, *minor),
+            )?),
+            Kind::HardLink(first) => {
+                let (parent, name) = split(first)?;
+                let root = Directory(self.0[0].directory.0.try_clone()?);
+                let parent = parent
+                    .iter()
+                    .try_fold(root, |it, name| Directory::open(&it.join(name)))?;
+                fs::hard_link(parent.join(name), location)
+            }
+            Kind::File { size, extents } => {
+                let file = File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(location)?;
+                for mut extent in extents.iter().cloned() {
+                    while !extent.is_empty() {
+                        let chunk = content.fill_buf()?;
+                        let length = chunk
+                            .len()
+                            .min((extent.end - extent.start).try_into().unwrap_or(usize::MAX));
+                        if length == 0 {
+                            return Err(io::ErrorKind::UnexpectedEof.into());
+                        }
+                        file.write_all_at(&chunk[..length], extent.start)?;
+                        content.consume(length);
+                        extent.start += length as u64;
+                    }
+                }
+                file.set_len(*size)
+            }
+        }
+    }
+}
+
+fn split(path: &Path) -> io::Result<(&Path, &OsStr)> {
+    let parts = path.parent().zip(path.file_name());
+    parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the root is no directory"))
+}
+
+/// The owner comes first, because its change clears the bits setuid and setgid, and the capabilities.
+fn apply(entry: &Entry, location: &Path) -> io::Result<()> {
+    lchown(location, Some(entry.uid), Some(entry.gid))?;
+    for (name, value) in &entry.attributes {
+        rustix::fs::lsetxattr(location, name.as_slice(), value, XattrFlags::empty()).map_err(
+            |error| {
+                let message = format!(
+                    "could not set the extended attribute {}: {error}",
+                    name.escape_ascii()
+                );
+                io::Error::new(error.kind(), message)
+            },
+        )?;
+    }
+    if !matches!(entry.kind, Kind::Symlink(_)) {
+        fs::set_permissions(location, Permissions::from_mode(entry.mode))?;
+        // Without the capability FSETID, the kernel drops the bit setgid without an error.
+        if entry.mode > 0o777 && fs::metadata(location)?.permissions().mode() & 0o7777 != entry.mode
+        {
+            return Err(io::Error::other(format!(
+                "could not set the mode {:o}",
+                entry.mode
+            )));
+        }
+    }
+    let times = Timestamps {
+        last_access: entry.modified,
+        last_modification: entry.modified,
+    };
+    Ok(rustix::fs::utimensat(
+        CWD,
+        location,
+        &times,
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}

@@ -1,0 +1,106 @@
+//! Connects a body to a function that blocks, in a thread of its own.
+//!
+//! The runtime's threads then wait only for the disk. Waiting for the network there would stop the clock of a simulation.
+
+use std::io::{self, BufRead, BufWriter, Read, Write};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::thread::{Builder, JoinHandle};
+
+use bytes::{Buf, Bytes};
+use http_body_util::BodyExt;
+use tokio::task::spawn_blocking;
+
+use super::content::CHUNK_BYTES;
+use crate::response::{Body, BodySender};
+
+/// Parts of a body that wait for the disk.
+const QUEUED_PARTS: usize = 8;
+
+async fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+    let result = spawn_blocking(move || thread.join()).await?;
+    result.unwrap_or_else(|_| Err(io::Error::other("a thread has failed")))
+}
+
+/// Sends the output of a function. After a cancellation, its next write fails.
+pub(super) async fn send(
+    sender: &BodySender,
+    write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let (output, mut parts) = sync_channel(1);
+    let thread = Builder::new().spawn(move || {
+        write(&mut BufWriter::with_capacity(
+            CHUNK_BYTES,
+            PartWriter(output),
+        ))
+    })?;
+    while let (Ok(part), rest) = spawn_blocking(move || (parts.recv(), parts)).await? {
+        sender.send(Ok(part)).await.map_err(io::Error::other)?;
+        parts = rest;
+    }
+    join(thread).await
+}
+
+/// Passes a body to a function, and the size of each part to `report`. After a cancellation, its input ends.
+pub(super) async fn receive(
+    body: &mut Body,
+    mut report: impl FnMut(usize),
+    read: impl FnOnce(PartReader) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let (input, parts) = sync_channel(QUEUED_PARTS);
+    let thread = Builder::new().spawn(move || read(PartReader(parts, Bytes::new())))?;
+    while let Some(frame) = body.frame().await {
+        let part = frame.map(|it| it.into_data().unwrap_or_default());
+        report(part.as_ref().map_or(0, Bytes::len));
+        let (is_last, input) = (part.is_err(), input.clone());
+        let is_sent = match input.try_send(part) {
+            Err(TrySendError::Full(part)) => {
+                spawn_blocking(move || input.send(part).is_ok()).await?
+            }
+            result => result.is_ok(),
+        };
+        if is_last || !is_sent {
+            break;
+        }
+    }
+    drop(input);
+    join(thread).await
+}
+
+pub(super) struct PartWriter(SyncSender<Bytes>);
+
+impl Write for PartWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.0.send(Bytes::copy_from_slice(bytes));
+        sent.map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The parts of a body, and the rest of the current one.
+pub(super) struct PartReader(Receiver<io::Result<Bytes>>, Bytes);
+
+impl BufRead for PartReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.1.is_empty()
+            && let Ok(part) = self.0.recv()
+        {
+            self.1 = part.map_err(|_| io::Error::other("its sender has failed"))?;
+        }
+        Ok(&self.1)
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.1.advance(count);
+    }
+}
+
+impl Read for PartReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(buffer)?;
+        self.consume(count);
+        Ok(count)
+    }
+}

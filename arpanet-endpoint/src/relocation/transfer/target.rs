@@ -365,11 +365,11 @@ async fn sweep(context: &Context, source: NodeAddr, id: &str, name: &str) -> Api
     ) else {
         return Ok(());
     };
-    let mut inventories = nodes.iter().flat_map(|it| &it.inventory);
+    let original = ApiRequest::get(format!("/volumes/{name}"));
     let is_obsolete = match nodes.0.contains_key(&source) {
         true => {
             has_ended(context, source, id).await
-                && (!is_verified || inventories.any(|it| it.volumes.contains_key(name)))
+                && !(is_verified && nodes.ask_all(&original).await?.found.is_empty())
         }
         false => !is_verified,
     };

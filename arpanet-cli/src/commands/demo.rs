@@ -1,5 +1,6 @@
-//! `arpanet2 demo`: shows the main features with three simulated hosts, in a few seconds.
+//! `arpanet2 demo`: shows the main features with three simulated hosts.
 
+mod compose;
 mod ui;
 
 use std::fs::{OpenOptions, Permissions};
@@ -16,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::context::CommandContext;
 use crate::error_output::strip_error_prefix;
-use crate::output::{print_result, spinner};
+use crate::output::{print_message, print_result, spinner};
 use crate::password::PASSWORD_VARIABLE;
 
 const DNS_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,21 +58,15 @@ pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
         steps: Vec::new(),
     };
     let text = "three hosts on one switch: 192.168.8.120, .121 and .122";
-    let result = match steps.run("lab", text, Lab::up(config.clone(), 3)).await {
-        Ok(lab) => {
-            Demo { lab, program }
-                .run(&mut steps, has_ui.then_some(context))
-                .await
-        }
-        Err(error) => Err(error),
-    };
-    // The hosts are removed also after an error.
-    if let Ok(lab) = Lab::open(config) {
-        steps
-            .run("down", "everything is removed again", lab.down())
-            .await?;
+    let first = async |demo: &Demo, steps: &mut StepLog| demo.run(steps, has_ui.then_some(context)).await;
+    with_hosts(&mut steps, (["lab", "down"], text), (&config, &program), first).await?;
+    if !has_ui && compose::is_possible() {
+        let (text, config) = ("three new hosts with Docker", config.docker(true));
+        let second = async |demo: &Demo, steps: &mut StepLog| until_interrupted(demo.show_compose(steps)).await;
+        with_hosts(&mut steps, (["docker-lab", "docker-down"], text), (&config, &program), second).await?;
+    } else if !has_ui {
+        print_message("note: as root, and with Docker, Compose and busybox-static, the demo also shows a deploy and a failover");
     }
-    result?;
     if has_ui {
         return Ok(());
     }
@@ -82,6 +77,23 @@ pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
     context.print(&report, |report| {
         format!("total: {:.1} s", report.total_ms / 1000.0)
     })
+}
+
+/// Runs steps on three new hosts, which are removed also after an error. The first and the last step get these names.
+async fn with_hosts(
+    steps: &mut StepLog,
+    ([first, last], text): ([&'static str; 2], &str),
+    (config, program): (&LabConfig, &Path),
+    show: impl AsyncFnOnce(&Demo, &mut StepLog) -> Result<()>,
+) -> Result<()> {
+    let result = match steps.run(first, text, Lab::up(config.clone(), 3)).await {
+        Ok(lab) => show(&Demo { lab, program: program.to_owned() }, steps).await,
+        Err(error) => Err(error),
+    };
+    if let Ok(lab) = Lab::open(config.clone()) {
+        steps.run(last, "everything is removed again", lab.down()).await?;
+    }
+    result
 }
 
 /// Copies a program from a private directory, such as a home directory, because root in a container cannot access it there. Returns

@@ -18,7 +18,7 @@ fn reports_the_time_of_each_step() {
         .map(|step| step["step"].as_str().unwrap())
         .collect();
     assert_eq!(
-        names,
+        names[..12],
         [
             "lab", "boot", "server", "client", "run", "resolve", "fetch", "isolate", "cut", "heal",
             "reset", "down"
@@ -28,6 +28,17 @@ fn reports_the_time_of_each_step() {
         steps.iter().all(|step| step["ms"].as_f64().unwrap() > 0.0),
         "{report}"
     );
+}
+
+#[arpanet_live::needs(docker, current-docker)]
+#[test]
+fn shows_a_deploy_and_a_failover_if_compose_is_installed() {
+    let (config, packages) = (tempfile::tempdir().unwrap(), arpanet_testkit::prerequisites::current_docker().unwrap());
+    std::os::unix::fs::symlink(packages.join("usr/libexec/docker/cli-plugins"), config.path().join("cli-plugins")).unwrap();
+    let output = Command::new(BINARY).arg("demo").env("DOCKER_CONFIG", config.path()).output();
+    let output = ProcessOutput::from(output.unwrap());
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_contains(&output.out, &["no request fails", "its replica starts on another host"]);
 }
 
 /// Runs the demo as an ordinary user, where /dev/net/tun has this mode.

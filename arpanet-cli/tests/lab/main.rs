@@ -81,6 +81,7 @@ mod network_driver;
 mod networks;
 mod observation;
 mod paas;
+mod pages;
 mod password;
 mod path_mtu;
 mod published_dns_port;

@@ -41,9 +41,7 @@ impl Operator {
     /// Runs a shell block of the page. Its comments name the hosts.
     #[track_caller]
     fn follow(&self, procedure: &str) {
-        let (_, rest) = PAGE.split_once(&format!("```sh {procedure}\n")).unwrap();
-        for part in rest.split_once("```").unwrap().0.split("# on ").skip(1) {
-            let (host, commands) = part.split_once('\n').unwrap();
+        for (host, commands) in crate::pages::procedure(PAGE, procedure) {
             let (directory, password) = (self.directory.path().display(), self.password);
             let script = format!(
                 "set -e; cd {directory}; export ARPANET2_PASSWORD={password}\narpanet2() {{ {BINARY} \"$@\"; }}\n{commands}"

@@ -3,6 +3,7 @@
 //! Their certificates are symbolic links to files that the agent renews, and that only root can read.
 
 use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::addr::DOCKER_TLS_PORT;
@@ -73,6 +74,22 @@ pub(crate) fn add_endpoint(paths: &Paths) {
             socket.display()
         ));
     }
+}
+
+/// Returns the commands that select the cluster endpoint, or `None` if this node serves none.
+pub(crate) fn usage(paths: &Paths) -> Option<String> {
+    let socket = std::path::absolute(paths.docker_socket()).ok().filter(|it| it.exists())?;
+    // The third word is the address at which an operator has reached this host.
+    let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
+    let host = match connection.split(' ').nth(2).map(str::parse) {
+        Some(Ok(IpAddr::V4(ip))) => ip.to_string(),
+        _ => "HOST".to_owned(),
+    };
+    Some(format!(
+        "to run Compose on the cluster\n  from this host:        docker context use arpanet2\n  \
+         from another computer: docker context create prod --docker host=ssh://root@{host}{}",
+        socket.display()
+    ))
 }
 
 /// Writes contexts, and records them for [`remove`].

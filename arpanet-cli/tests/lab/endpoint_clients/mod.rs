@@ -29,6 +29,7 @@ mod docker_py;
 mod failures;
 mod files;
 mod load;
+mod manual;
 mod ports;
 mod project;
 mod relocation;

@@ -28,8 +28,7 @@ docker save -o image.tar traefik:v3
 #[test]
 fn balances_over_three_hosts_and_follows_their_failures() {
     let project = Project::new(Compose::V5);
-    let example = PAGE.split("```yaml\n").nth(1).unwrap().split("```").next();
-    std::fs::write(project.path("compose.yaml"), example.unwrap()).unwrap();
+    std::fs::write(project.path("compose.yaml"), crate::pages::block(PAGE, "yaml")).unwrap();
     let program = conda_program("traefik");
     project.run(
         "node1",

@@ -166,6 +166,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// - [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) for an invalid name, and an invalid or incomplete archive
+    /// - [`NotFound`](arpanet_core::ErrorKind::NotFound) with `replace`, if the volume does not exist
     /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if a running container uses the volume, or without `replace` if it has files, as after an earlier call
     /// - [`Exhausted`](arpanet_core::ErrorKind::Exhausted) if the disk is full, and [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the node is unreachable
     pub async fn import_volume(

@@ -58,14 +58,31 @@ pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
         steps: Vec::new(),
     };
     let text = "three hosts on one switch: 192.168.8.120, .121 and .122";
-    let first = async |demo: &Demo, steps: &mut StepLog| demo.run(steps, has_ui.then_some(context)).await;
-    with_hosts(&mut steps, (["lab", "down"], text), (&config, &program), first).await?;
+    let first =
+        async |demo: &Demo, steps: &mut StepLog| demo.run(steps, has_ui.then_some(context)).await;
+    with_hosts(
+        &mut steps,
+        (["lab", "down"], text),
+        (&config, &program),
+        first,
+    )
+    .await?;
     if !has_ui && compose::is_possible() {
         let (text, config) = ("three new hosts with Docker", config.docker(true));
-        let second = async |demo: &Demo, steps: &mut StepLog| until_interrupted(demo.show_compose(steps)).await;
-        with_hosts(&mut steps, (["docker-lab", "docker-down"], text), (&config, &program), second).await?;
+        let second = async |demo: &Demo, steps: &mut StepLog| {
+            until_interrupted(demo.show_compose(steps)).await
+        };
+        with_hosts(
+            &mut steps,
+            (["docker-lab", "docker-down"], text),
+            (&config, &program),
+            second,
+        )
+        .await?;
     } else if !has_ui {
-        print_message("note: as root, and with Docker, Compose and busybox-static, the demo also shows a deploy and a failover");
+        print_message(
+            "note: as root, and with Docker, Compose and busybox-static, the demo also shows a deploy and a failover",
+        );
     }
     if has_ui {
         return Ok(());
@@ -87,11 +104,22 @@ async fn with_hosts(
     show: impl AsyncFnOnce(&Demo, &mut StepLog) -> Result<()>,
 ) -> Result<()> {
     let result = match steps.run(first, text, Lab::up(config.clone(), 3)).await {
-        Ok(lab) => show(&Demo { lab, program: program.to_owned() }, steps).await,
+        Ok(lab) => {
+            show(
+                &Demo {
+                    lab,
+                    program: program.to_owned(),
+                },
+                steps,
+            )
+            .await
+        }
         Err(error) => Err(error),
     };
     if let Ok(lab) = Lab::open(config.clone()) {
-        steps.run(last, "everything is removed again", lab.down()).await?;
+        steps
+            .run(last, "everything is removed again", lab.down())
+            .await?;
     }
     result
 }

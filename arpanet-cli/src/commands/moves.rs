@@ -97,7 +97,7 @@ pub(crate) async fn apply(
 
 fn unfinished(message: &'static str) -> Error {
     Error::new(ErrorKind::Unavailable, message)
-        .with_hint("the nodes complete the move that has begun, as arpanet2 status shows; repeat the command for the others")
+        .with_hint("the nodes complete the move that has begun; repeat the command for the others")
 }
 
 async fn follow(context: &CommandContext, request: &MoveRequest) -> Result<Vec<MoveEvent>> {
@@ -185,7 +185,10 @@ pub(crate) fn finish(
     };
     let lines = failed.detail.iter().flat_map(|it| it.lines());
     let detail = lines.map(printable).join("\n");
-    let hint = "it stays on its node; correct the cause, and repeat the command";
+    let hint = match detail.ends_with("--volumes") {
+        true => "add --volumes, which stops it during the copy",
+        false => "it stays on its node; correct the cause, and repeat the command",
+    };
     let (cause, hint) = detail.split_once("; hint: ").unwrap_or((&detail, hint));
     let message = format!("could not move {}: {cause}", printable(&failed.name));
     Err(Error::new(ErrorKind::Conflict, message).with_hint(hint.to_owned()))

@@ -116,7 +116,9 @@ pub(crate) fn boot(context: &CommandContext, args: BootArgs) -> Result<()> {
     start_new_node(context, &request, &args.node, &operation)?;
     contexts::add_endpoint(&context.paths());
     print_message(format!("node {} is up", args.address));
-    contexts::usage(&context.paths()).into_iter().for_each(print_message);
+    contexts::usage(&context.paths())
+        .into_iter()
+        .for_each(print_message);
     Ok(())
 }
 

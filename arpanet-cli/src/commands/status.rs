@@ -58,8 +58,14 @@ pub(crate) async fn run(context: &CommandContext, args: &StatusArgs) -> Result<E
     };
     let services = &report.details.status.services;
     let is_unused = report.applications.services.is_empty() && services.iter().all(is_built_in);
-    let usage = contexts::usage(&context.paths()).filter(|_| is_unused && report.problems.is_empty());
-    context.print(&report, |report| [render(report, args.all)].into_iter().chain(usage).join("\n\n"))?;
+    let usage =
+        contexts::usage(&context.paths()).filter(|_| is_unused && report.problems.is_empty());
+    context.print(&report, |report| {
+        [render(report, args.all)]
+            .into_iter()
+            .chain(usage)
+            .join("\n\n")
+    })?;
     Ok(match args.check && !report.problems.is_empty() {
         true => ExitCode::FAILURE,
         false => ExitCode::SUCCESS,

@@ -48,7 +48,7 @@ enum VolumeCommand {
         /// The node for a new volume, by name or address [default: this node]
         #[arg(long, value_name = "NODE")]
         node: Option<NodeRef>,
-        /// Delete the files that the volume has
+        /// Delete the files that the volume has. It must exist
         #[arg(long)]
         replace: bool,
     },
@@ -120,6 +120,17 @@ fn open_input(path: &Path) -> Result<File> {
 async fn export(context: &CommandContext, name: &str, path: &Path) -> Result<()> {
     let hint =
         "name a file in an existing directory, as in arpanet2 volume export shop_data data.tar";
+    if path.extension().is_some_and(|it| {
+        ["gz", "tgz", "xz", "zst", "bz2"]
+            .iter()
+            .any(|known| it == *known)
+    }) {
+        let hint = "use a pipe, as in arpanet2 volume export shop_data | gzip >data.tar.gz";
+        return Err(usage_error(
+            "the archive is not compressed, unlike its name",
+            hint,
+        ));
+    }
     let failed = || file_error("write", path);
     // A symbolic link stays.
     let target = fs::canonicalize(path)

@@ -33,12 +33,25 @@ fn reports_the_time_of_each_step() {
 #[arpanet_live::needs(docker, current-docker)]
 #[test]
 fn shows_a_deploy_and_a_failover_if_compose_is_installed() {
-    let (config, packages) = (tempfile::tempdir().unwrap(), arpanet_testkit::prerequisites::current_docker().unwrap());
-    std::os::unix::fs::symlink(packages.join("usr/libexec/docker/cli-plugins"), config.path().join("cli-plugins")).unwrap();
-    let output = Command::new(BINARY).arg("demo").env("DOCKER_CONFIG", config.path()).output();
+    let (config, packages) = (
+        tempfile::tempdir().unwrap(),
+        arpanet_testkit::prerequisites::current_docker().unwrap(),
+    );
+    std::os::unix::fs::symlink(
+        packages.join("usr/libexec/docker/cli-plugins"),
+        config.path().join("cli-plugins"),
+    )
+    .unwrap();
+    let output = Command::new(BINARY)
+        .arg("demo")
+        .env("DOCKER_CONFIG", config.path())
+        .output();
     let output = ProcessOutput::from(output.unwrap());
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert_contains(&output.out, &["no request fails", "its replica starts on another host"]);
+    assert_contains(
+        &output.out,
+        &["no request fails", "its replica starts on another host"],
+    );
 }
 
 /// Runs the demo as an ordinary user, where /dev/net/tun has this mode.

@@ -6,7 +6,7 @@ use arpanet_core::application::{
     ApplicationService, DeployKind, DeployState, Duplicate, DuplicateKind, ServiceContainer,
     ServingState, reason,
 };
-use arpanet_core::discovery::Health;
+use arpanet_core::discovery::{Health, MemberState};
 use arpanet_core::ingress::{IngressStatus, InstanceState};
 
 use super::ProblemLevel::{Failure, Warning};
@@ -103,10 +103,26 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
             format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
             "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one",
         ),
-        kind => (
-            format!("the {kind} of {name} waits for an unreachable node"),
-            "bring that node back; `arpanet2 forget NODE` gives it up, with its data",
-        ),
+        kind => {
+            let is_alive = |node| {
+                (state.details.status.nodes.iter())
+                    .any(|it| it.address == node && it.state != MemberState::Down)
+            };
+            let mut earlier = service
+                .containers
+                .iter()
+                .filter(|it| it.state != ServingState::Standby);
+            let hint = match earlier.all(|it| is_alive(it.node)) {
+                true => "bring its new node back; `arpanet2 forget` of that node undoes the move",
+                false => {
+                    "bring its earlier node back; `arpanet2 forget` of that node gives up its data"
+                }
+            };
+            (
+                format!("the {kind} of {name} waits for an unreachable node"),
+                hint,
+            )
+        }
     };
     let level = if service.running == 0 && deploy.kind == DeployKind::Move {
         Failure

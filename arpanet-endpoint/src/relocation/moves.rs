@@ -41,7 +41,7 @@ pub(crate) async fn move_containers(
     .await;
     let lock = lock.map_err(|_| {
         ApiError::conflict("another command is moving containers")
-            .with_hint("wait for its end; arpanet2 status shows its service")
+            .with_hint("wait for its end, and repeat the command")
     })?;
     let with_volumes = request.volumes && request.goal != MoveGoal::Rebalance;
     let mut hosts = survey::take(context, with_volumes).await?;
@@ -76,10 +76,11 @@ pub(crate) async fn move_containers(
                     ports,
                 ));
             }
-            for volume in survey::unused_volumes(context, &hosts, *node)
-                .into_iter()
-                .filter(|_| with_volumes)
-            {
+            let unused = match with_volumes {
+                true => survey::unused_volumes(context, *node).await?,
+                false => Vec::new(),
+            };
+            for volume in unused {
                 let reason = Some("no container uses this volume".to_owned());
                 let _ = sender.send(MoveEvent::new(
                     volume,
@@ -217,11 +218,12 @@ impl Job {
             .for_each(|id| request.query.append("container", id));
         let started = Report::<Started>::follow(source, request, progress).await;
         let started = started.map_err(|error| match error.status {
-            StatusCode::SERVICE_UNAVAILABLE if !error.message.contains("; hint: ") => error
-                .with_hint(format!(
-                    "{} completes or undoes the move when it returns",
-                    source.name
-                )),
+            StatusCode::SERVICE_UNAVAILABLE if !error.message.contains("; hint: ") => {
+                ApiError::unavailable(format!("the result is unknown, because {error}")).with_hint(format!(
+                    "unless arpanet2 status shows it on {}, {} completes or undoes the move when it returns",
+                    target.name, source.name
+                ))
+            }
             _ => error,
         })?;
         for (name, result) in started {

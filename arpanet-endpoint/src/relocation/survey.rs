@@ -16,7 +16,9 @@ use crate::json::Json;
 use crate::nodes::Node;
 use crate::placement::Candidate;
 use crate::relocation::transfer::Transfers;
-use crate::volumes::disk::{Disk, parse_staging};
+use crate::request::ApiRequest;
+use crate::volumes::disk::Disk;
+use crate::volumes::{PENDING_SUFFIX, is_shared};
 
 /// Returns all members as the targets of a move.
 pub(super) async fn candidates(context: &Context) -> ApiResult<Vec<Host>> {
@@ -182,21 +184,15 @@ pub(super) async fn measure_disks(
     try_join_all(requests).await.map(drop)
 }
 
-/// Returns the named volumes of a node that none of its containers has, and that no move therefore takes along.
-pub(super) fn unused_volumes(context: &Context, hosts: &[Host], node: NodeAddr) -> Vec<String> {
-    let (nodes, host) = (
-        context.nodes(),
-        hosts.iter().filter(|it| it.candidate.address == node),
-    );
-    let used = BTreeSet::from_iter(host.flat_map(|it| &it.residents).flat_map(|it| &it.volumes));
-    let all = nodes
-        .0
-        .get(&node)
-        .into_iter()
-        .flat_map(|it| &it.inventory)
-        .flat_map(|it| it.volumes.values());
-    let unused = all.filter(|it| {
-        !it.is_shared && !used.contains(&it.name) && parse_staging(&it.labels).is_none()
-    });
-    unused.map(|it| it.name.clone()).collect()
+/// Returns the volumes of a node that no container mounts, and that no move therefore takes along.
+pub(super) async fn unused_volumes(context: &Context, node: NodeAddr) -> ApiResult<Vec<String>> {
+    let Some(engine) = context.nodes().engine(node).cloned() else {
+        return Ok(Vec::new());
+    };
+    let list = engine
+        .json(ApiRequest::get("/volumes").filter("dangling", ["true"]))
+        .await?;
+    let local = list["Volumes"].items().iter().filter(|it| !is_shared(it));
+    let names = local.map(|it| it["Name"].text().to_owned());
+    Ok(names.filter(|it| !it.ends_with(PENDING_SUFFIX)).collect())
 }

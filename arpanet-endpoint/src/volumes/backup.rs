@@ -96,6 +96,14 @@ pub(crate) async fn request_archive(engine: &Engine, name: &str) -> ApiResult<Bo
     Ok(response.into_body())
 }
 
+fn export_mark(volume: &str) -> String {
+    format!("export {volume}")
+}
+
+pub(crate) fn is_being_exported(context: &Context, volume: &str) -> bool {
+    Arc::strong_count(&context.locks.get(&export_mark(volume))) > 1
+}
+
 /// Responds with the archive of a volume of this node.
 pub(crate) async fn respond_with_archive(
     context: &Arc<Context>,
@@ -109,6 +117,7 @@ pub(crate) async fn respond_with_archive(
             .await
     };
     let (first, (sender, body)) = (inode(context, &name).await?, response::streamed_body());
+    let mark = context.locks.get(&export_mark(&name));
     context.spawn(async move {
         let send = async {
             LocalVolume::open(&shared, &name)
@@ -131,6 +140,7 @@ pub(crate) async fn respond_with_archive(
         {
             tracing::warn!(%error, "could not export a volume");
         }
+        drop(mark);
     });
     Ok(Response::new(body))
 }
@@ -154,6 +164,12 @@ pub(crate) async fn import(
     check_name(name)?;
     let _lock = super::lock(context, name).await;
     let (location, nodes) = (VolumeLocation::find(context, name).await?, context.nodes());
+    if options.replace && location.copies.is_empty() && location.requests.is_empty() {
+        return Err(
+            ApiError::not_found(format!("there is no volume {name} to replace"))
+                .with_hint("check the name; without --replace, the volume is created"),
+        );
+    }
     let existing = location.copies.first().map(|it| it.0.node);
     let node = options.node.or(existing).unwrap_or(context.local.node);
     if let Some(holder) = existing.filter(|it| *it != node).map(|it| nodes.name(it)) {
@@ -188,9 +204,8 @@ pub(crate) async fn import(
             .with_hint(format!("run arpanet2 upgrade on {}", engine.name)));
         }
         Err(error) if error.status == StatusCode::BAD_REQUEST => {
-            return Err(error.with_hint(
-                "the volume is unchanged; use a complete tar archive, plain or with gzip",
-            ));
+            return Err(error
+                .with_hint("nothing has changed; use a complete tar archive, plain or with gzip"));
         }
         result => result?,
     };

@@ -13,8 +13,8 @@ use tokio::task::spawn_blocking;
 use super::content::CHUNK_BYTES;
 use crate::response::{Body, BodySender};
 
-/// Parts of a body that wait for the disk.
-const QUEUED_PARTS: usize = 8;
+/// Parts of a body that wait for the other thread.
+const QUEUED_PARTS: usize = 4;
 
 async fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
     let result = spawn_blocking(move || thread.join()).await?;
@@ -26,16 +26,20 @@ pub(super) async fn send(
     sender: &BodySender,
     write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
-    let (output, mut parts) = sync_channel(1);
+    let (output, mut parts) = sync_channel(QUEUED_PARTS);
     let thread = Builder::new().spawn(move || {
         write(&mut BufWriter::with_capacity(
             CHUNK_BYTES,
             PartWriter(output),
         ))
     })?;
-    while let (Ok(part), rest) = spawn_blocking(move || (parts.recv(), parts)).await? {
+    loop {
+        let mut part = parts.try_recv().ok();
+        if part.is_none() {
+            (part, parts) = spawn_blocking(move || (parts.recv().ok(), parts)).await?;
+        }
+        let Some(part) = part else { break };
         sender.send(Ok(part)).await.map_err(io::Error::other)?;
-        parts = rest;
     }
     join(thread).await
 }
@@ -48,10 +52,14 @@ pub(super) async fn receive(
 ) -> io::Result<()> {
     let (input, parts) = sync_channel(QUEUED_PARTS);
     let thread = Builder::new().spawn(move || read(PartReader(parts, Bytes::new())))?;
-    while let Some(frame) = body.frame().await {
-        let part = frame.map(|it| it.into_data().unwrap_or_default());
+    let mut rest = Bytes::new();
+    loop {
+        let part = next_part(body, &mut rest).await;
         report(part.as_ref().map_or(0, Bytes::len));
-        let (is_last, input) = (part.is_err(), input.clone());
+        let (is_last, input) = (
+            !part.as_ref().is_ok_and(|it| it.len() == CHUNK_BYTES),
+            input.clone(),
+        );
         let is_sent = match input.try_send(part) {
             Err(TrySendError::Full(part)) => {
                 spawn_blocking(move || input.send(part).is_ok()).await?
@@ -64,6 +72,21 @@ pub(super) async fn receive(
     }
     drop(input);
     join(thread).await
+}
+
+/// Joins the small frames of TLS. `rest` has the bytes of the last frame that did not fit. Only the last part is shorter.
+async fn next_part(body: &mut Body, rest: &mut Bytes) -> io::Result<Bytes> {
+    let mut part = Vec::with_capacity(CHUNK_BYTES);
+    loop {
+        part.extend_from_slice(&rest.split_to(rest.len().min(CHUNK_BYTES - part.len())));
+        if part.len() == CHUNK_BYTES {
+            return Ok(part.into());
+        }
+        match body.frame().await {
+            Some(frame) => *rest = frame?.into_data().unwrap_or_default(),
+            None => return Ok(part.into()),
+        }
+    }
 }
 
 pub(super) struct PartWriter(SyncSender<Bytes>);

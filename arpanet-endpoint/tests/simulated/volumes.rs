@@ -206,7 +206,7 @@ async fn clients_cannot_use_a_volume_while_it_moves_and_status_shows_that() {
     );
     assert_refused(
         docker.up(&[database()]).await,
-        &["arpanet2 forget node-0-2"],
+        &["arpanet2 forget node-0-2 undoes the move"],
     );
     cluster
         .node(0)
@@ -255,11 +255,41 @@ async fn a_move_is_undone_if_others_change_either_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_move_does_not_end_an_export() {
+    let cluster = start().await.0;
+    std::fs::write(
+        directory(&cluster, 0, "shop_db").join("large"),
+        vec![1; 20 << 20],
+    )
+    .unwrap();
+    let export = cluster.endpoint(0).export_volume("shop_db").await.unwrap();
+    let events = cluster
+        .relocate_volumes(2, cluster.to("shop-db-1", 1))
+        .await
+        .unwrap();
+    assert!(events.contains("is being exported"), "{events}");
+    assert!(
+        export
+            .archive
+            .try_collect::<Vec<_>>()
+            .await
+            .unwrap()
+            .concat()
+            .len()
+            > 20 << 20
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_evacuation_names_the_data_that_stays() {
     let cluster = start().await.0;
     let engine = cluster.engine(0);
     let bound = json!({"Name": "bound", "DriverOpts": {"o": "bind"}});
-    for volume in [bound, json!({"Name": "unused"})] {
+    for volume in [
+        bound,
+        json!({"Name": "unused"}),
+        json!({"Name": "a".repeat(64)}),
+    ] {
         engine
             .send_with("POST /volumes/create", &volume)
             .await
@@ -284,6 +314,7 @@ async fn an_evacuation_names_the_data_that_stays() {
             .unwrap(),
     );
     for text in [
+        "aaaa refused no container uses this volume",
         "unused refused no container uses this volume",
         "bound refused it uses the volume bound, which has driver options",
         "files refused it uses the path /srv",
@@ -343,6 +374,10 @@ async fn an_exported_volume_returns_on_any_node_and_a_bad_import_changes_nothing
     assert_refused(
         import("../x", &archive, false, None).await,
         &["not the name of a volume"],
+    );
+    assert_refused(
+        import("typo", &archive, true, None).await,
+        &["no volume typo to replace"],
     );
     cluster.docker(0).up(&[database()]).await.unwrap();
     rows.assert_complete(&cluster);

@@ -36,7 +36,8 @@ up 2; touch /run/deployed; wait
 "#;
 /// The other nodes store the recipe of node3's replica, and of each other's.
 const PREPARE: &str = r#""$0" failover on --grace 5s; within '[ $(ls /var/lib/arpanet2/recipes | grep -c recipe) = 2 ]'; sleep 1"#;
-const RECOVER: &str = r#"within '[ $(docker ps --format "{{.Status}}" | grep -c "^Up.*node[12]") = 3 ]'; page"#;
+const RECOVER: &str =
+    r#"within '[ $(docker ps --format "{{.Status}}" | grep -c "^Up.*node[12]") = 3 ]'; page"#;
 
 fn docker_config() -> PathBuf {
     let in_home = || std::env::home_dir().unwrap_or_default().join(".docker");
@@ -46,12 +47,20 @@ fn docker_config() -> PathBuf {
 /// Whether this machine has an engine, Compose, and the program of the lab's image. Its client contacts no engine for that.
 pub(super) fn is_possible() -> bool {
     let succeeds = |program: &str, args: &[&str]| {
-        let status = Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let status = Command::new(program)
+            .args(args)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
         status.is_ok_and(|it| it.success())
     };
     // The root of a user namespace cannot run an engine.
-    let is_root = std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|it| it.contains("4294967295"));
-    is_root && Path::new("/bin/busybox").exists() && succeeds("dockerd", &["--version"]) && succeeds("docker", &["compose", "version"])
+    let is_root =
+        std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|it| it.contains("4294967295"));
+    is_root
+        && Path::new("/bin/busybox").exists()
+        && succeeds("dockerd", &["--version"])
+        && succeeds("docker", &["compose", "version"])
 }
 
 impl Demo {
@@ -64,7 +73,11 @@ impl Demo {
         steps.run("cluster", "they form a cluster", join).await?;
         for (step, text, script) in [
             ("up", "docker compose up starts a replica on each host", UP),
-            ("deploy", "docker compose up deploys a new version, and no request fails", DEPLOY),
+            (
+                "deploy",
+                "docker compose up deploys a new version, and no request fails",
+                DEPLOY,
+            ),
             ("protect", "arpanet2 failover on --grace 5s", PREPARE),
         ] {
             steps.run(step, text, self.run_script(script)).await?;
@@ -75,13 +88,18 @@ impl Demo {
     }
 
     async fn run_script(&self, script: &str) -> Result<()> {
-        let mut command = self.lab.command("node1", 0, &["sh", "-c", &format!("{PRELUDE}{script}")])?;
+        let mut command =
+            self.lab
+                .command("node1", 0, &["sh", "-c", &format!("{PRELUDE}{script}")])?;
         command.arg(&self.program).arg(docker_config()).arg(FILE);
         let output = tokio::task::spawn_blocking(move || command.output()).await?;
         let output = output.map_err(file_error("run", Path::new("sh")))?;
         match output.status.success() {
             true => Ok(()),
-            false => Err(Error::new(ErrorKind::Internal, String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned())),
+            false => Err(Error::new(
+                ErrorKind::Internal,
+                String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned(),
+            )),
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Their certificates are symbolic links to files that the agent renews, and that only root can read.
 
-use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use arpanet_core::addr::DOCKER_TLS_PORT;
@@ -78,7 +78,9 @@ pub(crate) fn add_endpoint(paths: &Paths) {
 
 /// Returns the commands that select the cluster endpoint, or `None` if this node serves none.
 pub(crate) fn usage(paths: &Paths) -> Option<String> {
-    let socket = std::path::absolute(paths.docker_socket()).ok().filter(|it| it.exists())?;
+    let socket = std::path::absolute(paths.docker_socket())
+        .ok()
+        .filter(|it| it.exists())?;
     // The third word is the address at which an operator has reached this host.
     let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let host = match connection.split(' ').nth(2).map(str::parse) {

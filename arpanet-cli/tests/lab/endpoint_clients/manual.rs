@@ -32,7 +32,10 @@ impl Reader {
     fn new() -> Self {
         let project = Project::with_cluster(Compose::V2, TestLab::start_with_current_docker(4));
         for host in ["node1", "node2", "node3", "node4"] {
-            project.run(host, "mkdir -p /var/lib/docker-config; cp -r .docker/cli-plugins /var/lib/docker-config");
+            project.run(
+                host,
+                "mkdir -p /var/lib/docker-config; cp -r .docker/cli-plugins /var/lib/docker-config",
+            );
         }
         Self(project)
     }
@@ -40,14 +43,17 @@ impl Reader {
     #[track_caller]
     fn run(&self, host: &str, commands: &str) -> String {
         let settings = "unset DOCKER_HOST; export DOCKER_CONFIG=/var/lib/docker-config ARPANET2_PASSWORD=Apples";
-        let script = format!("{settings}\narpanet2() {{ {BINARY} \"$@\"; }}\nexec 2>&1\n{commands}");
+        let script =
+            format!("{settings}\narpanet2() {{ {BINARY} \"$@\"; }}\nexec 2>&1\n{commands}");
         self.0.run(&host.replace("laptop", "node4"), &script)
     }
 
     #[track_caller]
     fn follow(&self, page: &str, name: &str) -> String {
         let parts = procedure(page, name).into_iter();
-        parts.map(|(host, commands)| self.run(host, commands)).collect()
+        parts
+            .map(|(host, commands)| self.run(host, commands))
+            .collect()
     }
 
     fn write(&self, file: &str, text: &str) {
@@ -67,7 +73,13 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     lab.docker("node1", "tag arpanet2-lab busybox");
     lab.add_settings("node2", "metrics_address = \"127.0.0.1:9520\"");
     let output = reader.follow(GETTING_STARTED, "create");
-    assert_eq!(output.matches("host=ssh://root@HOST/run/arpanet2/docker.sock").count(), 2, "{output}");
+    assert_eq!(
+        output
+            .matches("host=ssh://root@HOST/run/arpanet2/docker.sock")
+            .count(),
+        2,
+        "{output}"
+    );
     wait_for_all_engines(lab);
     reader.write("compose.yaml", block(GETTING_STARTED, "yaml"));
     assert_contains(&reader.follow(GETTING_STARTED, "up"), &["version 1 on"]);
@@ -75,17 +87,33 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     assert_contains(&reader.follow(GETTING_STARTED, "deploy"), &["version 2 on"]);
 
     reader.follow(GETTING_STARTED, "failover");
-    let recipes = |host| lab.shell(host, "ls /var/lib/arpanet2/recipes | grep -c recipe || true");
+    let recipes = |host| {
+        lab.shell(
+            host,
+            "ls /var/lib/arpanet2/recipes | grep -c recipe || true",
+        )
+    };
     wait_for_eq(["2"; 3], || HOSTS.map(recipes));
     lab.power_off("node3");
     let rules = block(OPERATIONS, "yaml alerts");
     reader.write("rules.yaml", rules);
     reader.run("node2", "promtool check rules rules.yaml");
     let metrics = || lab.run("node2", "curl -s http://127.0.0.1:9520/metrics");
-    let metrics = wait_for("the alert", metrics, |it| it.contains("\narpanet2_degraded 1"));
-    assert_contains(&metrics, &Vec::from_iter(rules.split_whitespace().filter(|it| it.starts_with("arpanet2_"))));
+    wait_for("the alert", metrics, |it| {
+        it.contains("\narpanet2_degraded 1")
+    });
+    assert_contains(
+        &metrics(),
+        &Vec::from_iter(
+            rules
+                .split_whitespace()
+                .filter(|it| it.starts_with("arpanet2_")),
+        ),
+    );
     assert_eq!(lab.try_arpanet2("node2", "status --check").code, Some(1));
-    wait_for_eq(3, || reader.replicas(["node1", "node2"]).iter().sum::<usize>());
+    wait_for_eq(3, || {
+        reader.replicas(["node1", "node2"]).iter().sum::<usize>()
+    });
     lab.reboot("node3");
     wait_for_all_engines(lab);
     wait_for_eq("", || lab.docker("node3", "ps -aq"));
@@ -95,9 +123,15 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
 
     reader.write("compose.override.yaml", DATABASE);
     reader.write(".env", "VERSION=2");
-    reader.run("node1", "docker compose up -d; docker exec shop-db-1 touch /data/first");
+    reader.run(
+        "node1",
+        "docker compose up -d; docker exec shop-db-1 touch /data/first",
+    );
     let files = || reader.run("node2", "docker --context arpanet2 exec shop-db-1 ls /data");
-    let load = Load::start(project, &[("node3", repeat("", "http://192.168.8.122:8080/"))]);
+    let load = Load::start(
+        project,
+        &[("node3", repeat("", "http://192.168.8.122:8080/"))],
+    );
     reader.follow(OPERATIONS, "drain");
     lab.arpanet2("node2", "stop");
     lab.power_off("node2");
@@ -105,23 +139,38 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     lab.arpanet2("node2", "start");
     reader.follow(OPERATIONS, "undrain");
     reader.follow(OPERATIONS, "add");
-    assert_eq!(reader.replicas(["node1", "node2", "node3", "node4"]).iter().max(), Some(&1));
+    assert_eq!(
+        reader
+            .replicas(["node1", "node2", "node3", "node4"])
+            .iter()
+            .max(),
+        Some(&1)
+    );
     reader.follow(OPERATIONS, "retire");
     assert_eq!(lab.shell("node1", "docker ps -aq; docker volume ls -q"), "");
     assert_eq!(files(), "first");
     load.expect_no_failure("patch day, a new host and a retired one");
 
     reader.follow(OPERATIONS, "export");
-    reader.run("node2", "docker --context arpanet2 exec shop-db-1 mv /data/first /data/second");
+    reader.run(
+        "node2",
+        "docker --context arpanet2 exec shop-db-1 mv /data/first /data/second",
+    );
     reader.follow(OPERATIONS, "import");
     assert_eq!(files(), "first");
 
     lab.arpanet2("node2", "move shop-db-1 --volumes --to node3");
     lab.power_off("node3");
-    wait_for("forget", || lab.try_arpanet2("node2", "forget node3"), |it| it.is_success());
+    wait_for(
+        "forget",
+        || lab.try_arpanet2("node2", "forget node3"),
+        |it| it.is_success(),
+    );
     reader.follow(RECOVERY, "application");
     assert_eq!(files(), "first");
-    wait_for_eq(3, || reader.replicas(["node2", "node4"]).iter().sum::<usize>());
+    wait_for_eq(3, || {
+        reader.replicas(["node2", "node4"]).iter().sum::<usize>()
+    });
 }
 
 /// Starts sshd with keys of the test.
@@ -167,23 +216,41 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
     let write_version = |number: usize| {
         let server = "STOPSIGNAL SIGKILL\nCMD [\"httpd\", \"-f\", \"-h\", \"/tmp\"]";
         reader.write("page", &format!("version {number}\n"));
-        reader.write("Dockerfile", &format!("FROM arpanet2-lab\nCOPY page /tmp/index.html\nEXPOSE 80\n{server}"));
+        reader.write(
+            "Dockerfile",
+            &format!("FROM arpanet2-lab\nCOPY page /tmp/index.html\nEXPOSE 80\n{server}"),
+        );
     };
     write_version(1);
-    assert_contains(&reader.follow(REMOTE, "connect"), &["site-proxy-2", "site-web-3"]);
+    assert_contains(
+        &reader.follow(REMOTE, "connect"),
+        &["site-proxy-2", "site-web-3"],
+    );
     let log = || reader.run("laptop", "docker --context prod compose logs proxy");
-    wait_for_within("both certificates", TIMEOUT * 2, log, |it| it.matches("certificate obtained successfully").count() == 2);
-    let holders = Vec::from_iter(HOSTS.into_iter().filter(|it| project.containers_on(it, "proxy").len() == 1));
+    wait_for_within("both certificates", TIMEOUT * 2, log, |it| {
+        it.matches("certificate obtained successfully").count() == 2
+    });
+    let holders = Vec::from_iter(
+        HOSTS
+            .into_iter()
+            .filter(|it| project.containers_on(it, "proxy").len() == 1),
+    );
     assert_eq!(holders.len(), 2);
 
     let (victim, survivor) = match holders.contains(&"node3") {
         true => ("node3", "192.168.8.121"),
         false => ("node2", "192.168.8.122"),
     };
-    let options = format!("--cacert {} --connect-to shop.example::{survivor}:", project.path("root.pem").display());
+    let options = format!(
+        "--cacert {} --connect-to shop.example::{survivor}:",
+        project.path("root.pem").display()
+    );
     let pages = || project.responses("node4", &format!("{options} -L http://shop.example/"));
     wait_for_eq(lines("version 1"), pages);
-    let load = Load::start(project, &[("node4", repeat(&options, "https://shop.example/"))]);
+    let load = Load::start(
+        project,
+        &[("node4", repeat(&options, "https://shop.example/"))],
+    );
     write_version(2);
     reader.run("laptop", "docker --context prod compose up -d --build");
     assert_eq!(pages(), lines("version 2"));
@@ -192,10 +259,19 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
     lab.power_off(victim);
     wait_for_eq(lines("version 2"), pages);
     write_version(3);
-    reader.run("laptop", "docker --context prod compose up -d --build --no-deps web");
+    reader.run(
+        "laptop",
+        "docker --context prod compose up -d --build --no-deps web",
+    );
     assert_eq!(pages(), lines("version 3"));
 
-    reader.write("files.yaml", "services: {job: {image: arpanet2-lab, volumes: ['/run/of-the-laptop:/a:ro']}}");
-    let output = reader.run("laptop", "mkdir /run/of-the-laptop; ! docker --context prod compose -f files.yaml up -d");
+    reader.write(
+        "files.yaml",
+        "services: {job: {image: arpanet2-lab, volumes: ['/run/of-the-laptop:/a:ro']}}",
+    );
+    let output = reader.run(
+        "laptop",
+        "mkdir /run/of-the-laptop; ! docker --context prod compose -f files.yaml up -d",
+    );
     assert_contains(&output, &["a client on another computer sends no files"]);
 }

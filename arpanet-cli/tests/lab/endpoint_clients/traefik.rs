@@ -28,7 +28,11 @@ docker save -o image.tar traefik:v3
 #[test]
 fn balances_over_three_hosts_and_follows_their_failures() {
     let project = Project::new(Compose::V5);
-    std::fs::write(project.path("compose.yaml"), crate::pages::block(PAGE, "yaml")).unwrap();
+    std::fs::write(
+        project.path("compose.yaml"),
+        crate::pages::block(PAGE, "yaml"),
+    )
+    .unwrap();
     let program = conda_program("traefik");
     project.run(
         "node1",

@@ -141,10 +141,10 @@ impl Transfers {
         };
         let ends = [transfer.from, transfer.to];
         let [from, to] = ends.map(|it| self.nodes.name(it));
-        let down = ends.into_iter().find(|it| self.nodes.engine(*it).is_none());
-        let hint = match down.map(|it| self.nodes.name(it)) {
-            Some(name) => format!("start {name}, or give up its data with arpanet2 forget {name}"),
-            None => "wait for the end of the move; arpanet2 status shows it".to_owned(),
+        let hint = match ends.map(|it| self.nodes.engine(it).is_some()) {
+            [false, _] => format!("start {from}, or give up its data with arpanet2 forget {from}"),
+            [_, false] => format!("start {to}; arpanet2 forget {to} undoes the move"),
+            _ => "wait for the end of the move".to_owned(),
         };
         Err(ApiError::conflict(format!("{subject} is moving from {from} to {to}")).with_hint(hint))
     }

@@ -23,7 +23,7 @@ use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::{self, BodySender, Response, json_line};
 use crate::volumes::disk::{self, Disk, LocalVolume};
-use crate::volumes::{self, Usage, VolumeLocation};
+use crate::volumes::{self, Usage, VolumeLocation, backup};
 use crate::{containers, labels, locks};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -229,6 +229,16 @@ impl Departure {
         self.save(context).await?;
         change_transfers(context, |all| all.extend([transfer.clone()]), []).await?;
         drop(locks);
+        if let Some(name) = transfer
+            .volumes
+            .iter()
+            .find(|it| backup::is_being_exported(context, it))
+        {
+            return Err(
+                ApiError::conflict(format!("the volume {name} is being exported"))
+                    .with_hint("wait for the end of that"),
+            );
+        }
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for id in Vec::from_iter(self.ids().rev()) {
             context

@@ -119,7 +119,7 @@ pub(in crate::relocation) async fn install(
         if request.query.is_true("cancel") {
             return Err(ApiError::conflict("its source has cancelled it"));
         }
-        let mut empty_volumes = Vec::new();
+        let (mut empty_volumes, mut refresh) = (Vec::new(), ApiRequest::post(REFRESH_PATH));
         for volume in &volumes {
             let is_empty = install_volume(context, volume, &transfer.id).await?;
             empty_volumes.extend(is_empty.then(|| volume["Name"].text()));
@@ -145,14 +145,15 @@ pub(in crate::relocation) async fn install(
                 empty_volumes: &empty_volumes,
             };
             let id = body::create(context, arrival, successor).await?;
+            refresh.query.append("container", &id);
             context
                 .local
                 .json(ApiRequest::post(format!("/containers/{id}/rename")).param("name", name))
                 .await?;
         }
         Disk::sync(context).await?;
-        // A node that knows the receipt must know where the volumes are.
-        volumes::announce(&context.local).await?;
+        // A node that knows the receipt must know the volumes and the containers.
+        context.local.json(refresh).await?;
         let removals = transfer.containers.iter().map(|[key, _]| Removal {
             node: transfer.from,
             placement: key.clone(),

@@ -40,7 +40,7 @@ pub(crate) fn measure(root: &Path) -> io::Result<Usage> {
     Ok(usage)
 }
 
-/// Returns a hash of all entries with their content. It ignores what file systems store differently: holes, and fractions of seconds.
+/// Returns a hash of all entries, with a CRC-32 of each block of their content. It ignores what file systems store differently: holes, and fractions of seconds.
 pub(crate) fn digest(root: &Path) -> io::Result<String> {
     let mut hasher = Sha256::new();
     entries(root, |entry, content| {
@@ -65,7 +65,7 @@ pub(crate) fn digest(root: &Path) -> io::Result<String> {
             let offsets = (offset..).step_by(BLOCK_BYTES);
             for (block, offset) in chunk.chunks(BLOCK_BYTES).zip(offsets) {
                 if *block != [0; BLOCK_BYTES][..block.len()] {
-                    add(&mut hasher, block, &[offset]);
+                    add(&mut hasher, b"", &[offset, crc32fast::hash(block).into()]);
                 }
             }
             Ok(())

@@ -24,7 +24,8 @@ pub(crate) use self::checks::{Usage, digest, measure};
 pub(crate) use self::pack::pack;
 pub(crate) use self::unpack::unpack;
 
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// From 128 KiB on, allocators request new pages from the kernel for each chunk.
+pub(crate) const CHUNK_BYTES: usize = 112 << 10;
 /// Each level needs a file descriptor.
 const MAX_DEPTH: usize = 256;
 /// This label belongs to the host, and its engine sets it.

@@ -145,6 +145,7 @@ fn refuses_an_incomplete_archive_and_other_input() {
     for (input, cause) in [
         (b"-- SQL".repeat(200), "no tar archive"),
         (vec![0x28, 0xb5, 0x2f, 0xfd, 0], "another compression"),
+        (vec![0; 10_240], "has no files"),
         (archive.repeat(2), "continues after the end"),
     ] {
         let message = unpacked(&input).unwrap_err().to_string();

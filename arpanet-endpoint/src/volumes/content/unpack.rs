@@ -59,7 +59,11 @@ fn unpack_plain(root: &Path, input: &mut dyn BufRead) -> io::Result<()> {
             }
             header => header?,
         };
-        let Some(header) = header else { break };
+        let header = match header {
+            Some(header) => header,
+            None if is_first => return Err(invalid("the input has no files")),
+            None => break,
+        };
         let (kind, mut size) = (
             header.entry_type(),
             header.entry_size().map_err(|_| damaged())?,

@@ -62,7 +62,10 @@ pub(super) fn entries(
     root: &Path,
     mut visit: impl FnMut(&Entry, Content<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut first_names, mut buffer) = (BTreeMap::new(), vec![0; CHUNK_BYTES]);
+    let (mut first_names, mut buffer) = (
+        BTreeMap::new(),
+        vec![0; CHUNK_BYTES.max(2 * MAX_ATTRIBUTE_BYTES)],
+    );
     walk(root, |path, location, metadata| {
         let (mut file, inode) = (None, (metadata.dev(), metadata.ino()));
         let kind = match FileType::from_raw_mode(metadata.mode()) {

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::content::{self, Usage};
 use super::pipe;
@@ -23,6 +25,7 @@ use crate::response::{Body, BodySender};
 
 /// The space that a copy must leave free, so that its containers can start.
 const RESERVE_BYTES: u64 = 100 << 20;
+const WRITE_BACK_INTERVAL: Duration = Duration::from_millis(200);
 const STAGING_INFIX: &str = ".arpanet2-";
 
 /// Returns why the files of an inspected volume are not in the engine's directory, as the end of a sentence about the volume.
@@ -160,8 +163,18 @@ impl<'a> LocalVolume<'a> {
     /// Creates the files of an archive, and passes the size of each of its parts to `report`.
     pub(crate) async fn unpack(&self, body: &mut Body, report: impl FnMut(usize)) -> ApiResult<()> {
         let path = self.path.clone();
-        let result = pipe::receive(body, report, move |input| content::unpack(&path, input)).await;
-        result.map_err(|error| self.failed("fill", &error))
+        let unpack = pipe::receive(body, report, move |input| content::unpack(&path, input));
+        // The final sync then has little left to do.
+        let write_back = async {
+            loop {
+                sleep(WRITE_BACK_INTERVAL).await;
+                self.sync().await?;
+            }
+        };
+        tokio::select! {
+            result = unpack => result.map_err(|error| self.failed("fill", &error)),
+            result = write_back => result,
+        }
     }
 
     pub(crate) async fn remove(&self) -> ApiResult<()> {

@@ -3,16 +3,12 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufRead};
-use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
 
-use rustix::fs::{Advice, AtFlags, CWD, Mode, Timestamps, XattrFlags, makedev};
+use rustix::fs::{AtFlags, CWD, Mode, Timestamps, XattrFlags, makedev};
 
 use super::{Directory, Entry, Kind, MAX_DEPTH, at, too_deep};
-
-/// The amounts of data that are worth a write of their own, and that should not wait longer.
-const WRITE_BACK_BYTES: Range<usize> = 256 << 10..16 << 20;
 
 /// A directory on the way to the current entry.
 struct Level {
@@ -124,7 +120,6 @@ impl Restorer {
                     .create_new(true)
                     .mode(0o600)
                     .open(location)?;
-                let mut unwritten = 0;
                 for mut extent in extents.iter().cloned() {
                     while !extent.is_empty() {
                         let chunk = content.fill_buf()?;
@@ -137,23 +132,11 @@ impl Restorer {
                         file.write_all_at(&chunk[..length], extent.start)?;
                         content.consume(length);
                         extent.start += length as u64;
-                        unwritten += length;
-                        if unwritten >= WRITE_BACK_BYTES.end {
-                            write_back(&file, std::mem::take(&mut unwritten));
-                        }
                     }
                 }
-                write_back(&file, unwritten);
                 file.set_len(*size)
             }
         }
-    }
-}
-
-/// Makes the kernel begin to write a file to the disk, so that the final sync has little left to do.
-fn write_back(file: &File, unwritten: usize) {
-    if unwritten >= WRITE_BACK_BYTES.start {
-        let _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
     }
 }
 

@@ -16,7 +16,7 @@ const DATA: &str = "/var/lib/docker/volumes/bench/_data";
 const PIPE_TARGET: &str = "/var/lib/docker/pipe";
 const PLANS: usize = 51;
 
-pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 3]> {
+pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 4]> {
     run_client(
         hosts,
         &format!(
@@ -24,12 +24,16 @@ pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 3]> {
              head -c 1000000000 /dev/urandom | split -a 3 -b 1000000 - {DATA}/"
         ),
     )?;
-    let (mut moves, mut pipes, mut growth) = (Vec::new(), Vec::new(), 0.0);
+    let (mut moves, mut pipes, mut by_hand, mut growth) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
     for round in 0..rounds {
         let [from, to] = if round % 2 == 0 { [1, 2] } else { [2, 1] };
         hosts.shell(to, &format!("mkdir {PIPE_TARGET}; sync"))?;
-        pipes.push(time(|| pipe(hosts, from, to))?);
-        hosts.shell(to, &format!("rm -r {PIPE_TARGET}; sync"))?;
+        let piped = time(|| pipe(hosts, from, to))?;
+        // The copy stands for the original, which the move still needs.
+        let rest =
+            time(|| hosts.shell(to, &format!("sync -f {PIPE_TARGET}; rm -r {PIPE_TARGET}")))?;
+        pipes.push(piped);
+        by_hand.push(piped + rest);
         let command = || hosts.arpanet2(3, &format!("move bench --volumes --to node{to}"));
         let (milliseconds, megabytes) = with_memory_growth(hosts, || time(command))?;
         moves.push(milliseconds);
@@ -47,6 +51,8 @@ pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 3]> {
     Ok([
         Row::new("Move of a container with a volume of 1 GB, ms", &moves)
             .compared_with("a `tar` pipe", median(&pipes)),
+        Row::new("The same, ms", &moves)
+            .compared_with("the pipe, `sync` and `rm`", median(&by_hand)),
         Row::new("Move of 1 GB, growth of an agent's memory, MB", &[growth]),
         Row::new(
             "Plans of a drain and a rebalance for 50 nodes and 5,000 containers, ms",

@@ -26,9 +26,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn follow(context: Arc<Context>) {
     let (mut down_since, mut attempts) = (BTreeMap::new(), BTreeMap::<String, Instant>::new());
-    let mut forwarding = Forwarding::default();
+    let (mut forwarding, mut pause) = (Forwarding::default(), POLL_INTERVAL);
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
         let (nodes, live) = (
             context.nodes(),
             BTreeSet::from_iter(context.cluster.live_nodes()),
@@ -43,11 +43,17 @@ pub(super) async fn follow(context: Arc<Context>) {
             .iter()
             .filter(|it| has_quorum && !live.contains(&it.address))
         {
-            let downtime = down_since
+            let unnoticed = context
+                .cluster
+                .downtime(node.address)
+                .unwrap_or_default()
+                .min(POLL_INTERVAL);
+            let since = *down_since
                 .entry(node.address)
-                .or_insert_with(Instant::now)
-                .elapsed();
-            let Some(overdue) = downtime.checked_sub(grace_period(&context, node).await) else {
+                .or_insert_with(|| Instant::now() - unnoticed);
+            let due = since + grace_period(&context, node).await;
+            let Some(overdue) = Instant::now().checked_duration_since(due) else {
+                pause = pause.min(due - Instant::now());
                 continue;
             };
             dead.insert(node.address);

@@ -83,8 +83,9 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     wait_for_all_engines(lab);
     reader.write("compose.yaml", block(GETTING_STARTED, "yaml"));
     assert_contains(&reader.follow(GETTING_STARTED, "up"), &["version 1 on"]);
-    assert_eq!(reader.replicas(HOSTS), [1; 3]);
     assert_contains(&reader.follow(GETTING_STARTED, "deploy"), &["version 2 on"]);
+    reader.run("node1", "docker context use default");
+    assert_eq!(reader.replicas(HOSTS), [1; 3]);
 
     reader.follow(GETTING_STARTED, "failover");
     let recipes = |host| {
@@ -125,7 +126,7 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     reader.write(".env", "VERSION=2");
     reader.run(
         "node1",
-        "docker compose up -d; docker exec shop-db-1 touch /data/first",
+        "export DOCKER_CONTEXT=arpanet2; docker compose up -d; docker exec shop-db-1 touch /data/first",
     );
     let files = || reader.run("node2", "docker --context arpanet2 exec shop-db-1 ls /data");
     let load = Load::start(

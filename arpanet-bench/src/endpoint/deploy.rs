@@ -60,7 +60,7 @@ pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<[Row; 4]> {
 fn measure_deploy(client: Client<'_>, deploy: impl FnOnce() -> Outcome<String>) -> Outcome<Sample> {
     let load = Load::default();
     let started = Instant::now();
-    let (command_milliseconds, serving) = load.during(&client, || {
+    let (command_milliseconds, serving) = load.during(client, || {
         let result = (time(deploy)?, wait_for_replicas(&load, "new")?);
         thread::sleep(FINAL_LOAD);
         Outcome::Ok(result)

@@ -41,7 +41,7 @@ fn lose_host(hosts: &LabHosts, client: Client<'_>) -> Outcome<f64> {
     thread::sleep(PREPARATION_TIME + HEARTBEAT.mul_f64(rand::random()));
     hosts.disconnect_last()?;
     let (lost, load) = (Instant::now(), Load::default());
-    let serving = load.during(&client, || wait_for_replicas(&load, "old"))?;
+    let serving = load.during(client, || wait_for_replicas(&load, "old"))?;
     hosts.reconnect()?;
     retry(RETURN_TIMEOUT, || {
         hosts.arpanet2(1, "status --check")?;

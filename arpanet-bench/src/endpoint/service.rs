@@ -81,7 +81,7 @@ fn when_serving<T>(
     measure: impl FnOnce(Client<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
     let load = Load::default();
-    load.during(&client, || wait_for_replicas(&load, "old"))?;
+    load.during(client, || wait_for_replicas(&load, "old"))?;
     measure(client)
 }
 

@@ -119,6 +119,10 @@ fn render(
         .take(limit(MAX_SERVICES))
         .map(|(reason, all)| {
             let names = all.map(|it| it.1).take(limit(MAX_SERVICES)).join(", ");
+            let reason = match reason.strip_prefix("it ").filter(|_| names.contains(',')) {
+                Some(rest) => format!("each {rest}"),
+                None => reason.clone(),
+            };
             printable(&format!(
                 "warning: {names} cannot fail over, because {reason}"
             ))

@@ -53,6 +53,12 @@ pub(super) fn ports_of(
     with_volumes: bool,
 ) -> BTreeMap<String, BTreeSet<String>> {
     let (nodes, mut all) = (context.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
+    let ingress = context
+        .cluster
+        .ingress()
+        .into_iter()
+        .filter(|it| it.home.is_none());
+    let on_all_nodes = BTreeSet::from_iter(ingress.map(|it| it.port));
     for owner in nodes.iter() {
         for container in owner.inventory.iter().flat_map(|it| it.containers.values()) {
             let bound = container.labels[labels::PORTS].text();
@@ -70,7 +76,10 @@ pub(super) fn ports_of(
             let name = container.labels[labels::PROJECT]
                 .as_str()
                 .unwrap_or(&container.name);
-            for port in ports.iter().filter(|_| home == node) {
+            for port in ports
+                .iter()
+                .filter(|it| home == node && !on_all_nodes.contains(it))
+            {
                 all.entry(name.to_owned())
                     .or_default()
                     .insert(port.to_string());

@@ -9,10 +9,10 @@ use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::body::Arrival;
-use super::plan::{Move, Planner};
+use super::plan::{Host, Move, Planner};
 use super::recipe::{Recipe, Resident};
 use super::survey::{self, check_source, check_target, select};
 use super::transfer::Report;
@@ -27,6 +27,7 @@ use crate::{images, locks};
 
 /// A free lock is granted within this time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const ENGINE_START_TIME: Duration = Duration::from_secs(20);
 
 /// Returns the plan, followed by the progress. After the receiver is dropped, no further move begins.
 pub(crate) async fn move_containers(
@@ -92,7 +93,38 @@ pub(crate) async fn move_containers(
             }
             (evacuated, handover) = (Some(*node), home.map(|home| (*node, home)));
         }
-        MoveGoal::Rebalance => {}
+        MoveGoal::Rebalance => {
+            let (since, nodes) = (Instant::now(), context.nodes());
+            let has_engine = |host: &&Host| {
+                nodes
+                    .0
+                    .get(&host.candidate.address)
+                    .is_some_and(|it| it.info().is_some())
+            };
+            // The engine of a host that has just returned starts after its agent.
+            while since.elapsed() < ENGINE_START_TIME
+                && hosts.iter().any(|it| survey::is_starting(context, it))
+            {
+                sleep(replacement::RETRY_INTERVAL).await;
+                hosts = survey::take(context, false).await?;
+            }
+            for Host { candidate, .. } in hosts.iter().filter(has_engine) {
+                let reason = candidate
+                    .obstacle
+                    .as_ref()
+                    .map(|it| format!("this node gets no containers, because it {it}"));
+                if reason.is_some() {
+                    let name = || candidate.name.clone();
+                    let _ = sender.send(MoveEvent::new(
+                        name(),
+                        name(),
+                        None,
+                        MoveState::Refused,
+                        reason,
+                    ));
+                }
+            }
+        }
         _ => return Err(ApiError::invalid("this version does not know that goal")),
     }
     let is_selected = |node, it: &Resident| Some(node) == evacuated || ids.contains(&it.id);

@@ -88,6 +88,16 @@ pub(super) async fn take(context: &Context, with_volumes: bool) -> ApiResult<Vec
     Ok(hosts)
 }
 
+/// Whether a node is alive and not drained, and the engine that it has had does not respond.
+pub(super) fn is_starting(context: &Context, host: &Host) -> bool {
+    let (node, nodes) = (host.candidate.address, context.nodes());
+    let info = nodes.0.get(&node).and_then(Node::info);
+    host.candidate.obstacle.is_some()
+        && info.is_some_and(|it| !it.is_hidden && !it.is_podman)
+        && context.cluster.live_nodes().contains(&node)
+        && !context.cluster.is_drained(node)
+}
+
 fn find_host(hosts: &[Host], node: NodeAddr) -> ApiResult<&Host> {
     let found = hosts.iter().find(|it| it.candidate.address == node);
     found.ok_or_else(|| {

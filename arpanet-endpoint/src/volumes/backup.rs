@@ -21,6 +21,7 @@ use super::location::{VolumeLocation, announce};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::nodes::Node;
 use crate::relocation::transfer;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
@@ -55,6 +56,22 @@ fn check_name(name: &str) -> ApiResult<()> {
     }
 }
 
+fn check_version(context: &Context, engine: &Engine) -> ApiResult<()> {
+    let (nodes, name) = (context.nodes(), &engine.name);
+    match nodes
+        .0
+        .get(&engine.node)
+        .and_then(Node::info)
+        .is_some_and(|it| it.files.is_none())
+    {
+        true => Err(
+            ApiError::conflict(format!("{name} has an earlier version of arpanet2"))
+                .with_hint(format!("run arpanet2 upgrade on {name}")),
+        ),
+        false => Ok(()),
+    }
+}
+
 /// Returns the names of the running containers that mount a volume, optionally only as writable.
 async fn running_users(engine: &Engine, name: &str, must_write: bool) -> ApiResult<Vec<String>> {
     let mut all = users(engine, name).await?;
@@ -81,6 +98,7 @@ pub(crate) async fn export(context: &Context, name: &str) -> ApiResult<VolumeExp
             .with_hint("start a container with it first"),
         });
     };
+    check_version(context, engine)?;
     let writers = running_users(engine, name, true).await?;
     let archive = request_archive(engine, name)
         .await?
@@ -186,6 +204,7 @@ pub(crate) async fn import(
         return Err(ApiError::conflict(message)
             .with_hint("choose another node; arpanet2 nodes shows their states"));
     };
+    check_version(context, engine)?;
     let request = ApiRequest::post(IMPORT_PATH)
         .param("name", name)
         .param("replace", options.replace);
@@ -196,13 +215,6 @@ pub(crate) async fn import(
     // The messages of this route name the node.
     match response::check_status(engine.send(request.body("application/x-tar", body)).await?).await
     {
-        Err(error) if error.is_not_found() => {
-            return Err(ApiError::conflict(format!(
-                "{} has an earlier version of arpanet2",
-                engine.name
-            ))
-            .with_hint(format!("run arpanet2 upgrade on {}", engine.name)));
-        }
         Err(error) if error.status == StatusCode::BAD_REQUEST => {
             return Err(error
                 .with_hint("nothing has changed; use a complete tar archive, plain or with gzip"));

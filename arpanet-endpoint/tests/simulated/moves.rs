@@ -244,3 +244,35 @@ async fn a_container_soon_runs_again_if_any_node_of_its_move_is_cut_off() {
         assert_eq!(cluster.layout().concat(), "job", "{victim}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rebalance_waits_for_an_engine_that_starts_and_names_a_node_that_it_leaves_out() {
+    let cluster = SimulatedCluster::start().await;
+    let web = Service::stateless("web", 3)
+        .publish("8080")
+        .label("arpanet.ingress", "ports");
+    cluster.docker(0).up(&[web]).await.unwrap();
+    cluster.settle().await;
+    let events = cluster
+        .relocate(1, cluster.evacuation(0, None), false)
+        .await
+        .unwrap();
+    assert!(!events.contains("ports"), "{events}");
+    cluster.hosts[0].engine.state().power_off();
+    let events = cluster
+        .relocate(1, MoveGoal::Rebalance, false)
+        .await
+        .unwrap();
+    assert!(
+        events.contains("node-0-1 refused this node gets no containers"),
+        "{events}"
+    );
+    let start = async {
+        sleep(Duration::from_secs(5)).await;
+        cluster.hosts[0].engine.state().power_on();
+    };
+    let events = tokio::join!(cluster.relocate(1, MoveGoal::Rebalance, true), start)
+        .0
+        .unwrap();
+    assert!(events.contains("planned node-0-1"), "{events}");
+}

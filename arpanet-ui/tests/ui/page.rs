@@ -70,9 +70,13 @@ fn a_service_of_compose_shows_its_running_and_expected_containers() {
             "It has exited with code 1.",
         ],
     );
-    for (state, text) in [("deploying", "deploying"), ("stuck", "deploy stuck")] {
+    for (kind, state, text) in [
+        ("move", "deploying", "moving"),
+        ("deploy", "deploying", "deploying"),
+        ("deploy", "stuck", "deploy stuck"),
+    ] {
         let mut service = service.clone();
-        service["deploy"] = json!({"state": state, "replaced": 1, "total": 2});
+        service["deploy"] = json!({"kind": kind, "state": state, "replaced": 1, "total": 2});
         agent.send(json!({"type": "application", "removed": false, "service": service}));
         browser.expect("main", &[text, "1 of 2 replaced"]);
     }

@@ -228,7 +228,8 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
         &["site-proxy-2", "site-web-3"],
     );
     let log = || reader.run("laptop", "docker --context prod compose logs proxy");
-    wait_for_within("both certificates", TIMEOUT * 2, log, |it| {
+    // Caddy repeats a failed attempt after a minute.
+    wait_for_within("both certificates", TIMEOUT * 5, log, |it| {
         it.matches("certificate obtained successfully").count() == 2
     });
     let holders = Vec::from_iter(

@@ -436,6 +436,8 @@ impl Departure {
                 }
             }
         }
+        // The restart policies must outlast the intent.
+        let _ = Disk::sync(context).await;
         Ok(failed)
     }
 

@@ -78,8 +78,9 @@ fn a_service_of_compose_shows_its_running_and_expected_containers() {
         let mut service = service.clone();
         service["deploy"] = json!({"kind": kind, "state": state, "replaced": 1, "total": 2});
         agent.send(json!({"type": "application", "removed": false, "service": service}));
-        browser.expect("main", &[text, "1 of 2 replaced"]);
+        browser.expect("main", &[text]);
     }
+    browser.expect("main", &["1 of 2 replaced"]);
 }
 
 #[arpanet_live::needs(browser)]

@@ -1,4 +1,4 @@
-//! The names of the first release, as hidden and deprecated aliases. `docs/upgrading.md` lists what no alias can restore.
+//! The names of the first release, as hidden and deprecated aliases. `docs/reference/first-release.md` lists what no alias can restore.
 //!
 //! Each public module re-exports the module of the same name in this file.
 

@@ -280,6 +280,27 @@ async fn a_restart_of_an_agent_at_any_step_only_delays_a_deploy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn former_addresses_stay_redirected_while_a_restarted_agent_waits_for_its_engine() {
+    let cluster = start().await;
+    cluster.docker(0).up(&[web("2")]).await.unwrap();
+    cluster.settle().await;
+    let (world, restarted) = (&cluster.world, cluster.hosts[2].address);
+    let redirects = || world.overlay(cluster.hosts[0].address).redirects();
+    let before = redirects();
+    assert_eq!(before.len(), 3);
+
+    world.kill_agent(restarted);
+    world.stop_engine(restarted);
+    let (node, stored) = (world.cluster(restarted), world.store(restarted).load());
+    node.resume(stored.unwrap().unwrap()).await.unwrap();
+    for _ in 0..2 {
+        cluster.settle().await;
+        assert_eq!(redirects(), before);
+        sleep(Duration::from_secs(60)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_other_nodes_roll_back_after_the_loss_of_the_entry_node() {
     let (mut cluster, on_others) = (SimulatedCluster::start().await, |it: Service| {
         it.label("arpanet.node", "!0.1")

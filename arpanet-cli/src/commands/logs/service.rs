@@ -7,6 +7,7 @@ use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
 use arpanet_core::application::{ApplicationService, ServingState};
 use arpanet_core::cluster::StateChange;
+use arpanet_core::replacement::Suffix;
 use arpanet_core::runtime::Container;
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result};
@@ -128,7 +129,7 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the containers of a service that can have output. Compose renames a replacement before it starts it.
+/// Returns the containers of a service that can have output. A successor counts when it has its final name, because a reader needs that.
 async fn inspect(
     client: &NodeClient,
     service: &ApplicationService,
@@ -137,7 +138,13 @@ async fn inspect(
     let mut containers = Vec::new();
     for container in &service.containers {
         if only_on.is_none_or(|only| only == container.node)
-            && ![ServingState::Created, ServingState::Lost].contains(&container.state)
+            && ![
+                ServingState::Created,
+                ServingState::Standby,
+                ServingState::Lost,
+            ]
+            .contains(&container.state)
+            && Suffix::split(&container.name).1 != Some(Suffix::Next)
             && let Ok(name) = container.name.parse()
             && let Ok(listed) = client.on(container.node).container(&name).await
         {

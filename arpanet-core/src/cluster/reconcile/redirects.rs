@@ -72,9 +72,12 @@ impl NodeInner {
                 (applied.entries).extend(former.map(|ip| (ip, (claim.clone(), None))));
             }
             applied.entries.retain(|ip, (target, missing_since)| {
-                let is_missing = || view.records.holder(target.addr.ip()).is_none();
-                missing_since.is_none_or(|since| since.elapsed() < LINGER_TIME && is_missing())
-                    && view.is_redirectable(*ip, target)
+                let stays = |since: Instant| match view.records.holder(target.addr.ip()) {
+                    None => since.elapsed() < LINGER_TIME,
+                    // Until a restarted agent has listed its containers, their claims lack the former addresses.
+                    Some(holder) => holder.cmp_precedence(target).is_eq(),
+                };
+                missing_since.is_none_or(stays) && view.is_redirectable(*ip, target)
             });
         }
         if applied.is_current && was_empty && applied.entries.is_empty() {

@@ -39,7 +39,7 @@ fn peer_request(step: &str) -> ApiRequest {
     ApiRequest::post(format!("{ROUTE_PREFIX}{step}"))
 }
 
-/// No request may have been served before.
+/// Must precede the first request, so that it resumes only the transfers of an earlier process.
 pub(crate) async fn start(context: &Arc<Context>) {
     let departures = store::list(context, store::Kind::Departure, None).await;
     context.spawn(transfer::source::resume(Arc::clone(context), departures));

@@ -88,7 +88,7 @@ pub(super) async fn take(context: &Context, with_volumes: bool) -> ApiResult<Vec
     Ok(hosts)
 }
 
-/// Whether a node is alive and not drained, and the engine that it has had does not respond.
+/// Whether a live node that is not drained has a Docker engine that does not respond.
 pub(super) fn is_starting(context: &Context, host: &Host) -> bool {
     let (node, nodes) = (host.candidate.address, context.nodes());
     let info = nodes.0.get(&node).and_then(Node::info);

@@ -208,7 +208,7 @@ pub(crate) fn is_part_of_deploy(
 
 /// Gives an inspected successor its suffix in place of the name that Compose requests. Returns false for other containers.
 pub(crate) async fn enlist(engine: &Engine, inspected: &Value, name: &str) -> ApiResult<bool> {
-    // The second place is that after a lost response.
+    // A repeated request finds the suffix already, if the first response was lost.
     if ![(name, Place::Temporary), (name, Place::Next)].contains(&Place::of_live(inspected)) {
         return Ok(false);
     } else if Place::of_live(inspected).1 == Place::Next {

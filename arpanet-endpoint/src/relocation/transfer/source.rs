@@ -120,7 +120,7 @@ async fn persist<F: Future<Output = ApiResult<T>>, T>(operation: impl Fn() -> F)
     }
 }
 
-/// Sends a request for a container, which a client of the engine can have removed.
+/// Sends a request for a container. Succeeds if a client of the engine has removed that container.
 async fn change(context: &Context, request: ApiRequest) -> ApiResult<()> {
     match context.local.json(request).await {
         Err(error) if !error.is_not_found() => Err(error),

@@ -45,6 +45,8 @@ pub(crate) enum Command {
     /// Needs the password. The node keeps its address and name, and its containers keep running. The agent restarts.
     Rejoin(commands::rejoin::RejoinArgs),
     /// Resume the node of this host, for example after a reboot
+    ///
+    /// If its agent is already starting, this waits up to 60 s for it.
     Start(commands::resume::ResumeArgs),
     /// Disconnect the node until its next start; it keeps its address
     Stop,

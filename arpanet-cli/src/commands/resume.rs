@@ -1,8 +1,11 @@
 //! `arpanet2 start`
 
+use std::time::{Duration, Instant};
+
 use arpanet_client::Shutdown;
-use arpanet_core::Result;
 use arpanet_core::addr::UNDERLAY_PORT;
+use arpanet_core::{ErrorKind, Result};
+use arpanet_node::agent_lock;
 use arpanet_node::settings::OverlayKind;
 use arpanet_node::start_protocol::StartRequest;
 use arpanet_node::state_files::NodeState;
@@ -14,6 +17,10 @@ use crate::context::{CommandContext, require_root};
 use crate::output::print_message;
 use crate::service::AgentService;
 use crate::{block_on, endpoint, launch};
+
+/// How long the command waits for an agent that something else has started.
+const START_TIME: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ResumeArgs {
@@ -40,7 +47,12 @@ pub(crate) fn run(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
         .as_deref()
         .map(|text| endpoint::resolve_peer(text, port, overlay))
         .transpose()?;
-    if peer.is_none() || !block_on(async { Ok(context.client()?.is_running().await) })? {
+    let is_up = match responds(context)? {
+        // Without a peer, a second start is an error.
+        true => peer.is_some(),
+        false => wait_for_other_start(context)?,
+    };
+    if !is_up {
         match AgentService::find(context) {
             Ok(service) if service.is_enabled() => {
                 block_on(detach_other_agent(context, service))?;
@@ -61,6 +73,29 @@ pub(crate) fn run(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
     block_on(super::rejoin::check_not_removed(context))?;
     print_message("the node is up");
     Ok(())
+}
+
+fn responds(context: &CommandContext) -> Result<bool> {
+    block_on(async { Ok(context.client()?.is_running().await) })
+}
+
+/// Waits for an agent that is starting, as the service's is after a reboot. Returns whether its node is up.
+fn wait_for_other_start(context: &CommandContext) -> Result<bool> {
+    let has_agent = || {
+        agent_lock::acquire(&context.paths()).is_err_and(|it| it.kind() == ErrorKind::AlreadyExists)
+    };
+    if !context.paths().node_file().exists() || !has_agent() {
+        return Ok(false);
+    }
+    print_message("waiting for the agent, which does not respond yet");
+    let since = Instant::now();
+    while since.elapsed() < START_TIME && has_agent() {
+        if responds(context)? {
+            return Ok(true);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(false)
 }
 
 /// Ends an agent that runs outside of the service, so that the service can take over. Containers stay connected.

@@ -118,3 +118,18 @@ fn keeps_a_lan_within_10_0_0_0_8_and_rejects_a_second_node() {
     }
     lab.arpanet2("node1", "start");
 }
+
+/// A suspended agent stands for one that is starting: it has the lock, and does not respond.
+#[arpanet_live::needs(root)]
+#[test]
+fn start_waits_for_an_agent_that_does_not_respond_yet() {
+    let lab = TestLab::start(1);
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    let script = format!(
+        "agent=$(cat /run/arpanet2/agent.lock); kill -STOP $agent
+         {{ {BINARY} start; echo \"exit $?\"; }} 2>&1 | {{ read -r line; echo \"$line\"; kill -CONT $agent; cat; }}"
+    );
+    let output = lab.shell("node1", &script);
+    assert!(output.starts_with("waiting for the agent"), "{output}");
+    assert!(output.ends_with("the node is up\nexit 0"), "{output}");
+}

@@ -121,14 +121,8 @@ impl VolumeLocation {
     /// Returns the request that creates the volume on a node, if it is pending or shared. Engines create unknown volumes themselves.
     pub(crate) fn missing_on(&self, node: NodeAddr) -> Option<Value> {
         let (_, model) = self.copies.first().or(self.requests.first())?;
-        self.copies.iter().all(|it| it.0.node != node).then(|| {
-            json!({
-                "Name": self.name,
-                "Driver": model["Driver"],
-                "DriverOpts": model["Options"],
-                "Labels": model["Labels"],
-            })
-        })
+        let is_missing = self.copies.iter().all(|it| it.0.node != node);
+        is_missing.then(|| creation_body(&self.name, model))
     }
 
     /// Removes the requests, which the existing volume hides in any case.
@@ -144,4 +138,14 @@ impl VolumeLocation {
 /// Returns when all nodes know the current volumes of an engine, so that a power failure of its host cannot hide one.
 pub(crate) async fn announce(engine: &Engine) -> ApiResult<()> {
     engine.json(ApiRequest::post(REFRESH_PATH)).await.map(drop)
+}
+
+/// Returns the body of the request that creates a volume with the settings of an inspected one.
+pub(crate) fn creation_body(name: &str, model: &Value) -> Value {
+    json!({
+        "Name": name,
+        "Driver": model["Driver"],
+        "DriverOpts": model["Options"],
+        "Labels": model["Labels"],
+    })
 }

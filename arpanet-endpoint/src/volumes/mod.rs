@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 pub(crate) use self::content::Usage;
 pub(crate) use self::list::present_usage;
-pub(crate) use self::location::{PENDING_SUFFIX, VolumeLocation, announce, is_shared};
+pub(crate) use self::location::{
+    PENDING_SUFFIX, VolumeLocation, announce, creation_body, is_shared,
+};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::VolumeSummary;

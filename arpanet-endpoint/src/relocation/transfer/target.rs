@@ -177,7 +177,7 @@ pub(in crate::relocation) async fn install(
 async fn install_volume(context: &Context, model: &Value, id: &str) -> ApiResult<bool> {
     let (name, node) = (model["Name"].text(), &context.local.name);
     if volumes::is_shared(model) {
-        let body = json!({"Name": name, "Driver": model["Driver"], "DriverOpts": model["Options"], "Labels": model["Labels"]});
+        let body = volumes::creation_body(name, model);
         return context
             .local
             .json(ApiRequest::post("/volumes/create").json(&body))

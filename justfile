@@ -104,7 +104,7 @@ bench-ingress *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     target/release/arpanet-bench --ingress {{ARGS}}
 
-# The part of `bench` that measures the cluster endpoint. With `--print`, it does not change docs/performance.md. Needs nginx, Redis and PostgreSQL.
+# The part of `bench` that measures the cluster endpoint. With `--print`, it does not change docs/performance.md. Needs nginx, Redis, PostgreSQL and OpenBSD's nc.
 bench-endpoint *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     ARPANET_DOCKER=$(.ci/docker) target/release/arpanet-bench --endpoint {{ARGS}}

@@ -15,7 +15,8 @@ const PRIVATE: &str = "127.0.0.1:5001";
 /// Runs only on `node1`.
 const ISOLATED: &str = "127.0.0.1:5002";
 /// The user `jane` with the password `Pears`.
-const HTPASSWD: &str = "jane:$2b$04$abcdefghijklmnopqrstuus.aKB0m/ARANiOwI9RV5dschfJBB4my";
+pub(crate) const HTPASSWD: &str =
+    "jane:$2b$04$abcdefghijklmnopqrstuus.aKB0m/ARANiOwI9RV5dschfJBB4my";
 /// The architecture of the hosts, and another one. All images have the programs of the former.
 const ARCHITECTURES: [&str; 2] = match cfg!(target_arch = "aarch64") {
     true => ["arm64", "amd64"],

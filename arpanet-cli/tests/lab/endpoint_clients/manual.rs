@@ -3,6 +3,7 @@
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
 use super::{HOSTS, wait_for_all_engines};
+use crate::endpoint_registry::HTPASSWD;
 use crate::pages::{block, procedure};
 use crate::test_lab::{BINARY, TestLab, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_within};
@@ -202,6 +203,17 @@ tar -cC root . | docker import -c 'ENV XDG_DATA_HOME=/data XDG_CONFIG_HOME=/conf
     -c 'CMD ["/usr/bin/caddy", "run", "--config", "/etc/caddy/Caddyfile", "--adapter", "caddyfile"]' - caddy:2
 rm -r root
 "#;
+/// Starts a registry that needs a login, and that only this host reaches. The image is then nowhere else.
+const REGISTRY: &str = r#"
+echo "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}, auth: {htpasswd: {realm: test, path: $PWD/htpasswd}}}" >registry.yml
+setsid -f docker-registry serve registry.yml </dev/null >/dev/null 2>&1
+curl -s --retry 30 --retry-delay 1 --retry-connrefused http://127.0.0.1:5000/v2/
+echo Pears | docker login -u jane --password-stdin 127.0.0.1:5000
+printf 'FROM arpanet2-lab\nLABEL private=1' | docker build -t 127.0.0.1:5000/private -
+docker push 127.0.0.1:5000/private
+docker rmi 127.0.0.1:5000/private
+docker logout 127.0.0.1:5000
+"#;
 
 #[arpanet_live::needs(docker, current-docker, clients)]
 #[test]
@@ -257,6 +269,24 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
     reader.run("laptop", "docker --context prod compose up -d --build");
     assert_eq!(pages(), lines("version 2"));
     load.expect_no_failure("a deploy");
+
+    reader.write("htpasswd", HTPASSWD);
+    reader.run("node1", REGISTRY);
+    reader.write(
+        "private.yaml",
+        "services: {private: {image: '127.0.0.1:5000/private', command: sleep 3600, stop_signal: SIGKILL, scale: 3}}",
+    );
+    let compose = "docker --context prod compose -p private -f private.yaml";
+    let output = reader.run("laptop", &format!("! {compose} up -d"));
+    assert_contains(&output, &["no basic auth credentials"]);
+    reader.run(
+        "laptop",
+        &format!("echo Pears | docker --context prod login -u jane --password-stdin 127.0.0.1:5000; {compose} up -d"),
+    );
+    for host in HOSTS {
+        assert_eq!(lab.docker(host, "ps -q -f name=private").lines().count(), 1);
+    }
+    reader.run("laptop", &format!("{compose} down"));
 
     lab.power_off(victim);
     wait_for_eq(lines("version 2"), pages);

@@ -1,9 +1,9 @@
-//! PostgreSQL moves with its volume, and returns from an archive.
+//! Volumes move between real engines, and return from an archive.
 
 use super::project::Compose;
 use super::shop::Shop;
 use super::{HOSTS, wait_for_all_engines};
-use crate::test_lab::{BINARY, assert_contains};
+use crate::test_lab::{BINARY, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_eq};
 
 /// `writer` resolves the database for each row, and logs those that were committed. `tools` shares a volume, and can delay its stop.
@@ -159,4 +159,48 @@ fn a_database_keeps_each_committed_row_through_moves_failures_and_a_restore() {
     );
     shop.run("node1", "docker compose up -d");
     expect_database(holder);
+}
+
+#[arpanet_live::needs(docker, current-docker)]
+#[test]
+fn a_volume_moves_in_a_cloud_network_between_engines_that_map_users_alike() {
+    let lab = TestLab::start_with_current_docker(3);
+    for host in ["node1", "node2"] {
+        lab.shell(
+            host,
+            "echo nobody:200000:65536 >/etc/subuid; echo nogroup:200000:65536 >/etc/subgid",
+        );
+        lab.docker(host, "save -o /run/image.tar arpanet2-lab");
+        lab.configure_docker(host, &serde_json::json!({"userns-remap": "nobody:nogroup"}));
+        lab.docker(host, "load -i /run/image.tar");
+    }
+    for (number, host) in (1..).zip(HOSTS) {
+        lab.run(host, &format!("ip addr add 10.128.0.{number}/20 dev eth0"));
+        match number {
+            1 => lab.arpanet2(host, "boot 0.1 Apples"),
+            _ => lab.arpanet2(host, &format!("server 0.{number} Apples 0.1 10.128.0.1")),
+        };
+    }
+    wait_for_all_engines(&lab);
+    assert_contains(&lab.arpanet2("node1", "nodes"), &["10.128.0.2"]);
+    let docker = |line: &str| lab.docker("node1", &format!("-H {} {line}", super::ENDPOINT));
+    docker(
+        "run -d --name db -v data:/data --health-cmd true --stop-signal KILL arpanet2-lab sleep 3600",
+    );
+    docker("exec db touch /data/file");
+    docker("exec db chown 70:71 /data/file");
+    let holders = || HOSTS.map(|host| lab.docker(host, "volume ls -q"));
+    assert_eq!(holders(), ["data", "", ""]);
+
+    let refusal = lab.try_arpanet2("node2", "move db --volumes --to node3");
+    assert_contains(
+        &refusal.err,
+        &["node3 maps the users of containers differently"],
+    );
+    assert_eq!(refusal.code, Some(1));
+    assert_eq!(holders(), ["data", "", ""]);
+
+    lab.arpanet2("node3", "move db --volumes --to node2");
+    assert_eq!(holders(), ["", "data", ""]);
+    assert_eq!(docker("exec db stat -c %u:%g /data/file"), "70:71");
 }

@@ -3,6 +3,7 @@
 use super::project::Compose;
 use super::shop::Shop;
 use super::{HOSTS, wait_for_all_engines};
+use crate::host_routes::OuterNetwork;
 use crate::test_lab::{BINARY, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_eq};
 
@@ -168,21 +169,29 @@ fn a_volume_moves_in_a_cloud_network_between_engines_that_map_users_alike() {
     for host in ["node1", "node2"] {
         lab.shell(
             host,
-            "echo nobody:200000:65536 >/etc/subuid; echo nogroup:200000:65536 >/etc/subgid",
+            "echo nobody:200000:65536 | tee /etc/subuid /etc/subgid; echo nogroup:200000:65536 >>/etc/subgid",
         );
         lab.docker(host, "save -o /run/image.tar arpanet2-lab");
         lab.configure_docker(host, &serde_json::json!({"userns-remap": "nobody:nogroup"}));
         lab.docker(host, "load -i /run/image.tar");
     }
+    let cloud = OuterNetwork::new("cloud", &[]);
     for (number, host) in (1..).zip(HOSTS) {
-        lab.run(host, &format!("ip addr add 10.128.0.{number}/20 dev eth0"));
+        let [address, gateway] = [2, 1].map(|last| format!("10.128.{number}.{last}"));
+        cloud.connect(
+            &lab,
+            host,
+            "ens5",
+            [&format!("{address}/24"), &format!("{gateway}/24")],
+        );
+        lab.run(host, &format!("ip route add 10.0.0.0/8 via {gateway}"));
         match number {
             1 => lab.arpanet2(host, "boot 0.1 Apples"),
-            _ => lab.arpanet2(host, &format!("server 0.{number} Apples 0.1 10.128.0.1")),
+            _ => lab.arpanet2(host, &format!("server 0.{number} Apples 0.1 10.128.1.2")),
         };
     }
     wait_for_all_engines(&lab);
-    assert_contains(&lab.arpanet2("node1", "nodes"), &["10.128.0.2"]);
+    assert_contains(&lab.arpanet2("node1", "nodes"), &["10.128.2.2"]);
     let docker = |line: &str| lab.docker("node1", &format!("-H {} {line}", super::ENDPOINT));
     docker(
         "run -d --name db -v data:/data --health-cmd true --stop-signal KILL arpanet2-lab sleep 3600",

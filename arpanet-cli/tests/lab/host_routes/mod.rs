@@ -18,14 +18,14 @@ const ECHO_PORT: u16 = 7;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A network outside of the lab, such as that of a cloud or a VPN.
-struct OuterNetwork {
+pub(crate) struct OuterNetwork {
     namespace: Namespace,
     _servers: Vec<UdpServer>,
 }
 
 impl OuterNetwork {
     /// Creates a router that has these addresses, each with an echo server.
-    fn new(name: &'static str, ips: &[&str]) -> Self {
+    pub(crate) fn new(name: &'static str, ips: &[&str]) -> Self {
         let mut network = Self {
             namespace: Namespace::create().unwrap(),
             _servers: Vec::new(),
@@ -52,7 +52,13 @@ impl OuterNetwork {
     }
 
     /// Gives a host a link to this network, with these addresses at both ends. The other end has the name of the host.
-    fn connect(&self, lab: &TestLab, host: &str, link: &str, [address, gateway]: [&str; 2]) {
+    pub(crate) fn connect(
+        &self,
+        lab: &TestLab,
+        host: &str,
+        link: &str,
+        [address, gateway]: [&str; 2],
+    ) {
         let near = lab.namespace(host);
         let ends = [
             VethEnd::new(link, &near),

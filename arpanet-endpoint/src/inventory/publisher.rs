@@ -111,7 +111,10 @@ async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) ->
                 }
                 changes.stops.extend(stop_command(&event));
             }),
-            ("network", Some(id)) => queue.add(|it| it.container_ids.extend([id.to_owned()])),
+            ("network", Some(id)) => queue.add(|changes| {
+                changes.container_ids.insert(id.to_owned());
+                changes.reconnected.insert(id.to_owned());
+            }),
             ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
             ("image", _) => images::on_event(context, Some(&event)).await,
             _ => {}

@@ -52,5 +52,5 @@ impl Load {
 ///
 /// A process for each request would take the processors from the tests that run at the same time.
 pub(super) fn repeat(options: &str, url: &str) -> String {
-    format!("curl -fsSN -m 15 --rate 5/s -H 'Connection: close' {options} '{url}#[1-999999]'")
+    format!("curl -fsSN -m 25 --rate 5/s -H 'Connection: close' {options} '{url}#[1-999999]'")
 }

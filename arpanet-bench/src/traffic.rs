@@ -12,6 +12,7 @@ use nix::unistd::{SysconfVar, sysconf};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::failure::{Failure, Outcome};
+use crate::lab_hosts::retry;
 
 /// The segment size for a WireGuard MTU of 1420 bytes. All systems use it, whatever their MTU is.
 const TCP_SEGMENT_BYTES: u32 = 1380;
@@ -154,8 +155,19 @@ fn udp_sockets(path: &TrafficPath) -> Outcome<(UdpSocket, UdpSocket)> {
     Ok((client, server))
 }
 
+/// Waits until datagrams pass in both directions. Swarm's hosts learn of each other's containers after their start.
+fn wait_for_path(path: &TrafficPath) -> Outcome<()> {
+    let (client, server) = udp_sockets(path)?;
+    retry(4 * TIMEOUT, || {
+        client.send(&PING)?;
+        server.send_to(&PING, server.recv_from(&mut { PING })?.1)?;
+        Ok(client.recv(&mut { PING }).map(drop)?)
+    })
+}
+
 /// Returns the median round-trip time of datagrams, in microseconds.
 pub(crate) fn measure_round_trip(path: &TrafficPath, count: usize) -> Outcome<f64> {
+    wait_for_path(path)?;
     let (client, server) = udp_sockets(path)?;
     let mut times = thread::scope(|scope| -> io::Result<Vec<f64>> {
         scope.spawn(move || {

@@ -29,10 +29,10 @@ pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 5]> {
     let (mut pipes, mut by_hand, mut sockets) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let [from, to] = if round % 2 == 0 { [1, 2] } else { [2, 1] };
-        let (piped, rest) = copy(hosts, to, || pipe(hosts, from, to))?;
+        let (piped, rest) = time_copy(hosts, to, || pipe(hosts, from, to))?;
         pipes.push(piped);
         by_hand.push(piped + rest);
-        sockets.push(copy(hosts, to, || time(|| use_socket(hosts, from, to)))?.0);
+        sockets.push(time_copy(hosts, to, || time(|| copy_over_socket(hosts, from, to)))?.0);
         let command = || hosts.arpanet2(3, &format!("move bench --volumes --to node{to}"));
         let (milliseconds, megabytes) = with_memory_growth(hosts, || time(command))?;
         moves.push(milliseconds);
@@ -64,7 +64,11 @@ pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 5]> {
 }
 
 /// Returns the milliseconds that `transfer` reports, and those for the sync and for a deletion.
-fn copy(hosts: &LabHosts, to: u8, transfer: impl FnOnce() -> Outcome<f64>) -> Outcome<(f64, f64)> {
+fn time_copy(
+    hosts: &LabHosts,
+    to: u8,
+    transfer: impl FnOnce() -> Outcome<f64>,
+) -> Outcome<(f64, f64)> {
     hosts.shell(to, &format!("mkdir {PIPE_TARGET}; sync"))?;
     let transferred = transfer()?;
     // The copy stands for the original, which the move still needs.
@@ -88,7 +92,7 @@ fn pipe(hosts: &LabHosts, from: u8, to: u8) -> Outcome<f64> {
 }
 
 /// Gives two processes of `tar` the ends of one TCP connection, which is the least work that a copy over the overlay can do.
-fn use_socket(hosts: &LabHosts, from: u8, to: u8) -> Outcome<()> {
+fn copy_over_socket(hosts: &LabHosts, from: u8, to: u8) -> Outcome<()> {
     let listener = hosts
         .namespace(to)?
         .run(|| TcpListener::bind((Ipv4Addr::new(10, 255, 0, to), 0)))??;

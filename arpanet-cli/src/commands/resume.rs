@@ -19,7 +19,7 @@ use crate::service::AgentService;
 use crate::{block_on, endpoint, launch};
 
 /// How long the command waits for an agent that something else has started.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default, Args)]
@@ -47,12 +47,12 @@ pub(crate) fn run(context: &CommandContext, args: &ResumeArgs) -> Result<()> {
         .as_deref()
         .map(|text| endpoint::resolve_peer(text, port, overlay))
         .transpose()?;
-    let is_up = match responds(context)? {
-        // Without a peer, a second start is an error.
-        true => peer.is_some(),
-        false => wait_for_other_start(context)?,
+    let must_launch = match responds(context)? {
+        // The launch then fails with "already running". Only --peer works on a running node.
+        true => peer.is_none(),
+        false => !wait_for_other_start(context)?,
     };
-    if !is_up {
+    if must_launch {
         match AgentService::find(context) {
             Ok(service) if service.is_enabled() => {
                 block_on(detach_other_agent(context, service))?;
@@ -89,7 +89,7 @@ fn wait_for_other_start(context: &CommandContext) -> Result<bool> {
     }
     print_message("waiting for the agent, which does not respond yet");
     let since = Instant::now();
-    while since.elapsed() < START_TIME && has_agent() {
+    while since.elapsed() < START_TIMEOUT && has_agent() {
         if responds(context)? {
             return Ok(true);
         }

@@ -34,8 +34,8 @@ pub(super) struct Changes {
     pub(super) container_names: BTreeSet<String>,
     /// The containers whose event can have arrived before the engine's list has the change. An inspection waits for that.
     pub(super) unsettled: BTreeSet<String>,
-    /// The containers with an event of a network. They are `unsettled` if they ran before, so that no start delays the inventory.
-    pub(super) reconnected: BTreeSet<String>,
+    /// The containers that have joined or left a network. Only running ones count as `unsettled`, because inspecting one that starts would block.
+    pub(super) network_events: BTreeSet<String>,
     /// See [`Observation::is_dismissed`], which applies to all `container_ids`.
     pub(super) are_dismissed: bool,
     pub(super) volumes: bool,
@@ -125,14 +125,14 @@ impl LocalInventory {
     }
 
     async fn update_containers(&mut self, context: &Context, changes: &Changes) -> ApiResult<()> {
-        let has_run = |id: &&String| {
+        let is_running = |id: &&String| {
             self.inventory
                 .containers
                 .get(*id)
                 .is_some_and(|it| it.is_running)
         };
-        let reconnected = changes.reconnected.iter().filter(has_run);
-        for id in BTreeSet::from_iter(reconnected.chain(&changes.unsettled)) {
+        let running = changes.network_events.iter().filter(is_running);
+        for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
             inspect(context, id).await?;
         }
         let mut request = ApiRequest::get("/containers/json").param("all", true);

@@ -113,7 +113,7 @@ async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) ->
             }),
             ("network", Some(id)) => queue.add(|changes| {
                 changes.container_ids.insert(id.to_owned());
-                changes.reconnected.insert(id.to_owned());
+                changes.network_events.insert(id.to_owned());
             }),
             ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
             ("image", _) => images::on_event(context, Some(&event)).await,

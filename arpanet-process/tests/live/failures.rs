@@ -387,11 +387,13 @@ async fn restarts_keep_the_network_namespace(fixture: ProcessFixture) {
     )
     .await;
     assert_eq!(inspect(&runtime, "w1").await, first);
-    assert_eq!(runtime.stop(&name("w1")).await.unwrap(), 1);
+    // The stop arrives between two runs, or its SIGTERM ends one.
+    let code = runtime.stop(&name("w1")).await.unwrap();
+    assert!([1, 143].contains(&code), "{code}");
     let lines = fs::read_to_string(&count).unwrap();
     assert_eq!(
         inspect(&runtime, "w1").await.state,
-        ContainerState::Exited { code: 1 }
+        ContainerState::Exited { code }
     );
     assert_eq!(fs::read_to_string(&count).unwrap(), lines);
 

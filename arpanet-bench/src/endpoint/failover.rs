@@ -18,12 +18,14 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(120);
 const PREPARATION_TIME: Duration = Duration::from_secs(3);
 /// The loss happens at a random moment of Swarm's heartbeat period.
 const HEARTBEAT: Duration = Duration::from_secs(5);
+/// Swarm's time varies by a heartbeat, which is more than the difference between the systems.
+const SAMPLES_PER_ROUND: u32 = 3;
 
 pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<Row> {
     let (hosts, image) = (&swarm.hosts, service::provide_image(&swarm.hosts)?);
     hosts.arpanet2(1, &format!("failover on --grace {GRACE}"))?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for _ in 0..rounds {
+    for _ in 0..u32::from(rounds) * SAMPLES_PER_ROUND {
         ours.push(service::with_compose(hosts, |client| {
             lose_host(hosts, client)
         })?);

@@ -15,7 +15,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::files::FileBundle;
 use crate::json::Json;
 use crate::mounts::Mount;
-use crate::removals::is_running;
+use crate::removals::{Removals, is_running};
 use crate::replacement::{Place, addresses};
 use crate::request::ApiRequest;
 use crate::volumes::{self, disk};
@@ -227,7 +227,9 @@ pub(super) async fn list(context: &Context, with_volumes: bool) -> ApiResult<Vec
             || it["Labels"][labels::ID].is_string()
             || (with_volumes && mounts::listed(it).iter().any(|it| !it.is_bind()))
     };
-    for listed in list.items().iter().filter(is_relevant) {
+    let removed = Removals::of(context);
+    let remaining = list.items().iter().filter(|it| !removed.covers_live(it));
+    for listed in remaining.filter(is_relevant) {
         match context.local.inspect(listed["Id"].text()).await {
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error),

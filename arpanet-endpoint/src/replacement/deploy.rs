@@ -212,7 +212,9 @@ impl<'a> Driver<'a> {
                 Ok(())
             }
             Action::Rename(place) => {
-                if place == Place::Failed {
+                let number = member.generation.number;
+                let is_recorded = self.failure.as_ref().is_some_and(|it| it.0 == number);
+                if place == Place::Failed && !is_recorded {
                     self.record_failure(engine, member).await;
                 }
                 rename(engine, member, place).await
@@ -298,10 +300,22 @@ impl<'a> Driver<'a> {
 
 /// Returns when the inventories have the new name.
 pub(super) async fn rename(engine: &Engine, member: &Member, place: Place) -> ApiResult<()> {
-    let request = ApiRequest::post(format!("/containers/{}/rename", member.id));
-    engine
-        .json(request.param("name", member.name_in(place)))
-        .await?;
+    let request = |action: &str| ApiRequest::post(format!("/containers/{}/{action}", member.id));
+    let send = || engine.json(request("rename").param("name", member.name_in(place)));
+    if let Err(error) = send().await {
+        // Docker 20.10 cannot rename a container that waits for its restart: "sandbox … not found".
+        if !error.is_not_found()
+            || engine.inspect(&member.id).await?["State"]["Status"] != "restarting"
+        {
+            return Err(error);
+        }
+        engine.json(request("stop")).await?;
+        let renamed = send().await;
+        if ![Place::Old, Place::Failed].contains(&place) {
+            engine.json(request("start")).await?;
+        }
+        renamed?;
+    }
     announce(engine, member).await;
     Ok(())
 }

@@ -349,6 +349,21 @@ async fn a_deploy_continues_after_a_power_cut_of_all_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_version_that_restarts_repeatedly_is_replaced() {
+    let cluster = SimulatedCluster::start().await;
+    let docker = cluster.docker(0);
+    docker.up(&[web("1").restarting()]).await.unwrap();
+    for host in &cluster.hosts {
+        let mut engine = host.engine.state();
+        for id in Vec::from_iter(engine.containers.keys().cloned()) {
+            engine.exit(&id, 1);
+        }
+    }
+    docker.up(&[web("2").restarting()]).await.unwrap();
+    assert_eq!(containers(&cluster), running("2"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_successor_that_compose_has_not_renamed_is_removed() {
     let cluster = start().await;
     let old = cluster.docker(0).inspect("shop-web-1").await.unwrap();

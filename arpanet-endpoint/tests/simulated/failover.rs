@@ -88,6 +88,28 @@ async fn the_requested_containers_of_a_dead_entry_node_serve_again_and_exist_onc
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_container_that_restarts_repeatedly_fails_over_and_keeps_trying() {
+    let mut worker = Service::stateless("worker", 3).restarting();
+    worker.body["Cmd"] = json!(["exit 1"]);
+    let mut cluster = start(&[worker]).await;
+    cluster.power_off(0).await;
+    wait(65).await;
+    assert_eq!(names(&cluster, &[1, 2]), "worker-1 worker-2 worker-3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rebalance_does_not_count_the_copies_that_a_returning_host_removes() {
+    let cluster = start(&[Service::stateless("web", 3).restarting()]).await;
+    cluster.cut(0).await;
+    wait(65).await;
+    cluster.hosts[0].engine.state().refuses_removals = true;
+    cluster.heal().await;
+    let events = cluster.relocate(1, MoveGoal::Rebalance, true).await;
+    let events = events.unwrap();
+    assert!(events.contains("planned node-0-1"), "{events}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stopped_container_is_not_revived() {
     let cluster = start(&[Service::stateless("web", 3).restarting()]).await;
     let name = |host: usize| format!("shop-{}", cluster.layout()[host]);

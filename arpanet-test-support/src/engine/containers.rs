@@ -138,7 +138,14 @@ impl EngineState {
                     format!("cannot remove container {reference}: container is running"),
                 ));
             }
+            "remove" if self.refuses_removals => {
+                return Err((409, format!("removal of {id} is already in progress")));
+            }
             "remove" => self.remove(id, request.is_true("v")),
+            // As in Docker 20.10, which looks for the network namespace of the last run.
+            "rename" if container.state == "restarting" => {
+                return Err((404, format!("sandbox {id} not found")));
+            }
             "rename" => {
                 let name = self.free_name(&request.query["name"])?;
                 let earlier =

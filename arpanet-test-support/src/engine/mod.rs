@@ -62,6 +62,8 @@ pub struct EngineState {
     pub removed_data: Vec<String>,
     /// The directory that stands for `/` of its host. With one, each volume has a directory.
     pub root: Option<PathBuf>,
+    /// Whether the removals of containers fail, like those that are already in progress.
+    pub refuses_removals: bool,
     /// The number of changes until a response is delayed, and the receiver of the value that delays it.
     pause: Option<(usize, oneshot::Sender<oneshot::Sender<()>>)>,
     /// The minor number of the latest API version.
@@ -88,6 +90,7 @@ impl FakeEngine {
             removed_containers: Vec::new(),
             removed_data: Vec::new(),
             root: None,
+            refuses_removals: false,
             pause: None,
             version,
             seed,

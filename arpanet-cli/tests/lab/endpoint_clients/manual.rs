@@ -118,9 +118,8 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     });
     lab.reboot("node3");
     wait_for_all_engines(lab);
-    wait_for_eq("", || lab.docker("node3", "ps -aq"));
     reader.follow(GETTING_STARTED, "rebalance");
-    assert_eq!(reader.replicas(HOSTS), [1; 3]);
+    wait_for_eq([1; 3], || reader.replicas(HOSTS));
     reader.follow(GETTING_STARTED, "look");
 
     reader.write("compose.override.yaml", DATABASE);

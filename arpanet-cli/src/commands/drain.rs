@@ -45,7 +45,14 @@ pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()>
         home: moves::resolve(context, args.home.as_ref()).await?,
     };
     let results = moves::apply(context, goal, args.dry_run, args.volumes).await?;
-    match args.dry_run || results.iter().any(|it| it.state == MoveState::Failed) {
+    let has_failed = results.iter().any(|it| it.state == MoveState::Failed);
+    if has_failed {
+        let node = printable(&args.node.to_string());
+        print_message(format!(
+            "warning: {node} was not drained, because a move has failed"
+        ));
+    }
+    match args.dry_run || has_failed {
         true => moves::finish(context, &results, &[MoveState::Failed]),
         false => set(context, &args.node, true, Some(&results)).await,
     }
@@ -83,7 +90,7 @@ pub(crate) async fn set(
         (true, None) => format!(
             "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
         ),
-        (false, _) => format!("node {node} is not drained: its healthy services return to DNS and ingress"),
+        (false, _) => format!("node {node} is not drained any more: its healthy services return to DNS and ingress"),
     })
 }
 

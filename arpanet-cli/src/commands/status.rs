@@ -127,9 +127,13 @@ fn render(
                 "warning: {names} cannot fail over, because {reason}"
             ))
         });
+    let failover_hint = (!applications.failover_obstacles.is_empty()).then(|| {
+        "hint: remove the cause, or accept it with the label arpanet.failover=false".to_owned()
+    });
     sections.push(
         problems
             .chain(obstacles)
+            .chain(failover_hint)
             .chain(hidden)
             .chain(advice)
             .join("\n"),

@@ -99,7 +99,7 @@ pub(super) fn of_failover(state: &ClusterState) -> Vec<Problem> {
     }
     let problems = by_reason.into_iter().map(|(reason, all)| {
         let names = abbreviate(all.iter().map(|it| it.container.clone()), ", ");
-        let message = format!("{names} cannot fail over, because {reason}");
+        let message = format!("failover is impossible for {names}, because {reason}");
         let hint = "remove the cause, or accept it with the label `arpanet.failover=false`";
         let subjects = all
             .iter()

@@ -153,7 +153,7 @@ simulate-1000:
 lab-30:
     ARPANET_LIVE=root cargo test -p arpanet-cli --test lab thirty_hosts -- --ignored --nocapture
 
-# Simulates clusters of up to 5,000 nodes, and measures DNS with a large catalog. Needs 12 GB of memory.
+# Simulates clusters of up to 5,000 nodes, and measures DNS with a large catalog. Needs 13 GB of memory.
 bench-scale:
     cargo bench -p arpanet-gossip --bench scale
     cargo bench -p arpanet-dns

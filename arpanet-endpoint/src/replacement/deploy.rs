@@ -181,15 +181,18 @@ impl<'a> Driver<'a> {
         }
     }
 
+    fn has_failed(&self, generation: u64) -> bool {
+        self.failure.as_ref().is_some_and(|it| it.0 == generation)
+    }
+
     /// Counts the successor of a move as failed if its node stays unreachable, so that its predecessor returns.
     fn fail_lost_move(&mut self, members: &mut [Member], since: Instant) {
         for member in members.iter_mut().filter(|it| it.is_lost) {
             let Generation { number, order } = member.generation;
-            let has_failed = self.failure.as_ref().is_some_and(|it| it.0 == number);
             if member.place == Place::Next
                 && [Order::MoveStartFirst, Order::MoveStopFirst].contains(&order)
                 && self.context.cluster.has_quorum()
-                && (has_failed || !can_return(self.context, member.node, since))
+                && (self.has_failed(number) || !can_return(self.context, member.node, since))
             {
                 let node = self.context.nodes().name(member.node);
                 self.failure = Some((number, format!("{node} has become unreachable")));
@@ -212,9 +215,7 @@ impl<'a> Driver<'a> {
                 Ok(())
             }
             Action::Rename(place) => {
-                let number = member.generation.number;
-                let is_recorded = self.failure.as_ref().is_some_and(|it| it.0 == number);
-                if place == Place::Failed && !is_recorded {
+                if place == Place::Failed && !self.has_failed(member.generation.number) {
                     self.record_failure(engine, member).await;
                 }
                 rename(engine, member, place).await
@@ -301,8 +302,8 @@ impl<'a> Driver<'a> {
 /// Returns when the inventories have the new name.
 pub(super) async fn rename(engine: &Engine, member: &Member, place: Place) -> ApiResult<()> {
     let request = |action: &str| ApiRequest::post(format!("/containers/{}/{action}", member.id));
-    let send = || engine.json(request("rename").param("name", member.name_in(place)));
-    if let Err(error) = send().await {
+    let try_rename = || engine.json(request("rename").param("name", member.name_in(place)));
+    if let Err(error) = try_rename().await {
         // Docker 20.10 cannot rename a container that waits for its restart: "sandbox … not found".
         if !error.is_not_found()
             || engine.inspect(&member.id).await?["State"]["Status"] != "restarting"
@@ -310,8 +311,9 @@ pub(super) async fn rename(engine: &Engine, member: &Member, place: Place) -> Ap
             return Err(error);
         }
         engine.json(request("stop")).await?;
-        let renamed = send().await;
-        if ![Place::Old, Place::Failed].contains(&place) {
+        let renamed = try_rename().await;
+        let is_retired = [Place::Old, Place::Failed].contains(&place);
+        if !is_retired {
             engine.json(request("start")).await?;
         }
         renamed?;

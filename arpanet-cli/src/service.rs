@@ -205,7 +205,7 @@ fn is_generated(path: &str) -> bool {
     input::read_to_string(path, MAX_SETTINGS_BYTES).is_ok_and(|text| is_generated_text(&text))
 }
 
-/// The unit of the release 0975601 has no header. With other options than these, it counts as the operator's unit.
+/// The unit of version 0.1.0 has no header. With other options than these, it counts as the operator's unit.
 fn is_generated_text(text: &str) -> bool {
     text.starts_with(HEADER)
         || (text.starts_with("[Unit]\nDescription=arpanet2: this host's node of its cluster\n")

@@ -1,4 +1,4 @@
-//! Reads the labels of containers that the release 0975601 has created. Docker cannot change them.
+//! Reads the labels of containers that version 0.1.0 has created. Docker cannot change them.
 
 use std::collections::BTreeMap;
 

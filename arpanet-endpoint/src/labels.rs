@@ -52,7 +52,7 @@ pub(crate) fn new_id() -> String {
     format!("{:016x}{:08x}", now.as_nanos(), rand::random::<u32>())
 }
 
-/// Returns `None` for an id of the release bc144eeb, which has 16 random digits.
+/// Returns `None` for an id of version 0.1.2, which has 16 random digits.
 pub(crate) fn time_of_id(id: &str) -> Option<u64> {
     u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
 }

@@ -1,4 +1,4 @@
-//! Reads the files of containers that the release 0975601 has created, and communicates with its shims.
+//! Reads the files of containers that version 0.1.0 has created, and communicates with its shims.
 //!
 //! Such a shim reads `spec.json` and writes `status.json` as long as it runs. So `spec.json` is converted only before a new shim starts.
 

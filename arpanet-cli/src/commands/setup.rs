@@ -60,7 +60,7 @@ pub(crate) enum DockerApiMode {
 struct FileChange {
     path: PathBuf,
     description: &'static str,
-    /// The name of `description` in the release 0975601.
+    /// The name of `description` in version 0.1.0.
     what: &'static str,
     text: String,
 }
@@ -77,7 +77,7 @@ struct SetupReport {
     docker: Option<DaemonChange>,
     contexts: Vec<DockerContext>,
     missing_images: Vec<String>,
-    /// The name of `missing_images` in the release 0975601.
+    /// The name of `missing_images` in version 0.1.0.
     downloads: Vec<String>,
     /// Whether the changes are applied.
     done: bool,

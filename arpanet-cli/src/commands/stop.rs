@@ -132,7 +132,7 @@ pub(super) async fn shut_down(context: &CommandContext, shutdown: Shutdown) -> R
     agent_lock::wait_until_free(&context.paths()).await
 }
 
-/// Ends an agent of the release 0975601, which has another route for that. Returns `None` if it fails.
+/// Ends an agent of version 0.1.0, which has another route for that. Returns `None` if it fails.
 async fn end_first_release(context: &CommandContext, shutdown: Shutdown) -> Option<()> {
     let ending = match shutdown {
         Shutdown::Detach => "silent",

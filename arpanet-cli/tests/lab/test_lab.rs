@@ -83,7 +83,7 @@ pub(crate) fn previous_release() -> String {
     std::env::var("ARPANET_PREVIOUS").expect("ARPANET_PREVIOUS; see .ci/previous-release")
 }
 
-/// Returns the program of the second release, e80c219.
+/// Returns the program of the second release, 0.1.1.
 pub(crate) fn second_release() -> String {
     let program = std::env::var("ARPANET_SECOND_RELEASE");
     program.expect("ARPANET_SECOND_RELEASE; see .ci/previous-release")

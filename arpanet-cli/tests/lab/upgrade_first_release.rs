@@ -1,4 +1,4 @@
-//! Nodes of the release 0975601, whose program is in `ARPANET_FIRST_RELEASE`. `just test-first-release` builds it and runs these tests.
+//! Nodes of version 0.1.0, whose program is in `ARPANET_FIRST_RELEASE`. `just test-first-release` builds it and runs these tests.
 
 use crate::footprint::HostFootprint;
 use crate::test_lab::{BINARY, DOCKER, SEED, TestLab, assert_contains};
@@ -123,19 +123,19 @@ fn docker_cluster_runs_after_the_upgrade(lab: &TestLab) {
 }
 
 #[test]
-#[ignore = "needs the program of 0975601, whose build takes too long for CI"]
+#[ignore = "needs the program of 0.1.0, whose build takes too long for CI"]
 fn docker_cluster_with_gossip() {
     docker_cluster_runs_after_the_upgrade(&TestLab::start_with_docker(2));
 }
 
 #[test]
-#[ignore = "needs the program of 0975601, whose build takes too long for CI"]
+#[ignore = "needs the program of 0.1.0, whose build takes too long for CI"]
 fn docker_cluster_with_weave_and_consul() {
     docker_cluster_runs_after_the_upgrade(&TestLab::start_with_classic_stack(2));
 }
 
 #[test]
-#[ignore = "needs the program of 0975601, whose build takes too long for CI"]
+#[ignore = "needs the program of 0.1.0, whose build takes too long for CI"]
 fn processes_keep_running_and_return_after_a_power_cut() {
     let lab = TestLab::start(2);
     create_old_cluster(&lab);
@@ -167,7 +167,7 @@ fn processes_keep_running_and_return_after_a_power_cut() {
 }
 
 #[test]
-#[ignore = "needs the program of 0975601, whose build takes too long for CI"]
+#[ignore = "needs the program of 0.1.0, whose build takes too long for CI"]
 fn reset_undoes_the_changes_of_running_and_crashed_agents() {
     let lab = TestLab::start_with_docker_and_consul(2);
     let footprints = create_old_cluster(&lab);

@@ -92,7 +92,7 @@ pub(crate) struct EngineInfo {
     pub(crate) is_podman: bool,
     /// The socket of the endpoint on that host.
     pub(crate) socket: PathBuf,
-    /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with the release bc144eeb.
+    /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with version 0.1.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) joined: i64,
     /// Whether the engine does not respond to its agent.
@@ -107,7 +107,7 @@ pub(crate) struct EngineInfo {
     /// Whether the node takes part in replacements that start first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) replaces_containers: bool,
-    /// The directory for the copies of mounted files on that host. `None` from a node of the release bc144eeb.
+    /// The directory for the copies of mounted files on that host. `None` from a node of version 0.1.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) files: Option<PathBuf>,
 }

@@ -42,7 +42,7 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     let Some(info) = inventory.info.clone() else {
         return records;
     };
-    // The release bc144eeb expects the label of a placement on all `containers`.
+    // Version 0.1.2 expects the label of a placement on all `containers`.
     let (placed, others): (Vec<_>, _) =
         inventory.containers.iter().partition(|it| it.1.is_placed());
     add_lists(&mut records, "containers", placed);

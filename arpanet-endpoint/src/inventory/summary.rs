@@ -37,7 +37,7 @@ pub(crate) struct ContainerSummary {
     pub(crate) labels: Value,
     /// A description of its first data. `None` for a stateless container.
     pub(crate) data: Option<String>,
-    /// `None` from a node of the release bc144eeb.
+    /// `None` from a node of version 0.1.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) details: Option<Details>,
 }

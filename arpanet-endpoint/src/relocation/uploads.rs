@@ -27,7 +27,7 @@ use crate::{labels, proxy};
 pub(crate) const MAX_BYTES: usize = 4 << 20;
 /// The field of a tar header that has the name of its file.
 const NAME_BYTES: usize = 100;
-/// Limits the search in a container of the release bc144eeb.
+/// Limits the search in a container of version 0.1.2.
 const MAX_CHANGES: usize = 500;
 /// The bits of Go's `FileMode` for everything but an ordinary file.
 const GO_MODE_TYPE: u64 = 0x8f28_0000;
@@ -84,7 +84,7 @@ pub(crate) async fn forward(
     let upload = json!(Upload::new(query, &copy.lock()));
     let request = peer_request("upload").param("container", inspected["Id"].text());
     match engine.json(request.json(&upload)).await {
-        // A node of the release bc144eeb lacks the route.
+        // A node of version 0.1.2 lacks the route.
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(response),
     }
@@ -141,7 +141,7 @@ pub(super) async fn of_container(context: &Context, inspected: &Value) -> ApiRes
     }
 }
 
-/// Returns the files that a container had in addition to its image when it started. The release bc144eeb has stored no uploads.
+/// Returns the files that a container had in addition to its image when it started. Version 0.1.2 has stored no uploads.
 async fn find_earlier_files(engine: &Engine, inspected: &Value) -> ApiResult<Vec<Upload>> {
     let time = |text: &Value| OffsetDateTime::parse(text.text(), &Rfc3339).ok();
     let (id, started) = (

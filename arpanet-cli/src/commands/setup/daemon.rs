@@ -63,7 +63,7 @@ pub(super) fn restore(path: &Path, text: &str, backup: Option<&str>) -> Result<O
             None => drop(now.shift_remove(key)),
         }
     }
-    // The release 0975601 has also added a search domain.
+    // Version 0.1.0 has also added a search domain.
     if let Some(Value::Array(domains)) = now.get_mut(DNS_SEARCH) {
         let original = before.get(DNS_SEARCH).and_then(Value::as_array);
         domains.retain(|domain| {

@@ -1,11 +1,11 @@
-//! Upgrades services of the release 0975601, whose program is in `ARPANET_FIRST_RELEASE`.
+//! Upgrades services of version 0.1.0, whose program is in `ARPANET_FIRST_RELEASE`.
 
 use super::machine::NetworkStack::Ifupdown;
 use super::machine::{self, FETCH, Machine, create_cluster};
 use crate::test_lab::assert_contains;
 
 #[test]
-#[ignore = "needs the program of 0975601, whose build takes too long for CI"]
+#[ignore = "needs the program of 0.1.0, whose build takes too long for CI"]
 fn the_installer_and_the_package_upgrade_a_cluster() {
     let old = std::env::var_os("ARPANET_FIRST_RELEASE").expect("ARPANET_FIRST_RELEASE");
     let mut machines = machine::start([Ifupdown, Ifupdown]);

@@ -129,7 +129,7 @@ impl<'a> Publication<'a> {
                 && other.port_home == Some(self.home)
                 && fixed.iter().any(|it| other.ports.contains(&it.public()))
         });
-        // A container of the release bc144eeb keeps its port, unless the same command replaces it.
+        // A container of version 0.1.2 keeps its port, unless the same command replaces it.
         let hash = self.container.config_hash();
         let stays =
             |it: &Occupant| it.config_hash == hash && self.container.predecessor().is_none();
@@ -251,7 +251,7 @@ fn to_json(bindings: &[&Binding]) -> Value {
 
 /// Returns the home node of a container's project, and that of its ports. The containers of the project store both.
 ///
-/// A container of the release bc144eeb has its ports on its own node, and passes that on to its service.
+/// A container of version 0.1.2 has its ports on its own node, and passes that on to its service.
 fn homes(
     container: &ContainerRequest,
     survey: &Survey,

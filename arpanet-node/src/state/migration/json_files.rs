@@ -13,7 +13,7 @@ const ROSTER_ENTRY_FIELDS: [(&str, &str); 3] = [
     ("forgotten", "removed"),
 ];
 
-/// Converts the JSON of a [`Membership`](arpanet_core::admission::Membership) that the release 0975601 has serialized.
+/// Converts the JSON of a [`Membership`](arpanet_core::admission::Membership) that version 0.1.0 has serialized.
 ///
 /// A program with its own [`MembershipStore`](arpanet_core::admission::MembershipStore) calls this before it deserializes.
 /// Returns any other value unchanged, also a converted one.

@@ -1,4 +1,4 @@
-//! Migrates a state directory from format 0, that of the release 0975601, to the current format.
+//! Migrates a state directory from format 0, that of version 0.1.0, to the current format.
 //!
 //! Files of both formats can lack a version. So each file is recognized by a name or a field that only format 0 has, and is replaced
 //! atomically. After an interruption, the next migration converts the remaining files. The originals stay in the directory `format-0`

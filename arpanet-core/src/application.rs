@@ -165,6 +165,10 @@ pub mod reason {
     /// Its node is down, and a deputy is about to take it over.
     pub const AWAITS_FAILOVER: &str =
         "is lost with its node, and fails over after the grace period";
+    /// It had data, and its engine no longer has it, although no command has stopped or removed it.
+    pub const VANISHED: &str = "has vanished without a command";
+    /// It had data, and its node was removed from the cluster, or has lost its state.
+    pub const GIVEN_UP: &str = "was given up with its node";
     /// It fails a check of its engine, or of the label `arpanet.check`.
     pub const UNHEALTHY: &str = "fails its health check";
     /// A client has paused it.
@@ -192,7 +196,7 @@ pub enum ServingState {
     Restarting,
     /// It has exited with an error without a command, or has not started.
     Crashed,
-    /// Its node is down, or its engine does not respond.
+    /// Its node is down, its engine does not respond, or it has vanished with its data.
     Lost,
     /// A command has stopped it, or it has exited with 0.
     Stopped,

@@ -403,6 +403,15 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
         Err(Error::unsupported(self.name(), "redirect addresses"))
     }
 
+    /// Sets whether the container with this namespace refuses connections from outside, on all its links. This also ends open ones.
+    ///
+    /// The container can still connect to others. The setting lasts as long as the namespace, and a missing namespace is no error.
+    /// A second call changes nothing. Only backends with [`redirects`](OverlayCapabilities::redirects) are called. The default does nothing.
+    async fn refuse_connections(&self, namespace: &NetNamespace, refuses: bool) -> Result<()> {
+        let _ = (namespace, refuses);
+        Ok(())
+    }
+
     /// Returns all attached addresses, including those of an earlier process.
     async fn attached(&self) -> Result<Vec<(ContainerName, AttachAddr)>> {
         Err(Error::unsupported(self.name(), "list attached containers"))

@@ -208,6 +208,11 @@ impl Router {
         Ok(true)
     }
 
+    /// Whether a namespace is that of the host or of the router.
+    pub(crate) fn is_own_namespace(&self, namespace: &Namespace) -> bool {
+        namespace.same_as(self.host_net.namespace()) || namespace.same_as(self.namespace())
+    }
+
     fn open_namespace(&self, attachment: &Attachment) -> Result<Namespace> {
         let NetNamespace::Path(path) = &attachment.namespace else {
             return Err(Error::new(
@@ -216,7 +221,7 @@ impl Router {
             ));
         };
         let namespace = Namespace::open(path)?;
-        if namespace.same_as(self.host_net.namespace()) || namespace.same_as(self.namespace()) {
+        if self.is_own_namespace(&namespace) {
             return Err(no_separate_namespace(format!(
                 "{} shares the host's network namespace",
                 attachment.container

@@ -19,6 +19,7 @@ mod pinger;
 mod prefixes;
 mod prober;
 mod redirects;
+mod refusals;
 mod router;
 mod routing_policy;
 mod routing_state;

@@ -10,7 +10,7 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::network::HostPrefix;
 use arpanet_core::overlay::{
-    Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink, Overlay,
+    Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink, NetNamespace, Overlay,
     OverlayCapabilities, PeerSpec, PeerStatus,
 };
 use arpanet_core::{
@@ -378,6 +378,14 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
         self.run_operation("redirect addresses", async |transport| {
             transport.router().set_redirects(redirects).await;
             Ok(())
+        })
+        .await
+    }
+
+    async fn refuse_connections(&self, namespace: &NetNamespace, refuses: bool) -> Result<()> {
+        self.run_operation("refuse connections", async |transport| {
+            let router = transport.router();
+            router.refuse_connections(namespace, refuses).await
         })
         .await
     }

@@ -173,10 +173,29 @@ fn of_application(
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }
-    let mut lost = failed.iter().filter(|it| it.state == ServingState::Lost);
-    if lost.any(|it| it.reason.as_deref() != Some(reason::AWAITS_FAILOVER)) {
+    let lost = failed.iter().filter(|it| it.state == ServingState::Lost);
+    let (vanished, unreachable): (Vec<&ServiceContainer>, Vec<_>) = lost.copied().partition(|it| {
+        matches!(
+            it.reason.as_deref(),
+            Some(reason::VANISHED | reason::GIVEN_UP)
+        )
+    });
+    if let Some(ServiceContainer { name, .. }) = vanished.first() {
+        let creation = match service.project {
+            Some(_) => "`docker compose up` creates it again",
+            None => "create it again",
+        };
+        hints.push(format!(
+            "restore the volumes that `docker --context arpanet2 volume ls` lacks, with `arpanet2 volume import`; then {creation}, \
+             or `docker --context arpanet2 rm {name}` gives it up"
+        ));
+    }
+    if unreachable
+        .iter()
+        .any(|it| it.reason.as_deref() != Some(reason::AWAITS_FAILOVER))
+    {
         hints.push("bring the node and its engine back; `docker compose up` replaces only containers without data".to_owned());
-    } else if has(ServingState::Lost) {
+    } else if !unreachable.is_empty() {
         hints.push("bring the node back, or wait; failover needs a majority of the nodes, and `arpanet2 failover` shows its grace period".to_owned());
     }
     let containers = failed

@@ -10,8 +10,7 @@ use crate::{ContainerName, NodeAddr};
 
 impl NodeView {
     pub(super) fn is_hidden(&self, node: NodeAddr, container: &ContainerName) -> bool {
-        !self.hidden_containers.is_empty()
-            && self.hidden_containers.contains(&(node, container.clone()))
+        self.records.is_hidden(node, container)
     }
 }
 
@@ -28,19 +27,27 @@ impl Cluster {
         (self.node.applications).send_if_modified(|it| std::mem::replace(it, applications) != *it);
     }
 
-    /// Replaces the containers that get no connections from this node's ingress. Those of this node also lose their instances.
+    /// Replaces the containers that get no connections from this node's ingress and redirects. Their addresses yield to other containers.
     ///
-    /// They keep running, with their addresses. The change applies in the background, and lasts until this node stops.
+    /// Those of this node also lose their instances, and [refuse connections](crate::Overlay::refuse_connections). They keep running, and
+    /// can connect to others. The change applies in the background, and lasts until this node stops.
     pub fn set_hidden_containers(&self, hidden: BTreeSet<(NodeAddr, ContainerName)>) {
         let view = &mut *self.node.view();
-        let changed = &view.hidden_containers ^ &hidden;
-        if changed.is_empty() {
+        let changed = view.records.replace_hidden(hidden);
+        let was_known = std::mem::replace(&mut view.hidden_containers_known, true);
+        if changed.is_empty() && was_known {
             return;
         }
         let local = changed.into_iter().filter(|it| it.0 == self.node.addr);
         view.containers.changed.extend(local.map(|it| it.1));
         view.records.ingress.has_changed = true;
-        view.hidden_containers = hidden;
         self.node.wake_reconciler.notify_one();
+    }
+
+    /// Replaces the names of the networks that count as [used](Self::is_network_used_elsewhere), although no container needs to run in them.
+    ///
+    /// The cluster endpoint names those in which a move, a deploy or a failover will start a container. This lasts until this node stops.
+    pub fn set_kept_networks(&self, names: BTreeSet<String>) {
+        self.node.view().kept_networks = names;
     }
 }

@@ -51,8 +51,10 @@ pub(super) struct NodeView {
     pub(super) failed_containers: BTreeSet<ContainerName>,
     /// The ids of drained containers, by name.
     pub(super) drained_containers: BTreeMap<ContainerName, String>,
-    /// See [`Cluster::set_hidden_containers`](super::Cluster::set_hidden_containers).
-    pub(super) hidden_containers: BTreeSet<(NodeAddr, ContainerName)>,
+    /// Whether [`Cluster::set_hidden_containers`](super::Cluster::set_hidden_containers) has been called since the start.
+    pub(super) hidden_containers_known: bool,
+    /// See [`Cluster::set_kept_networks`](super::Cluster::set_kept_networks).
+    pub(super) kept_networks: BTreeSet<String>,
     /// Manually registered instances.
     pub(super) registrations: BTreeMap<InstanceId, Instance>,
     /// Registrations that have not been applied yet.

@@ -14,7 +14,7 @@ use crate::admission::address_set::block_of;
 use crate::admission::{AddressSet, RangeGrant, RangeRequests};
 use crate::discovery::{Record, RecordKey};
 use crate::watch::Change;
-use crate::{AppAddr, AppNet, Claim, NodeAddr};
+use crate::{AppAddr, AppNet, Claim, ContainerName, NodeAddr};
 
 #[derive(Debug)]
 struct DecodedRecord {
@@ -87,6 +87,8 @@ pub(super) struct RecordIndex {
     by_owner: BTreeMap<NodeAddr, BTreeMap<RecordKey, DecodedRecord>>,
     /// Claims by address, and whether their node is suspended. Most addresses have one claim.
     claims: BTreeMap<Ipv4Addr, Vec<(Claim, bool)>>,
+    /// See [`Cluster::set_hidden_containers`](super::Cluster::set_hidden_containers).
+    hidden: BTreeSet<(NodeAddr, ContainerName)>,
     pub(super) changes: RecordChanges,
     /// Number of claims in each network.
     claims_per_net: BTreeMap<AppNet, usize>,
@@ -409,10 +411,52 @@ impl RecordIndex {
         self.claims_in(cidr).map(|claim| claim.addr.ip()).collect()
     }
 
-    /// Iterates over the claims of reachable nodes to an address.
+    /// Replaces the hidden containers, and returns those that were added or removed.
+    pub(super) fn replace_hidden(
+        &mut self,
+        hidden: BTreeSet<(NodeAddr, ContainerName)>,
+    ) -> BTreeSet<(NodeAddr, ContainerName)> {
+        let changed = &self.hidden ^ &hidden;
+        self.hidden = hidden;
+        for (node, container) in &changed {
+            let claims = self.claims_of(*node).map(|(_, claim)| claim);
+            let claims = claims.filter(|claim| claim.container == *container);
+            for ip in Vec::from_iter(claims.map(|claim| claim.addr.ip())) {
+                let rivals = self.claims.get(&ip).into_iter().flatten();
+                self.changes.nodes.extend(rivals.map(|(it, _)| it.node));
+                self.changes.claims.insert(ip);
+                self.changes.redirects = true;
+            }
+        }
+        changed
+    }
+
+    pub(super) fn is_hidden(&self, node: NodeAddr, container: &ContainerName) -> bool {
+        !self.hidden.is_empty() && self.hidden.contains(&(node, container.clone()))
+    }
+
+    /// Whether a claim is that of a hidden container, or the reservation of its address.
+    pub(super) fn is_of_hidden(&self, claim: &Claim) -> bool {
+        !self.hidden.is_empty()
+            && (self.claims_in(claim.addr.ip().into()))
+                .any(|it| it.node == claim.node && self.is_hidden(it.node, &it.container))
+    }
+
+    /// Iterates over the claims of reachable nodes to an address, without those of hidden containers.
     pub(super) fn current_claims(&self, ip: Ipv4Addr) -> impl Iterator<Item = &Claim> {
         let claims = self.claims.get(&ip).into_iter().flatten();
-        claims.filter(|it| !it.1).map(|it| &it.0)
+        let reachable = claims.filter(|it| !it.1).map(|it| &it.0);
+        reachable.filter(|claim| !self.is_of_hidden(claim))
+    }
+
+    /// Returns the claim with the highest precedence, and whether its node is suspended.
+    ///
+    /// Reachable nodes come first, and among them the containers that are not hidden.
+    fn winning_claim<'a>(&self, claims_of_ip: &'a [(Claim, bool)]) -> Option<&'a (Claim, bool)> {
+        let class =
+            |(claim, is_suspended): &(Claim, bool)| (*is_suspended, self.is_of_hidden(claim));
+        (claims_of_ip.iter())
+            .min_by(|a, b| (class(a).cmp(&class(b))).then_with(|| a.0.cmp_precedence(&b.0)))
     }
 
     /// Iterates over those claims of reachable nodes.
@@ -424,7 +468,7 @@ impl RecordIndex {
 
     /// Returns the claim that holds an address. Claims of suspended nodes are ignored.
     pub(super) fn holder(&self, ip: Ipv4Addr) -> Option<&Claim> {
-        let (claim, is_suspended) = winning_claim(self.claims.get(&ip)?)?;
+        let (claim, is_suspended) = self.winning_claim(self.claims.get(&ip)?)?;
         (!is_suspended).then_some(claim)
     }
 
@@ -433,7 +477,9 @@ impl RecordIndex {
     pub(super) fn winning_claims(&self) -> BTreeMap<Ipv4Addr, Claim> {
         let claims = self.claims.iter();
         claims
-            .filter_map(|(ip, claims_of_ip)| Some((*ip, winning_claim(claims_of_ip)?.0.clone())))
+            .filter_map(|(ip, claims_of_ip)| {
+                Some((*ip, self.winning_claim(claims_of_ip)?.0.clone()))
+            })
             .collect()
     }
 
@@ -481,17 +527,6 @@ fn is_merged_by_key(key: &str) -> bool {
     ]
     .iter()
     .any(|prefix| key.starts_with(prefix))
-}
-
-/// Returns the claim with the highest precedence, and whether its node is suspended. Reachable nodes come first.
-fn winning_claim(claims_of_ip: &[(Claim, bool)]) -> Option<&(Claim, bool)> {
-    claims_of_ip
-        .iter()
-        .min_by(|(a, a_suspended), (b, b_suspended)| {
-            a_suspended
-                .cmp(b_suspended)
-                .then_with(|| a.cmp_precedence(b))
-        })
 }
 
 #[cfg(test)]

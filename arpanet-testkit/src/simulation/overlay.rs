@@ -1,6 +1,6 @@
 //! Simulated overlay.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use super::underlay_state::HostIndex;
 use arpanet_core::admission::Membership;
 use arpanet_core::ingress::IngressPlan;
 use arpanet_core::overlay::{
-    Announcement, AttachAddr, Attachment, Overlay, OverlayCapabilities, PeerSpec, PeerState,
-    PeerStatus,
+    Announcement, AttachAddr, Attachment, NetNamespace, Overlay, OverlayCapabilities, PeerSpec,
+    PeerState, PeerStatus,
 };
 use arpanet_core::{AppAddr, ContainerName, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 
@@ -45,6 +45,7 @@ pub(super) struct OverlayProcess {
     launched_at: Instant,
     ingress: IngressPlan,
     redirects: BTreeMap<Ipv4Addr, AppAddr>,
+    refusing: HashSet<NetNamespace>,
     pub(super) peers: BTreeMap<NodeAddr, ConfiguredPeer>,
     pub(super) enabled_subnets: BTreeSet<SystemSubnet>,
     pub(super) flat_ips: BTreeSet<Ipv4Addr>,
@@ -134,6 +135,14 @@ impl MemoryOverlay {
         redirects.unwrap_or_default()
     }
 
+    /// Whether the container with this namespace [refuses connections](Overlay::refuse_connections). False unless the overlay is launched.
+    #[must_use]
+    pub fn refuses_connections(&self, namespace: &NetNamespace) -> bool {
+        let refuses = (self.handle)
+            .with_state(|state, host| Ok(process(state, host)?.refusing.contains(namespace)));
+        refuses.unwrap_or_default()
+    }
+
     fn with_state<R>(
         &self,
         operation: &'static str,
@@ -207,6 +216,7 @@ impl Overlay for MemoryOverlay {
                 launched_at: Instant::now(),
                 ingress: IngressPlan::default(),
                 redirects: BTreeMap::new(),
+                refusing: HashSet::new(),
                 peers: BTreeMap::new(),
                 enabled_subnets: BTreeSet::new(),
                 flat_ips: BTreeSet::new(),
@@ -322,6 +332,13 @@ impl Overlay for MemoryOverlay {
     async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
         self.update("redirect addresses", |process| {
             std::mem::replace(&mut process.redirects, redirects.clone()) != *redirects
+        })
+    }
+
+    async fn refuse_connections(&self, namespace: &NetNamespace, refuses: bool) -> Result<()> {
+        self.update("refuse connections", |process| match refuses {
+            true => process.refusing.insert(namespace.clone()),
+            false => process.refusing.remove(namespace),
         })
     }
 

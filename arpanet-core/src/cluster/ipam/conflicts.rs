@@ -13,10 +13,12 @@ use crate::{AppAddr, Claim, ContainerName, NodeAddr};
 
 impl NodeView {
     /// Returns the best claim of the other reachable nodes. A container is preferred to its reservation, because it has a name.
+    ///
+    /// Hidden containers do not compete for their addresses.
     pub(super) fn remote_holder(&self, local_node: NodeAddr, ip: Ipv4Addr) -> Option<&Claim> {
         let is_current = |claim: &&Claim| {
             let key = record::claim_key(ip, &claim.container);
-            self.records.is_current(claim.node, &key)
+            self.records.is_current(claim.node, &key) && !self.records.is_of_hidden(claim)
         };
         let claims = self.remote_claims(local_node, ip).filter(is_current);
         claims.min_by_key(|claim| {
@@ -34,7 +36,11 @@ impl NodeView {
     pub(crate) fn superseding_claim(&self, claim: &Claim) -> Option<Claim> {
         let (local_node, ip) = (claim.node, claim.addr.ip());
         let reservations = self.reservation_claims(local_node, ip.into()).into_values();
-        (self.remote_holder(local_node, ip).cloned().into_iter())
+        let remote = self.remote_holder(local_node, ip).cloned();
+        if remote.is_some() && self.is_hidden(local_node, &claim.container) {
+            return remote;
+        }
+        (remote.into_iter())
             .chain(self.container_claims(local_node, ip))
             .chain(reservations.filter(|reservation| reservation.addr != claim.addr))
             .filter(|rival| rival.cmp_precedence(claim).is_lt())

@@ -181,12 +181,13 @@ impl Cluster {
             .is_some_and(NetworkEntry::is_live)
     }
 
-    /// Whether a container of another node has an address in the network with this name.
+    /// Whether a container of another node has an address in the network with this name, or the network is [kept](Self::set_kept_networks).
     #[must_use]
     pub fn is_network_used_elsewhere(&self, name: &str) -> bool {
         let view = self.node.view();
         let entry = view.records.networks.for_engines(name);
-        entry.is_some_and(|entry| view.claims_of(entry).any(|it| it.node != self.node.addr))
+        view.kept_networks.contains(name)
+            || entry.is_some_and(|entry| view.claims_of(entry).any(|it| it.node != self.node.addr))
     }
 
     /// Returns the id of the latest network with this name and subnet, also if it was removed.

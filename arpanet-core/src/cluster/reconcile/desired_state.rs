@@ -159,11 +159,12 @@ pub(crate) fn desired_containers(
                 instances: BTreeMap::new(),
             };
             let health = InstanceHealth::of(view, local_node, container);
+            let is_hidden = view.is_hidden(local_node, &container.name);
             for (addr, _) in effective_addresses(&container.spec) {
                 let key = record::claim_key(addr.ip(), &container.name);
                 let logical_time = view.claims.time_of(&container.name, addr)?;
                 let mut claim = Claim::new(addr, local_node, container.name.clone(), logical_time);
-                if !container.is_withheld() {
+                if !container.is_withheld() && !is_hidden {
                     let former = container.former_addresses();
                     let former = former.filter(|it| it.net() == addr.net() && *it != addr);
                     claim.former_addresses = former.map(AppAddr::ip).collect();
@@ -174,7 +175,7 @@ pub(crate) fn desired_containers(
             if let Some(block) = container.spec.plugin {
                 desired.add_instances(local_node, container, AttachAddr::Plugin(block), health);
             }
-            if view.is_hidden(local_node, &container.name) {
+            if is_hidden {
                 desired.instances.clear();
             }
             Some(desired)

@@ -10,6 +10,7 @@ mod health;
 mod ingress;
 mod ranges;
 mod redirects;
+mod refusals;
 mod resolvers;
 mod scope;
 mod shared_records;
@@ -69,6 +70,7 @@ pub(crate) struct AppliedState {
     shared: PublishedRecords,
     ingress: AppliedIngress,
     redirects: redirects::AppliedRedirects,
+    refusals: refusals::AppliedRefusals,
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
@@ -137,6 +139,7 @@ impl NodeInner {
         self.reconcile_peers(&mut applied, &mut report).await;
         report.add_result(self.reconcile_fixed_addresses(&mut applied).await);
         self.reconcile_ranges(&mut applied, &mut report).await;
+        report.add_result(self.reconcile_refusals(&mut applied.refusals).await);
         self.reconcile_containers(&mut applied, &mut report).await;
         self.reconcile_ingress(&mut applied, &mut report).await;
         self.reconcile_redirects(&mut applied.redirects, &mut report)

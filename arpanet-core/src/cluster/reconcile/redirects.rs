@@ -77,7 +77,9 @@ impl NodeInner {
                     // Until a restarted agent has listed its containers, their claims lack the former addresses.
                     Some(holder) => holder.cmp_precedence(target).is_eq(),
                 };
-                missing_since.is_none_or(stays) && view.is_redirectable(*ip, target)
+                missing_since.is_none_or(stays)
+                    && !view.records.is_of_hidden(target)
+                    && view.is_redirectable(*ip, target)
             });
         }
         if applied.is_current && was_empty && applied.entries.is_empty() {

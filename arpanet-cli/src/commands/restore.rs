@@ -21,6 +21,7 @@ use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
 use super::resume::{self, ResumeArgs};
+use super::setup::contexts;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::{print_message, spinner};
@@ -79,6 +80,7 @@ pub(crate) fn run(context: &CommandContext, args: &RestoreArgs) -> Result<()> {
         node.node, node.name
     ));
     resume::run(context, &ResumeArgs::default())?;
+    contexts::add_endpoint(&context.paths());
     block_on(async {
         warn_about_unreachable_nodes(context).await?;
         confirmation::warn_about_missing_data(context).await;

@@ -6,7 +6,7 @@ use super::{HOSTS, wait_for_all_engines};
 use crate::endpoint_registry::HTPASSWD;
 use crate::pages::{block, procedure};
 use crate::test_lab::{BINARY, TestLab, assert_contains};
-use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_within};
+use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_success, wait_for_within};
 
 const GETTING_STARTED: &str = include_str!("../../../../docs/getting-started.md");
 const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
@@ -172,6 +172,41 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     wait_for_eq(3, || {
         reader.replicas(["node2", "node4"]).iter().sum::<usize>()
     });
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn an_application_returns_after_the_loss_of_all_hosts() {
+    let reader = Reader::new();
+    let lab = &reader.0.lab;
+    reader.follow(GETTING_STARTED, "create");
+    wait_for_all_engines(lab);
+    reader.write("compose.yaml", &format!("name: shop{DATABASE}"));
+    reader.run(
+        "node1",
+        "export DOCKER_CONTEXT=arpanet2; docker tag arpanet2-lab busybox; docker compose up -d; docker exec shop-db-1 touch /data/first",
+    );
+    reader.follow(OPERATIONS, "export");
+    reader.follow(RECOVERY, "backup");
+
+    for host in HOSTS {
+        reader.run(
+            host,
+            "arpanet2 stop; docker rm -f shop-db-1; docker volume prune -af; docker rmi -f busybox",
+        );
+    }
+    for host in HOSTS {
+        reader.run(
+            host,
+            "arpanet2 reset --yes; rm -rf /var/lib/docker-config/contexts",
+        );
+    }
+    // This stands for the registry.
+    lab.docker("node1", "tag arpanet2-lab busybox");
+    reader.follow(RECOVERY, "all-hosts");
+    let files = "docker --context arpanet2 exec shop-db-1 ls /data";
+    assert_eq!(reader.run("node1", files), "first");
+    wait_for_success(|| lab.try_arpanet2("node3", "status --check"));
 }
 
 /// Starts sshd with keys of the test.

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
-use crate::duplicates::{self, Contender};
+use crate::duplicates::{self, Contender, UNRANKED};
 use crate::error::{ApiError, ApiResult};
-use crate::inventory::{self, ContainerSummary, Inventory};
+use crate::inventory::{self, ContainerSummary, Inventory, vanished};
 use crate::nodes::Node;
 use crate::relocation::transfer::Transfers;
 use crate::removals::Removals;
@@ -120,6 +120,8 @@ fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> Cont
         .filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
     cluster.set_hidden_containers(names.collect());
     cluster.set_applications(applications);
+    let members = sources.iter().filter(|it| it.1 != Presence::Former);
+    cluster.set_kept_networks(members.flat_map(|it| it.2.kept_networks.clone()).collect());
     hidden
 }
 
@@ -127,7 +129,7 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
     let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
     let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
     let members = sources.iter().filter(|it| it.1 != Presence::Former);
-    let transfers = Transfers::in_inventories(members.map(|it| (it.0, it.2)));
+    let transfers = Transfers::in_inventories(members.clone().map(|it| (it.0, it.2)));
     let is_up = |node: NodeAddr| {
         sources
             .iter()
@@ -147,15 +149,15 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
                 hidden.insert((node, container.name.clone()));
                 continue;
             }
-            let since = if is_former {
-                i64::MAX
+            let rank = if is_former {
+                UNRANKED
             } else {
-                container.since()
+                container.rank()
             };
             contenders.extend(container.data.is_some().then_some(Contender {
                 node,
                 container,
-                since,
+                rank,
             }));
             remaining.extend((!is_former).then_some((source, container)));
         }
@@ -167,7 +169,7 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
     for mut group in duplicates::find(contenders) {
         let describe = |it: &Contender<'_>| (it.node, it.container.name.clone());
         hidden.extend(group[1..].iter().map(describe));
-        group.retain(|it| it.since != i64::MAX);
+        group.retain(|it| it.rank != UNRANKED);
         let copies = Vec::from_iter(group.iter().map(describe));
         applications
             .duplicates
@@ -194,6 +196,20 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
             let (nodes, is_placed) = names.entry(&container.name).or_default();
             nodes.push(source.0);
             *is_placed |= container.is_placed();
+        }
+    }
+    for vanished in vanished::unsettled_in(&Vec::from_iter(members.map(|it| it.2))) {
+        let (container, reason) = match vanished.is_given_up {
+            true => (&vanished.container, reason::GIVEN_UP),
+            false => (&vanished.container, reason::VANISHED),
+        };
+        let (name, reason) = (container.name.clone(), Some(reason.to_owned()));
+        let described = ServiceContainer::new(vanished.node, name, ServingState::Lost, reason);
+        if let Some(service) = container.service() {
+            services
+                .entry(service)
+                .or_default()
+                .push((container, described));
         }
     }
     let names = names

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arpanet_core::Cluster;
 use futures_util::FutureExt;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -18,6 +18,7 @@ use crate::images::ImageState;
 use crate::inventory::InventoryState;
 use crate::locks::LockTable;
 use crate::nodes::Nodes;
+use crate::pruning::keepers::Keepers;
 use crate::replacement::requests::Recreations;
 
 /// The configuration of an [`Endpoint`](crate::Endpoint).
@@ -73,6 +74,9 @@ pub(crate) struct Context {
     pub(crate) inventory: InventoryState,
     pub(crate) images: ImageState,
     pub(crate) copies: Copies,
+    pub(crate) keepers: Keepers,
+    /// Wakes the task that maintains the [spares](crate::pruning::spares).
+    pub(crate) spares_changed: Notify,
     pub(crate) locks: LockTable,
     pub(crate) creations: Creations,
     pub(crate) recreations: Recreations,

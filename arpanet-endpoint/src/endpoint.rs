@@ -24,6 +24,8 @@ use crate::host::LocalHost;
 use crate::images::ImageState;
 use crate::inventory::{self, InventoryState};
 use crate::pool::Route;
+use crate::pruning::keepers::Keepers;
+use crate::pruning::spares;
 use crate::replacement::{self, requests::Recreations};
 use crate::request::ApiRequest;
 use crate::volumes::backup::{self, VolumeExport};
@@ -76,13 +78,19 @@ impl Endpoint {
         let (address, members) = (cluster.local_node(), cluster.discovery().members().await?);
         let member = members.iter().find(|member| member.node == address);
         let name = member.map_or_else(|| address.to_string(), |member| member.name.to_string());
-        let key = cluster.membership().await.map(|it| it.public_key);
+        // An agent starts its endpoint before `Cluster::membership` has a value.
+        let roster = cluster.discovery().roster().await.unwrap_or_default();
+        let key = roster.holder(address).map(|holder| holder.public_key);
+        let mut local = Engine::new(address, &name, routes, stopped.child_token());
+        local.keeps_objects = true;
         let context = Arc::new(Context {
-            local: Engine::new(address, &name, routes, stopped.child_token()),
+            local,
             inventory: InventoryState::open(&config.state_dir, address, key).await?,
             images: ImageState::open(&config.state_dir).await?,
             nodes: watch::Sender::default(),
             copies: Default::default(),
+            keepers: Keepers::open(&config.state_dir).await?,
+            spares_changed: Default::default(),
             locks: Default::default(),
             creations: Default::default(),
             recreations: Recreations::open(&config.state_dir).await?,
@@ -105,6 +113,7 @@ impl Endpoint {
         context.spawn(files::follow(Arc::clone(&context)));
         context.spawn(removals::apply_removals(Arc::clone(&context)));
         relocation::start(&context).await;
+        context.spawn(spares::follow(Arc::clone(&context)));
         context.spawn(replacement::follow(Arc::clone(&context)));
         context.spawn(applications::report(Arc::clone(&context), report));
         endpoint.context.spawn(async move {

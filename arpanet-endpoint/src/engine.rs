@@ -31,6 +31,8 @@ pub(crate) struct Engine {
     pub(crate) name: Arc<str>,
     /// Requests get the nearest of these versions. `None` for the local engine, whose own error the client should see.
     pub(crate) versions: Option<ApiVersions>,
+    /// See [`EngineInfo::keeps_objects`](crate::inventory::EngineInfo::keeps_objects).
+    pub(crate) keeps_objects: bool,
     /// Cancelled when the node goes down, which ends all requests.
     pub(crate) down: CancellationToken,
     is_stalled: Arc<AtomicBool>,
@@ -49,6 +51,7 @@ impl Engine {
             node,
             name: name.into(),
             versions: None,
+            keeps_objects: false,
             is_stalled: Arc::default(),
             engine: Arc::new(Pool::new(engine, down.clone())),
             endpoint: Arc::new(Pool::new(endpoint, down.clone())),
@@ -121,6 +124,19 @@ impl Engine {
     pub(crate) async fn inspect(&self, container: &str) -> ApiResult<Value> {
         self.json(ApiRequest::get(format!("/containers/{container}/json")))
             .await
+    }
+
+    /// Whether the engine confirms that it does not have a container.
+    pub(crate) async fn lacks(&self, container: &str) -> bool {
+        (self.inspect(container).await).is_err_and(|error| error.is_not_found())
+    }
+
+    /// Returns the request that removes a container. If possible, it passes through the [node's endpoint](crate::pruning::removal).
+    pub(crate) fn removal(&self, container: &str) -> ApiRequest {
+        ApiRequest::delete(match self.keeps_objects {
+            true => format!("{}{container}", crate::pruning::removal::PATH_PREFIX),
+            false => format!("/containers/{container}"),
+        })
     }
 
     fn invalid(&self, error: &serde_json::Error) -> ApiError {

@@ -1,6 +1,6 @@
 //! Merges the events of all engines. A node that fails or returns causes `die` and `start` events for its containers.
 
-mod history;
+pub(crate) mod history;
 mod view;
 
 use std::collections::BTreeSet;

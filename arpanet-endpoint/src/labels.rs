@@ -26,6 +26,10 @@ pub(crate) const FILES: &str = "arpanet.placement.files";
 pub(crate) const GENERATION: &str = "arpanet.placement.generation";
 /// The parts of the client's request that the engine has not received.
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
+/// The ids by which clients can still know a container that has moved or was restored, separated by commas.
+pub(crate) const FORMER_IDS: &str = "arpanet.placement.former-ids";
+/// Marks a [keeper](crate::pruning::keepers). It lacks the usual prefix, so that runtimes ignore the container.
+pub(crate) const KEEPER: &str = "arpanet2.keeper";
 /// Marks a [staging volume](crate::volumes::disk::LocalVolume::stage).
 pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
 

@@ -24,6 +24,7 @@ mod paths;
 pub mod placement;
 mod pool;
 mod proxy;
+mod pruning;
 mod query;
 mod relocation;
 mod removals;
@@ -43,6 +44,7 @@ pub use self::endpoint::Endpoint;
 pub use self::host::EngineHost;
 #[cfg(any(test, fuzzing))]
 pub use self::images::fuzzing;
+pub use self::pruning::keepers::remove_keepers;
 #[doc(hidden)]
 pub use self::relocation::ExampleCluster;
 pub use self::volumes::backup::VolumeExport;

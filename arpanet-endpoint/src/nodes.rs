@@ -102,6 +102,12 @@ impl Nodes {
             .map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 
+    pub(crate) fn inventories(&self) -> Vec<&Inventory> {
+        self.iter()
+            .filter_map(|node| node.inventory.as_deref())
+            .collect()
+    }
+
     pub(crate) fn engines(&self) -> impl Iterator<Item = &Engine> {
         self.iter().filter_map(|node| node.engine.as_ref())
     }

@@ -117,7 +117,7 @@ async fn apply(engine: &Engine, removal: &Removal) -> ApiResult<bool> {
         if removal.only_if_stopped && is_running(container) {
             return Ok(false);
         }
-        let remove = ApiRequest::delete(format!("/containers/{}", container["Id"].text()));
+        let remove = engine.removal(container["Id"].text());
         let remove = remove.param("force", !removal.only_if_stopped);
         engine.json(remove.param("v", removal.with_volumes)).await?;
     }

@@ -14,7 +14,8 @@ use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::volumes::backup;
 use crate::{
-    containers, events, files, images, networks, proxy, relocation, replacement, system, volumes,
+    containers, events, files, images, networks, proxy, pruning, relocation, replacement, system,
+    volumes,
 };
 
 pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> ApiResult<Response> {
@@ -33,14 +34,15 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         {
             Err(error)
         }
-        ("GET", "/system/df", _) | ("POST", "/containers/prune" | "/build/prune", _) => {
+        ("GET", "/system/df", _) => system::disk_usage(context, &request).await,
+        ("POST", "/build/prune", _) => {
             // Versions before 1.48 would ignore this limit, and delete the whole build cache.
             let bytes = request.query.get("reserved-space").to_owned();
             if !bytes.is_empty() {
                 request.query.set("keep-storage", bytes);
             }
             let answers = context.nodes().ask_all(&request).await?;
-            Ok(response::ok(&volumes::present_usage(answers.total())))
+            Ok(response::ok(&answers.total()))
         }
         ("POST", "/commit", _) => containers::commit(context, request).await,
         (_, _, "containers") => containers::route(context, rest, request).await,
@@ -63,6 +65,12 @@ pub(crate) async fn route(context: &Arc<Context>, mut request: ApiRequest) -> Ap
         }
         ("POST", path, _) if path.starts_with(relocation::ROUTE_PREFIX) => {
             relocation::route_peer(context, request).await
+        }
+        ("POST", path, _) if path.starts_with(pruning::ROUTE_PREFIX) => {
+            pruning::route_peer(context, request).await
+        }
+        ("DELETE", path, _) if path.starts_with(pruning::removal::PATH_PREFIX) => {
+            pruning::removal::respond(context, request).await
         }
         (_, _, "arpanet2") => images::route_peer(context, request).await,
         ("POST", "/build" | "/grpc", _) => images::build(context, request).await,

@@ -6,9 +6,12 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::error::ApiResult;
 use crate::json::{Json, add_report};
+use crate::pruning::keepers::{self, is_listed_keeper};
+use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::version::{ApiVersion, ApiVersions};
+use crate::volumes;
 
 const SUMMED_FIELDS: [&str; 6] = [
     "Containers",
@@ -64,7 +67,25 @@ pub(crate) async fn version(context: &Context, request: ApiRequest) -> ApiResult
 /// Clients disagree about the type of `SystemStatus`, which engines no longer send.
 pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let nodes = context.nodes();
-    let found = nodes.ask_all(&request).await?.found;
+    let list = keepers::list_request();
+    let (infos, lists) = tokio::try_join!(nodes.ask_all(&request), nodes.ask_all(&list))?;
+    let mut found = infos.found;
+    for (engine, info) in &mut found {
+        let lists = lists.found.iter().filter(|it| it.0.node == engine.node);
+        for keeper in lists
+            .flat_map(|it| it.1.items())
+            .filter(|it| is_listed_keeper(it))
+        {
+            let state = match is_running(keeper) {
+                true => "ContainersRunning",
+                false => "ContainersStopped",
+            };
+            for field in ["Containers", state] {
+                let count = info[field].as_u64().unwrap_or_default();
+                *info.field_mut(field) = count.saturating_sub(1).into();
+            }
+        }
+    }
     let info_of = |address| found.iter().find(|it| it.0.node == address).map(|it| &it.1);
     let mut info = match info_of(context.local.node) {
         Some(info) => info.clone(),
@@ -95,4 +116,15 @@ pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Re
     }
     *info.field_mut("Labels") = labels.into();
     Ok(response::ok(&info))
+}
+
+/// Returns the sum of the reports of `system df`, without keepers.
+pub(crate) async fn disk_usage(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
+    let mut report = context.nodes().ask_all(request).await?.total();
+    for list in ["/Containers", "/ContainerUsage/Items"] {
+        if let Some(containers) = report.pointer_mut(list).and_then(Value::as_array_mut) {
+            containers.retain(|container| !is_listed_keeper(container));
+        }
+    }
+    Ok(response::ok(&volumes::present_usage(report)))
 }

@@ -19,6 +19,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
+use crate::pruning::spares;
 use crate::replacement::{self, Place};
 use crate::request::ApiRequest;
 use crate::{files, images, labels, locks, mounts, networks, volumes};
@@ -93,12 +94,7 @@ async fn remove_abandoned(context: &Context, container: &ContainerRequest) -> Ap
             lookup::find(context, &container.name, ApiRequest::get("")).await
         && Place::of_live(&found).1 == Place::Temporary
     {
-        engine
-            .json(ApiRequest::delete(format!(
-                "/containers/{}",
-                found["Id"].text()
-            )))
-            .await?;
+        engine.json(engine.removal(found["Id"].text())).await?;
     }
     Ok(())
 }
@@ -171,6 +167,10 @@ async fn apply(
                 let body = survey.image.rename_for(target.node, body);
                 let result = create_on(context, target, head.json(&body), id).await;
                 result.map(|response| created = response)
+            }
+            Operation::KeepUntilStart => {
+                spares::try_keep(target, created["Id"].text()).await;
+                Ok(())
             }
             Operation::Announce => {
                 let request =

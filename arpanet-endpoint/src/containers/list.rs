@@ -1,6 +1,7 @@
 //! Merges the containers of all engines, in the order and with the filters of one engine.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::ServingState;
@@ -10,12 +11,14 @@ use time::format_description::well_known::Rfc3339;
 
 use super::lookup::{self, Found};
 use super::ports::display::{PortDisplay, PortFilter};
-use super::{lost_on, original};
+use super::{lost_on, original, vanished};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
 use crate::nodes::Nodes;
+use crate::pruning::keepers::is_listed_keeper;
+use crate::pruning::spares;
 use crate::query::Filters;
 use crate::removals::Removals;
 use crate::replacement::Generation;
@@ -107,6 +110,24 @@ fn status_of(nodes: &Nodes, node: NodeAddr, listed: &Value) -> String {
     }
 }
 
+/// Waits for the containers that a prune has just removed, and their nodes restore. Compose would not start them. Returns whether there were any.
+async fn restore_pruned(nodes: &Nodes, lists: &[(Engine, Value)], filters: &Filters) -> bool {
+    let mut has_restored = false;
+    for (engine, list) in lists.iter().filter(|_| filters.has_only(&["label"])) {
+        let inventory = nodes
+            .0
+            .get(&engine.node)
+            .and_then(|it| it.inventory.clone());
+        let listed = BTreeSet::from_iter(list.items().iter().map(|it| it["Id"].text()));
+        for known in inventory.iter().flat_map(|it| it.containers.values()) {
+            if filters.allows_labels(&known.labels) && !listed.contains(known.id.as_str()) {
+                has_restored |= spares::find_on(engine, known.key()).await.is_some();
+            }
+        }
+    }
+    has_restored
+}
+
 pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
     images::translate_filter(context, &mut request.query).await;
@@ -114,13 +135,17 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
     let cluster_filters = ClusterFilters::take(context, &mut filters).await?;
-    if filters.0.len() < count {
+    // Keepers must not count towards the limit.
+    if filters.0.len() < count || limit.is_some() {
         request.query.set_filters(&filters);
         request.query.set("all", has_all || limit.is_some());
         request.query.set("limit", 0);
     }
     let nodes = context.nodes();
     let mut answers = nodes.ask_all(&request).await?;
+    if viewer == Viewer::Compose && restore_pruned(&nodes, &answers.found, &filters).await {
+        answers = nodes.ask_all(&request).await?;
+    }
     images::translate_lists(&mut answers.found).await;
     let (removed, ports) = (Removals::of(context), PortDisplay::new(context));
     let mut containers = Vec::new();
@@ -129,7 +154,7 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         // The ranks of an engine's containers keep its order.
         for mut container in list.into_items().into_iter().rev() {
             latest = rank(&container).max(latest);
-            if removed.covers_live(&container) {
+            if removed.covers_live(&container) || is_listed_keeper(&container) {
                 continue;
             }
             networks::translate_container(context, &mut container);
@@ -155,6 +180,13 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
             .flat_map(|it| lost_on(context, it));
         let lost = lost.filter(|it| it.is_listed(&filters));
         for container in Vec::from_iter(lost.map(|it| it.listed())) {
+            if cluster_filters.allow(None, &container).await {
+                containers.push((rank(&container), container));
+            }
+        }
+    }
+    if viewer == Viewer::Compose {
+        for container in vanished::listed(context, &filters) {
             if cluster_filters.allow(None, &container).await {
                 containers.push((rank(&container), container));
             }

@@ -8,7 +8,9 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::labels;
 use crate::nodes::Node;
+use crate::pruning::spares;
 use crate::removals::Removals;
 use crate::replacement::Place;
 use crate::request::ApiRequest;
@@ -140,6 +142,33 @@ fn successor_named(context: &Context, name: &str) -> Option<String> {
     let inventories = nodes.iter().flat_map(|it| &it.inventory);
     let mut all = inventories.flat_map(|it| it.containers.values());
     Some(all.find(|it| it.place() == (name, Place::Next))?.id.clone())
+}
+
+/// Returns the id of the container that stands for one that no engine has: a restored one, or a moved one with that host name.
+///
+/// Programs use their host name to inspect their own container. It selects only for requests that are `reading`, never for a removal.
+pub(super) async fn substitute(
+    context: &Context,
+    reference: &str,
+    is_reading: bool,
+) -> Option<String> {
+    let nodes = context.nodes();
+    let (removed, mut matches) = (Removals::of(context), Vec::new());
+    for node in nodes.iter() {
+        for known in node.inventory.iter().flat_map(|it| it.containers.values()) {
+            let mut former_ids = known.labels[labels::FORMER_IDS].text().split(',');
+            let is_former = (is_reading || labels::is_container_id(reference))
+                && former_ids.any(|id| id == reference);
+            let is_match = known.id == reference || known.name == reference || is_former;
+            if is_match && !reference.is_empty() && !removed.covers(known.key(), known.is_running) {
+                matches.extend(node.engine.as_ref().map(|engine| (engine, known)));
+            }
+        }
+    }
+    let (engine, known) = matches
+        .into_iter()
+        .max_by_key(|(_, known)| known.is_running)?;
+    spares::find_on(engine, known.key()).await
 }
 
 /// # Errors

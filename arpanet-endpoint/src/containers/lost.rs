@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::context::Context;
 use crate::data::DISPOSABLE_HINT;
 use crate::error::{ApiError, ApiResult};
+use crate::inventory::vanished::{self, Vanished};
 use crate::inventory::{ContainerSummary, Removal, change_removals};
 use crate::labels;
 use crate::nodes::Node;
@@ -80,6 +81,24 @@ enum Effect {
 }
 
 impl LostContainer {
+    /// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
+    pub(super) fn standing_for(vanished: &Vanished) -> Self {
+        Self {
+            node: Node {
+                address: vanished.node,
+                name: vanished.node_name.clone(),
+                inventory: None,
+                engine: None,
+            },
+            summary: ContainerSummary {
+                is_running: false,
+                data: None,
+                ..vanished.container.clone()
+            },
+            is_stopped: true,
+        }
+    }
+
     const fn can_run(&self) -> bool {
         self.summary.is_running && !self.is_stopped
     }
@@ -125,7 +144,7 @@ impl LostContainer {
         })
     }
 
-    fn inspected(&self) -> Value {
+    pub(super) fn inspected(&self) -> Value {
         let (container, node) = (&self.summary, &self.node);
         // Valid until the year 9999.
         let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
@@ -201,7 +220,8 @@ impl LostContainer {
                 context.stopped_containers.insert(&self.summary.id);
             }
             Effect::Remove(removal) => {
-                change_removals(context, |all| all.extend([removal])).await?
+                change_removals(context, |all| all.extend([removal])).await?;
+                vanished::settle_removed(context, &self.node, &self.summary).await?;
             }
         }
         Ok(response::empty(StatusCode::NO_CONTENT))
@@ -241,7 +261,7 @@ impl LostContainer {
 }
 
 /// Returns a log with one line on standard error.
-fn log_line(text: &str) -> Response {
+pub(super) fn log_line(text: &str) -> Response {
     let line = format!("arpanet2: {text}\n");
     let length = u32::try_from(line.len()).unwrap_or_default().to_be_bytes();
     Response::new(full_body(

@@ -9,11 +9,13 @@ mod occupants;
 mod original;
 mod plan;
 mod ports;
+mod prune;
 mod request;
 mod rewrite;
 mod succession;
 mod survey;
 mod ties;
+mod vanished;
 
 use std::sync::Arc;
 
@@ -56,6 +58,7 @@ pub(crate) async fn route(
     let named = named.or_else(|| path.rsplit_once('/'));
     match (method.as_str(), path, named.filter(|it| !it.1.is_empty())) {
         ("GET", "json", _) => list::list(context, request).await,
+        ("POST", "prune", _) => prune::prune(context, &request).await,
         ("POST", "create", _) => {
             let body = request.take_json().await?;
             let created = context
@@ -80,32 +83,55 @@ async fn call(
         "json" => request.head(),
         _ => ApiRequest::get(""),
     };
-    let since = Instant::now();
+    let (since, is_reading) = (
+        Instant::now(),
+        request.method == Method::GET || action == "exec",
+    );
     loop {
-        let found = lookup::find(context, reference, inspection.head()).await?;
+        let found = match lookup::find(context, reference, inspection.head()).await {
+            Err(error) if error.is_not_found() => {
+                let Some(id) = lookup::substitute(context, reference, is_reading).await else {
+                    return (vanished::respond(context, reference, action).await)
+                        .unwrap_or(Err(error));
+                };
+                request.path = format!("/containers/{id}/{action}")
+                    .trim_end_matches('/')
+                    .to_owned();
+                lookup::find(context, &id, inspection.head())
+                    .await
+                    .map_err(|_| error)?
+            }
+            found => found?,
+        };
         let (id, name) = found.id_and_name();
         if request.method != Method::GET && action != "wait" {
             let key = labels::key(found.labels(), id);
             Transfers::of(context).check(name, |it| it.has_container(key))?;
         }
-        let node = found.node();
-        let may_wait = requests::is_part_of_deploy(context, (id, found.place()), &request, action)
+        let (id, node) = (id.to_owned(), found.node());
+        let may_wait = requests::is_part_of_deploy(context, (&id, found.place()), &request, action)
             && replacement::can_return(context, node, since);
         match found {
             Found::Lost(lost) if !may_wait => return lost.respond(context, action, &request).await,
             Found::Lost(_) => {}
             Found::Live(engine, inspected) => {
-                let copy = match may_wait {
+                // A prune can remove a stopped container after the lookup. The next lookup then restores it.
+                let can_be_pruned =
+                    ["start", "rename"].contains(&action) && !is_running(&inspected);
+                let copy = match may_wait || can_be_pruned {
                     true => request.try_clone(uploads::MAX_BYTES).await,
                     false => None,
                 };
                 let Some(copy) = copy else {
                     return call_live(context, (engine, inspected), action, request).await;
                 };
-                match call_live(context, (engine, inspected), action, copy).await {
+                let is_deploying = Place::of_live(&inspected).1 == Place::Next && action == "start";
+                match call_live(context, (engine.clone(), inspected), action, copy).await {
                     Err(error)
                         if error.status == StatusCode::SERVICE_UNAVAILABLE
+                            && may_wait
                             && replacement::can_return(context, node, since) => {}
+                    Err(_) if can_be_pruned && !is_deploying && engine.lacks(&id).await => {}
                     result => return result,
                 }
             }
@@ -118,7 +144,7 @@ async fn call_live(
     context: &Arc<Context>,
     (engine, mut inspected): (Engine, Value),
     action: &str,
-    request: ApiRequest,
+    mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let (container, done) = (
         (&engine, &inspected),
@@ -180,12 +206,47 @@ async fn call_live(
         {
             uploads::forward(context, container, request).await
         }
+        "" if !request.query.is_true("link") => {
+            let reference = request.path.trim_start_matches("/containers/");
+            request.path = engine.removal(reference).path;
+            proxy::forward(context, &engine, request).await
+        }
         _ => proxy::forward(context, &engine, request).await,
     }
 }
 
 /// Starts an inspected container with its files and ports, and if possible with one of the `preferred` addresses in each network.
+///
+/// # Errors
+/// Those of the engine. 503 if the container has been removed meanwhile, because its node can be restoring it.
 pub(crate) async fn start(
+    context: &Context,
+    container @ (engine, inspected): (&Engine, &Value),
+    preferred: &[AppAddr],
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    let repetition = request.head();
+    let result = start_once(context, container, preferred, request).await;
+    if result
+        .as_ref()
+        .map_or_else(|it| it.status, Response::status)
+        != StatusCode::NOT_FOUND
+    {
+        return result;
+    }
+    if engine.lacks(inspected["Id"].text()).await {
+        let name = inspected["Name"].text().trim_start_matches('/');
+        return Err(ApiError::unavailable(format!(
+            "{name} was removed before its start"
+        )));
+    }
+    match networks::reconnect(context, engine, inspected).await {
+        Ok(true) => start_once(context, container, preferred, repetition).await,
+        _ => result,
+    }
+}
+
+async fn start_once(
     context: &Context,
     container @ (engine, inspected): (&Engine, &Value),
     preferred: &[AppAddr],

@@ -14,7 +14,8 @@ use crate::request::ApiRequest;
 use crate::{labels, mounts};
 
 /// The labels that only repeat the request, or that only nodes need.
-const HIDDEN_LABELS: [&str; 5] = [
+const HIDDEN_LABELS: [&str; 6] = [
+    labels::FORMER_IDS,
     labels::REQUEST,
     labels::MEMORY,
     labels::FILES,

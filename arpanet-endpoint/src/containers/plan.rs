@@ -21,6 +21,7 @@ use crate::files::CopiedFiles;
 use crate::json::Json;
 use crate::nodes::Node;
 use crate::placement::{Candidate, Needs, place};
+use crate::removals::is_running;
 use crate::volumes::VolumeLocation;
 use crate::{duplicates, mounts};
 
@@ -47,6 +48,8 @@ pub(super) enum Operation {
         name: Option<String>,
         body: Value,
     },
+    /// Protects the container from a prune until its start, because it replaces one that runs.
+    KeepUntilStart,
     /// Waits until all nodes know the new data or the successor, so that a failure of its host cannot hide it.
     Announce,
     /// Removes the placeholders of the new volumes from their nodes.
@@ -133,10 +136,15 @@ pub(super) fn plan(
     let is_further = generation.is_some() && container.predecessor().is_none();
     let name = is_further.then(|| Suffix::Next.append(&container.name, id));
     operations.push(Operation::CreateContainer { name, body });
+    let replaces_running =
+        matches!(&survey.predecessor, Some(Found::Live(_, it)) if is_running(it));
+    operations
+        .extend((replaces_running || generation.is_some()).then_some(Operation::KeepUntilStart));
     let has_new_volume = ties.volumes.iter().any(|it| it.is_new());
     let has_path = survey.paths.iter().any(|it| it.is_writable);
     operations.extend(
-        (has_new_volume || has_path || generation.is_some()).then_some(Operation::Announce),
+        (has_new_volume || has_path || replaces_running || generation.is_some())
+            .then_some(Operation::Announce),
     );
     operations.extend(has_new_volume.then_some(Operation::RemovePlaceholders));
     operations.extend(lost_predecessor.map(Operation::MarkStopped));

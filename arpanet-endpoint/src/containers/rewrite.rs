@@ -19,7 +19,8 @@ use crate::{labels, mounts};
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// The labels that only some containers get. The others must not inherit them from an image of `docker commit`.
-const OPTIONAL_LABELS: [&str; 8] = [
+const OPTIONAL_LABELS: [&str; 9] = [
+    labels::FORMER_IDS,
     labels::HOME,
     labels::MEMORY,
     labels::PORTS,

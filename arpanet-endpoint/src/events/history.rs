@@ -15,6 +15,26 @@ use crate::response::JsonLines;
 /// Limits each step. An engine whose clock is behind sends its past events at once, and then waits for the requested end.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How far back [`recent`] looks. Docker keeps only its last 256 events, but Podman keeps all.
+const RECENT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Returns the events with these actions that this node's engine still has. After a failure, some or all are missing.
+pub(crate) async fn recent(engine: &Engine, actions: [&str; 2]) -> Vec<Value> {
+    let (end, mut history) = (now(), Vec::new());
+    let request = ApiRequest::get("/events")
+        .filter("event", actions)
+        .param("since", end.saturating_sub(RECENT_TIME).as_secs())
+        .param("until", timestamp(end));
+    let read = async {
+        let mut events = JsonLines::new(engine.call(request).await.ok()?);
+        loop {
+            history.push(events.next().await.ok()??);
+        }
+    };
+    let _: Result<Option<()>, _> = timeout(READ_TIMEOUT, read).await;
+    history
+}
+
 pub(super) fn time_of(event: &Value) -> Option<Duration> {
     event["timeNano"].as_u64().map(Duration::from_nanos)
 }

@@ -13,6 +13,7 @@ use super::history::time_of;
 use super::now;
 use crate::context::Context;
 use crate::json::Json;
+use crate::pruning::keepers::is_keeper;
 use crate::query::{Filters, Query};
 use crate::replacement::view::{HEALTHY, Viewer, replaced_containers};
 use crate::volumes::PENDING_SUFFIX;
@@ -83,9 +84,9 @@ impl EventView {
         containers::take_labels(event.field_mut("Actor").field_mut("Attributes"));
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
-        if Suffix::split(&name).1 == Some(Suffix::Old)
-            && self.replaced.contains(event["Actor"]["ID"].text())
-        {
+        let is_replaced = Suffix::split(&name).1 == Some(Suffix::Old)
+            && self.replaced.contains(event["Actor"]["ID"].text());
+        if is_replaced || is_keeper(&name, attributes) {
             return None;
         } else if let (replica, Some(Suffix::Next)) = Suffix::split(&name)
             && event["Type"] == "container"

@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::pruning::spares;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
 use crate::response::{self, Response, check_status};
@@ -241,6 +242,7 @@ async fn maintain(context: &Arc<Context>, mut unused: BTreeSet<String>) -> ApiRe
         unused.remove(id);
         since.elapsed() < PENDING_TIMEOUT
     });
+    unused.retain(|id| !spares::exists(context, id));
     let request = ApiRequest::get("/containers/json").param("all", true);
     let list = context
         .local

@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::{Json, add_report};
+use crate::pruning;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 
@@ -127,6 +128,7 @@ pub(super) async fn remove(
     request: ApiRequest,
 ) -> ApiResult<Response> {
     let (image, mut report) = (require(context, name).await?, json!([]));
+    pruning::release_unneeded(context).await;
     for engine in &image.outdated {
         add_report(&mut report, untag(engine, name).await?);
     }
@@ -161,6 +163,7 @@ pub(super) async fn remove(
 /// An image whose tag is outdated counts as dangling. Only its engine could apply other filters to it.
 pub(super) async fn prune(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let (nodes, mut deleted) = (context.nodes(), Value::Null);
+    pruning::release_unneeded(context).await;
     if request.query.filters().has_only(&["dangling"]) {
         let tags = ClusterTags::read(context).await?;
         for engine in nodes.engines() {

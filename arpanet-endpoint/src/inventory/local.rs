@@ -9,13 +9,17 @@ use tokio::time::Instant;
 
 use super::records::Records;
 use super::summary::{Observation, needs_inspection, summary_labels};
+use super::vanished::{self, Vanished};
 use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
 use crate::context::Context;
 use crate::data::{DataKind, data_of};
+use crate::duplicates::Ranking;
 use crate::error::ApiResult;
 use crate::json::Json;
+use crate::pruning::keepers::is_listed_keeper;
+use crate::pruning::{cause, spares};
 use crate::request::ApiRequest;
-use crate::{duplicates, labels, mounts, networks, paths, volumes};
+use crate::{labels, mounts, networks, paths, volumes};
 
 /// After more changes at once, all containers are listed.
 const MAX_LISTED_IDS: usize = 50;
@@ -62,6 +66,8 @@ pub(super) struct LocalInventory {
     pub(super) inventory: Inventory,
     /// The records as they are published. An empty value is unknown.
     pub(super) published: Records,
+    /// The disappearances that have not been stored yet.
+    pub(super) newly_vanished: Vec<Vanished>,
     /// A container can end long after its stop command.
     stops: BTreeMap<String, i64>,
     unstarted: BTreeMap<String, Unstarted>,
@@ -139,7 +145,8 @@ impl LocalInventory {
         if !changes.all_containers {
             request = request.filter("id", &changes.container_ids);
         }
-        let list = context.local.json(request).await?.into_items();
+        let mut list = context.local.json(request).await?.into_items();
+        list.retain(|listed| !is_listed_keeper(listed));
         let data = list
             .iter()
             .map(|it| data_of(&mounts::listed(it), &it["Labels"]));
@@ -157,12 +164,8 @@ impl LocalInventory {
         }
 
         self.stops.extend(changes.stops.clone());
-        let (health, nodes, now) = (context.cluster.health(), context.nodes(), Instant::now());
-        // Containers that are first seen after a start can be older than those of other nodes.
-        let others = nodes
-            .iter()
-            .filter(|it| it.address != context.local.node && changes.info.is_none());
-        let others = Vec::from_iter(others.filter_map(|node| node.inventory.as_deref()));
+        let ranking = Ranking::of(context).await;
+        let (health, now) = (context.cluster.health(), Instant::now());
         let mut current = BTreeMap::new();
         self.private_volumes.retain(|id, _| !changes.concerns(id));
         for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
@@ -179,14 +182,13 @@ impl LocalInventory {
                 is_first_list: changes.info.is_some(),
             };
             let mut summary = observation.summarize(&networks);
-            let since = duplicates::since(&summary, &self.inventory, others.iter().copied());
-            if let Some(details) = &mut summary.details {
-                details.since = since.max(context.inventory.joined);
-                if details.state == ServingState::Created {
-                    let (since, checked) = (unstarted, now);
-                    self.unstarted
-                        .insert(id.to_owned(), Unstarted { since, checked });
-                }
+            if summary.data.is_some() {
+                summary.set_rank(ranking.rank(&summary, &self.inventory));
+            }
+            if (summary.details.iter()).any(|it| it.state == ServingState::Created) {
+                let (since, checked) = (unstarted, now);
+                self.unstarted
+                    .insert(id.to_owned(), Unstarted { since, checked });
             }
             for path in data
                 .iter()
@@ -210,21 +212,47 @@ impl LocalInventory {
         &mut self,
         context: &Context,
         changes: &Changes,
-        current: BTreeMap<String, ContainerSummary>,
+        mut current: BTreeMap<String, ContainerSummary>,
     ) {
+        let known = self.inventory.containers.values();
+        let missing = known.filter(|it| changes.concerns(&it.id) && !current.contains_key(&it.id));
+        let mut has_freed_path = false;
+        for container in Vec::from_iter(missing.cloned()) {
+            let mut known = current.values().chain(self.inventory.containers.values());
+            let is_restored = known.any(|it| it.key() == container.key() && it.id != container.id);
+            if !is_restored && spares::exists(context, container.key()) {
+                // It stays known until it has been restored, so that requests for it can wait for that.
+                context.spares_changed.notify_one();
+                continue;
+            }
+            if !is_restored && self.has_vanished(context, &container).await {
+                (self.newly_vanished).push(Vanished::from_local_engine(context, &container));
+            }
+            has_freed_path |= container
+                .all_data()
+                .iter()
+                .any(|it| it.kind == DataKind::Path);
+            self.inventory.containers.remove(&container.id);
+        }
         let containers = &mut self.inventory.containers;
-        let removed = containers.extract_if(.., |id, _| {
-            changes.concerns(id) && !current.contains_key(id)
-        });
-        let has_path =
-            |it: &ContainerSummary| it.all_data().iter().any(|it| it.kind == DataKind::Path);
-        let has_freed_path = removed.filter(|it| has_path(&it.1)).count() > 0;
-        containers.extend(current);
+        containers.append(&mut current);
         self.stops.retain(|id, _| containers.contains_key(id));
         self.unstarted.retain(|id, _| containers.contains_key(id));
         if has_freed_path || changes.all_containers {
             self.release_paths(context).await;
         }
+    }
+
+    /// Whether a container that the engine no longer has should still run, with its data.
+    async fn has_vanished(&self, context: &Context, container: &ContainerSummary) -> bool {
+        // Its summary can be older than the stop.
+        let was_stopped = container.is_running && self.stops.contains_key(&container.id);
+        vanished::matters(container)
+            && container.is_expected()
+            && !was_stopped
+            && !cause::of_removal(&context.local, &container.id)
+                .await
+                .is_by_command
     }
 
     /// Removes the paths that were deleted. Beyond the limit, it also removes those that no Compose project has used.

@@ -8,6 +8,7 @@ mod publisher;
 mod records;
 mod summary;
 mod tracker;
+pub(crate) mod vanished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,17 +24,19 @@ use serde_json::Value;
 
 use self::local::LocalInventory;
 pub(crate) use self::publisher::{
-    REFRESH_PATH, change_removals, change_transfers, refresh_now, set_protection,
+    REFRESH_PATH, change_removals, change_transfers, publish_kept_networks, refresh_containers,
+    refresh_now, set_protection,
 };
 use self::records::Records;
 pub(crate) use self::records::{PREFIX, published_by, stable_hash};
 pub(crate) use self::summary::ContainerSummary;
+use self::vanished::Vanished;
 use crate::context::Context;
 use crate::data::DataKind;
 use crate::paths::UsedPath;
 use crate::relocation::transfer::Transfer;
-use crate::state_file;
 use crate::version::ApiVersions;
+use crate::{duplicates, state_file};
 
 /// The last known state of a node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +52,12 @@ pub(crate) struct Inventory {
     pub(crate) paths: BTreeMap<String, UsedPath>,
     /// Those that leave this node, and the receipts of those that have arrived.
     pub(crate) transfers: BTreeSet<Transfer>,
+    /// The networks in which this node will start a container, and which no prune may remove.
+    pub(crate) kept_networks: BTreeSet<String>,
+    /// The containers of any node whose disappearance this one has noticed, by the id of that.
+    pub(crate) vanished: BTreeMap<String, Vanished>,
+    /// The ids of the latest disappearances that need no attention.
+    pub(crate) settled: BTreeSet<String>,
 }
 
 impl Inventory {
@@ -110,6 +119,9 @@ pub(crate) struct EngineInfo {
     /// The directory for the copies of mounted files on that host. `None` from a node of version 0.1.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) files: Option<PathBuf>,
+    /// Whether the node has the routes that [protect from prunes](crate::pruning). Version 0.1.3 lacks them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) keeps_objects: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +158,21 @@ struct StoredState {
     removals: BTreeSet<Removal>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     transfers: BTreeSet<Transfer>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    vanished: BTreeMap<String, Vanished>,
+    /// From the oldest.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    settled: Vec<String>,
+}
+
+impl StoredState {
+    /// Sets the parts of this node's inventory that do not come from its engine.
+    fn apply_to(&self, inventory: &mut Inventory) {
+        inventory.removals.clone_from(&self.removals);
+        inventory.transfers.clone_from(&self.transfers);
+        inventory.vanished.clone_from(&self.vanished);
+        inventory.settled = self.settled.iter().cloned().collect();
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -181,11 +208,12 @@ impl InventoryState {
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
-        inventory.removals.clone_from(&state.removals);
-        inventory.transfers.clone_from(&state.transfers);
+        state.apply_to(&mut inventory);
         if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
             // Nothing is published until the engine has confirmed it.
             inventory.info = None;
+            let containers = inventory.containers.values_mut();
+            containers.for_each(|container| container.set_rank(duplicates::UNRANKED));
         }
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
@@ -196,8 +224,9 @@ impl InventoryState {
                 .map_or(now.try_into().unwrap_or_default(), |info| info.joined),
             local: LocalInventory::new(inventory).into(),
             former: Default::default(),
+            // A removed node keeps its key, so that it notices the next one.
+            key: key.or(own.and_then(|own| own.key)),
             stored,
-            key,
         })
     }
 
@@ -226,6 +255,7 @@ impl InventoryState {
 pub(crate) async fn start(context: &Arc<Context>, peers: Arc<dyn CallTransport>) -> Result<()> {
     let tracker = tracker::Tracker::start(Arc::clone(context), peers).await?;
     context.spawn(tracker.run());
+    context.spawn(vanished::follow(Arc::clone(context)));
     context.spawn(publisher::run(Arc::clone(context)));
     Ok(())
 }

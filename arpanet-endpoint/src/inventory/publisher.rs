@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use arpanet_core::application::DuplicateKind;
 use arpanet_core::cluster::ClusterEvent;
@@ -20,6 +20,7 @@ use super::records::{self, INDEX_KEY};
 use super::{EngineInfo, Removal, StoredState};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
+use crate::events::history;
 use crate::json::Json;
 use crate::mounts::is_anonymous;
 use crate::relocation::Protection;
@@ -36,8 +37,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH_TIME: Duration = Duration::from_millis(50);
 /// Interval for changes without an event. Docker 28 sends none if a first start fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How far back stop commands are requested at a start. Docker keeps only its last 256 events, but Podman keeps all.
-const STOP_HISTORY: Duration = Duration::from_secs(24 * 60 * 60);
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 #[rustfmt::skip]
@@ -134,25 +133,8 @@ fn stop_command(event: &Value) -> Option<(String, i64)> {
 
 /// Returns the stop commands that the engine still knows.
 async fn earlier_stops(context: &Context) -> BTreeMap<String, i64> {
-    let (now, mut stops) = (
-        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
-        BTreeMap::new(),
-    );
-    let request = ApiRequest::get("/events")
-        .filter("event", ["kill", "stop"])
-        .param("since", now.saturating_sub(STOP_HISTORY).as_secs())
-        .param(
-            "until",
-            format!("{}.{:09}", now.as_secs(), now.subsec_nanos()),
-        );
-    let read = async {
-        let mut events = JsonLines::new(context.local.call(request).await.ok()?);
-        loop {
-            stops.extend(stop_command(&events.next().await.ok()??));
-        }
-    };
-    let _: Result<Option<()>, _> = timeout(RETRY_INTERVAL, read).await;
-    stops
+    let events = history::recent(&context.local, ["kill", "stop"]).await;
+    events.iter().filter_map(stop_command).collect()
 }
 
 /// Follows the checks of the label `arpanet.check`, which the engine does not know.
@@ -224,6 +206,7 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
         forwards_ports: context.cluster.overlay().capabilities().published_ports,
         replaces_containers: context.cluster.overlay().capabilities().redirects,
         files: Some(context.config.state_dir.join(files::DIRECTORY)),
+        keeps_objects: true,
     })
 }
 
@@ -231,6 +214,18 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
 async fn refresh(context: &Context, changes: Changes) -> ApiResult<bool> {
     let local = &mut *context.inventory.local.lock().await;
     local.update(context, changes).await?;
+    if !local.newly_vanished.is_empty() {
+        let reports = local.newly_vanished.iter();
+        let reports = reports.map(|vanished| (vanished.id.clone(), vanished.clone()));
+        let stored = context
+            .inventory
+            .stored
+            .change(|state| state.vanished.extend(reports));
+        // After a failure, the next change stores them.
+        if stored.await.is_ok() {
+            local.newly_vanished.clear();
+        }
+    }
     publish(context, local).await?;
     Ok(local.needs_polling())
 }
@@ -245,6 +240,27 @@ pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiR
     };
     refresh(context, changes).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Publishes the current state of the containers with these ids.
+pub(crate) async fn refresh_containers(
+    context: &Context,
+    ids: impl IntoIterator<Item = &str>,
+) -> ApiResult<()> {
+    let changes = Changes {
+        container_ids: ids.into_iter().map(str::to_owned).collect(),
+        ..Changes::default()
+    };
+    refresh(context, changes).await.map(drop)
+}
+
+/// Publishes the networks of this node's [keepers](crate::pruning::keepers), if they have changed.
+pub(crate) async fn publish_kept_networks(context: &Context) -> ApiResult<()> {
+    let local = &mut *context.inventory.local.lock().await;
+    match local.inventory.kept_networks == context.keepers.networks() {
+        true => Ok(()),
+        false => publish(context, local).await,
+    }
 }
 
 async fn change_info(context: &Context, change: fn(&mut EngineInfo)) -> ApiResult<()> {
@@ -288,11 +304,12 @@ pub(crate) async fn change_transfers(
     .await
 }
 
-async fn change_stored(context: &Context, change: impl FnOnce(&mut StoredState)) -> ApiResult<()> {
+pub(super) async fn change_stored(
+    context: &Context,
+    change: impl FnOnce(&mut StoredState),
+) -> ApiResult<()> {
     let local = &mut *context.inventory.local.lock().await;
     context.inventory.stored.change(change).await?;
-    local.inventory.removals = context.inventory.removals();
-    local.inventory.transfers = context.inventory.transfers();
     publish(context, local).await
 }
 
@@ -301,6 +318,12 @@ async fn publish(context: &Context, local: &mut LocalInventory) -> ApiResult<()>
     if let Some(info) = &mut local.inventory.info {
         info.is_hidden = context.is_hidden();
     }
+    context
+        .inventory
+        .stored
+        .get()
+        .apply_to(&mut local.inventory);
+    local.inventory.kept_networks = context.keepers.networks();
     let (discovery, records) = (
         context.cluster.discovery(),
         records::encode(&local.inventory),

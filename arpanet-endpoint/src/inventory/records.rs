@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::vanished::Vanished;
 use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
 use crate::paths::UsedPath;
 
@@ -56,6 +57,13 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
         "transfers",
         inventory.transfers.iter().map(|it| (&it.id, it)),
     );
+    add_lists(&mut records, "vanished", &inventory.vanished);
+    for (kind, names) in [
+        ("kept-networks", &inventory.kept_networks),
+        ("settled", &inventory.settled),
+    ] {
+        add_lists(&mut records, kind, names.iter().map(|name| (name, name)));
+    }
     let keys = records.keys().cloned().collect();
     records.insert(
         INDEX_KEY.to_owned(),
@@ -120,6 +128,7 @@ pub(super) fn decode(records: &Records) -> Inventory {
     let containers = containers.chain(items(records, "other-containers"));
     let paths = items::<UsedPath>(records, "paths");
     let volumes = items::<VolumeSummary>(records, "volumes");
+    let vanished = items::<Vanished>(records, "vanished");
     Inventory {
         info: index.map(|index| index.info),
         containers: containers.map(|it| (it.id.clone(), it)).collect(),
@@ -127,6 +136,9 @@ pub(super) fn decode(records: &Records) -> Inventory {
         paths: paths.map(|it| (it.path.clone(), it)).collect(),
         removals: items(records, "removals").collect(),
         transfers: items(records, "transfers").collect(),
+        kept_networks: items(records, "kept-networks").collect(),
+        vanished: vanished.map(|it| (it.id.clone(), it)).collect(),
+        settled: items(records, "settled").collect(),
     }
 }
 
@@ -164,6 +176,7 @@ mod tests {
                 forwards_ports: true,
                 replaces_containers: true,
                 files: None,
+                keeps_objects: true,
             }),
             volumes: (0..volumes)
                 .map(volume)

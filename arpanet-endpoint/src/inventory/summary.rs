@@ -56,8 +56,9 @@ pub(crate) struct Details {
     /// Its cluster networks, if it has data.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) networks: BTreeSet<String>,
-    /// Since when the cluster has its data, in milliseconds since 1970. Of duplicates, the earliest one is established.
-    pub(crate) since: i64,
+    /// Among duplicates, the container with the lowest [rank](crate::duplicates::Ranking::rank) is established.
+    #[serde(rename = "since")]
+    pub(crate) rank: i64,
     /// `None` unless failover was requested for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) protection: Option<Protection>,
@@ -116,7 +117,7 @@ impl Observation<'_> {
                 finished: self.finished(),
                 networks: networks.filter(|_| first.is_some()).collect(),
                 data,
-                since: created.saturating_mul(1000),
+                rank: created.saturating_mul(1000),
                 protection: self
                     .previous
                     .and_then(ContainerSummary::protection)
@@ -281,11 +282,22 @@ impl ContainerSummary {
         labels::key(&self.labels, &self.id)
     }
 
-    /// See [`Details::since`].
-    pub(crate) fn since(&self) -> i64 {
+    /// See [`Details::rank`].
+    pub(crate) fn rank(&self) -> i64 {
         self.details
             .as_ref()
-            .map_or(self.created.saturating_mul(1000), |it| it.since)
+            .map_or(self.created.saturating_mul(1000), |it| it.rank)
+    }
+
+    pub(super) fn set_rank(&mut self, rank: i64) {
+        if let Some(details) = &mut self.details {
+            details.rank = rank;
+        }
+    }
+
+    /// Whether it should run.
+    pub(crate) fn is_expected(&self) -> bool {
+        (self.details.as_ref()).map_or(self.is_running, |it| it.state.is_expected())
     }
 
     pub(crate) fn service(&self) -> Option<(String, Option<String>)> {

@@ -12,6 +12,7 @@ use arpanet_core::{NodeAddr, Result};
 use tokio::time::sleep;
 
 use super::records::{self, PREFIX, Records};
+use super::vanished::{self, Vanished};
 use super::{Inventory, StoredNode};
 use crate::context::Context;
 use crate::engine::Engine;
@@ -126,6 +127,7 @@ impl Tracker {
                     let engine = earlier.engine(address).cloned();
                     let mut engine = engine.unwrap_or_else(|| self.connect(address));
                     (engine.name, engine.versions) = (name.as_str().into(), Some(info.api));
+                    engine.keeps_objects = info.keeps_objects;
                     Some(engine)
                 }
                 _ => None,
@@ -187,6 +189,12 @@ impl Tracker {
 
     /// Keeps the last inventory of a node that was removed, or has lost its state.
     fn retire(&mut self, node: SeenNode) {
+        let (address, shared) = (node.0.address, Arc::clone(&self.context));
+        let given_up = Vanished::with_node(address, &shared.nodes().name(address), &node.1);
+        if address != shared.local.node && !given_up.is_empty() {
+            // A report waits for the local engine's inventory, which must not delay this task.
+            (self.context).spawn(async move { vanished::report(&shared, given_up).await });
+        }
         if node.1.containers.values().any(|it| it.data.is_some()) || !node.1.local_data().is_empty()
         {
             self.former.insert(node.0.address, node);

@@ -5,13 +5,10 @@ mod drivers;
 mod ids;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 pub(crate) use self::create::{bridge_feature, revive, wait_on};
 pub(crate) use self::drivers::shown_driver;
@@ -22,6 +19,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::pruning::{self, filters::PruneFilters};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{containers, proxy};
@@ -148,46 +146,25 @@ async fn remove(context: &Context, reference: &str) -> ApiResult<Response> {
 
 /// Removes the networks that no engine uses. An engine's own prune would remove those that only others use.
 async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
-    let filters = request.query.filters();
-    if !request.query.has_valid_filters() || !filters.has_only(&["label", "label!", "until"]) {
-        return Err(ApiError::invalid("invalid filter").with_hint("use label, label! or until"));
-    }
-    let until = filters.get("until").first().map(|text| parse_time(text));
-    let (until, mut deleted) = (until.transpose()?, Vec::new());
+    let (filters, mut deleted) = (PruneFilters::parse(&request.query)?, Vec::new());
+    pruning::release_unneeded(context).await;
     // The containers of an unreachable node can use any cluster network.
     let ping = ApiRequest::get("/version");
     let is_complete = context.nodes().ask_all(&ping).await?.unreachable.is_empty();
     for network in list(context, ApiRequest::get("/networks")).await? {
-        let (name, created) = (
-            network["Name"].text(),
-            parse_time(network["Created"].text()),
-        );
+        let (name, created) = (network["Name"].text(), network["Created"].text());
         let in_cluster = context.cluster.engine_network(name);
         if !ON_EVERY_ENGINE.contains(&name)
             && network["ConfigOnly"] != true
             && in_cluster.is_none_or(|it| is_complete && !it.settings.permanent)
-            && filters.allows_labels(&network["Labels"])
-            && until.is_none_or(|until| created.is_ok_and(|created| created < until))
+            && !context.cluster.is_network_used_elsewhere(name)
+            && filters.allow(&network["Labels"], created)
             && remove(context, name).await.is_ok()
         {
             deleted.push(name.to_owned());
         }
     }
     Ok(response::ok(&json!({"NetworksDeleted": deleted})))
-}
-
-/// Parses an age, seconds since 1970, or a date and time.
-fn parse_time(text: &str) -> ApiResult<SystemTime> {
-    let seconds = text.parse().ok();
-    let seconds = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let age = humantime::parse_duration(text).ok();
-    (seconds.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(seconds)))
-        .or_else(|| SystemTime::now().checked_sub(age?))
-        .or_else(|| Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.into()))
-        .ok_or_else(|| {
-            ApiError::invalid(format!("{text:?} is not a valid time"))
-                .with_hint("use an age such as 24h, or a time such as 2026-01-31T12:00:00Z")
-        })
 }
 
 async fn connect(
@@ -208,4 +185,36 @@ async fn connect(
     }
     request.path = format!("/networks/{name}/{action}");
     proxy::forward(context, &engine, request.json(&body)).await
+}
+
+/// Returns the settings that a client has requested for an endpoint of an inspected container with this id.
+pub(crate) fn requested_endpoint(endpoint: &Value, container_id: &str) -> Value {
+    let short_id = container_id.get(..12).unwrap_or(container_id);
+    let aliases = endpoint["Aliases"].items().iter();
+    let aliases = aliases.filter(|alias| *alias != short_id).cloned();
+    let fields = ["IPAMConfig", "Links", "DriverOpts", "GwPriority"].into_iter();
+    let fields = fields.filter_map(|name| Some((name, endpoint.get(name)?.clone())));
+    Value::from_iter(fields.chain([("Aliases", aliases.collect())]))
+}
+
+/// Connects an inspected, stopped container to its cluster networks again. Returns false if it has none.
+///
+/// After a prune, the engine gets a new copy of a network that is still in use. The container has the id of the earlier copy.
+pub(crate) async fn reconnect(
+    context: &Context,
+    engine: &Engine,
+    inspected: &Value,
+) -> ApiResult<bool> {
+    let (id, mut has_network) = (inspected["Id"].text(), false);
+    for (name, endpoint) in inspected["NetworkSettings"]["Networks"].entries() {
+        if context.cluster.engine_network(name).is_some() {
+            wait_on(context, engine, name).await?;
+            let body = json!({"Container": id, "EndpointConfig": requested_endpoint(endpoint, id)});
+            let request = ApiRequest::post(format!("/networks/{name}/connect"));
+            // The engine can refuse a network that the container still has.
+            let _ = engine.json(request.json(&body)).await;
+            has_network = true;
+        }
+    }
+    Ok(has_network)
 }

@@ -1,4 +1,4 @@
-//! Creates the successor of a container from its recipe, on this node.
+//! Creates a container on this node from an inspection: the successor of one on another node, or one that a prune has removed.
 
 use std::path::{Path, PathBuf};
 
@@ -6,15 +6,21 @@ use arpanet_core::label;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::recipe::Recipe;
-use super::{homes, uploads};
+use super::homes;
+use super::recipe::{Recipe, settings_of, volumes_of};
+use super::uploads::{self, Upload};
 use crate::containers::OriginalRequest;
 use crate::context::Context;
+use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
+use crate::pruning::spares;
 use crate::replacement::{Generation, addresses};
 use crate::request::ApiRequest;
 use crate::{files, labels, mounts, networks};
+
+/// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
+const MAX_FORMER_IDS: usize = 4;
 
 /// The request for a successor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,15 +78,17 @@ pub(super) async fn create(
         let is_empty = successor.empty_volumes.contains(&mount.source.as_str());
         mounts::pin_volume(&mut body["HostConfig"], mount, is_empty);
     }
-    let named = ApiRequest::get(format!("/images/{}/json", body["Image"].text()));
-    if !engine
-        .json(named)
-        .await
-        .is_ok_and(|it| it["Id"] == *recipe.image)
-    {
-        let name = std::mem::replace(&mut body["Image"], recipe.image.as_str().into());
-        original.image.get_or_insert_with(|| name.text().to_owned());
+    pin_image(engine, &mut body, &mut original, &recipe.image).await;
+    // Programs such as RabbitMQ name their data by the host name. Version 0.1.3 leaves the default one out of a recipe.
+    let short_id = format!("{:.12}", recipe.id);
+    if body["Hostname"].text().is_empty() {
+        body["Hostname"] = short_id.as_str().into();
     }
+    let former_id = (body["Labels"][labels::FORMER_IDS].text().split(','))
+        .chain([&*short_id])
+        .find(|id| body["Hostname"] == *id)
+        .unwrap_or_default()
+        .to_owned();
     let bindings = body["HostConfig"]["PortBindings"].take();
     if original.ports.is_null() && bindings.entries().next().is_some() {
         original.ports = bindings;
@@ -107,6 +115,7 @@ pub(super) async fn create(
             format!("{node} has taken it over from {from}"),
         ),
         (labels::ID, id),
+        (labels::FORMER_IDS, former_id),
         (labels::NODE, node.to_string()),
         (labels::GENERATION, successor.generation.to_label()),
         (labels::PORTS, String::new()),
@@ -125,11 +134,71 @@ pub(super) async fn create(
         }
     }
     let name = format!("{:.12}_{}", recipe.id, recipe.name);
-    let created = apply(context, &name, body, &recipe).await;
+    // An interrupted attempt can have left one.
+    let _ = engine
+        .json(engine.removal(&name).param("v", recipe.volumes.is_empty()))
+        .await;
+    let created = apply(context, &name, body, &recipe.networks, &recipe.uploads).await;
+    if let Ok(id) = &created {
+        spares::try_keep(engine, id).await;
+    }
     if let Some(files) = &files {
         files::settle(engine, files).await;
     }
     created
+}
+
+/// Creates an inspected container of this node again, with its volumes, and returns its new id. Clients can still use the earlier one.
+pub(crate) async fn recreate(
+    context: &Context,
+    inspected: &Value,
+    name: &str,
+) -> ApiResult<String> {
+    let (earlier_id, (mut body, endpoints)) = (inspected["Id"].text(), settings_of(inspected));
+    for (network, _) in endpoints.entries() {
+        networks::wait_on(context, &context.local, network).await?;
+    }
+    for mount in volumes_of(inspected) {
+        mounts::pin_volume(&mut body["HostConfig"], &mount, true);
+    }
+    let mut original: OriginalRequest =
+        serde_json::from_str(body["Labels"][labels::REQUEST].text()).unwrap_or_default();
+    if pin_image(
+        &context.local,
+        &mut body,
+        &mut original,
+        inspected["Image"].text(),
+    )
+    .await
+    {
+        body["Labels"][labels::ID]
+            .text()
+            .clone_into(&mut original.id);
+        body["Labels"][labels::REQUEST] = json!(original).to_string().into();
+    }
+    let earlier_ids = body["Labels"][labels::FORMER_IDS].text().split(',');
+    let mut ids = Vec::from_iter(earlier_ids.filter(|id| !id.is_empty()).take(MAX_FORMER_IDS));
+    let short_id = earlier_id.get(..12).filter(|id| body["Hostname"] == *id);
+    ids.extend(short_id.into_iter().chain([earlier_id]));
+    body["Labels"][labels::FORMER_IDS] = ids.join(",").into();
+    let all_uploads = uploads::stored(context, earlier_id).await?;
+    apply(context, name, body, &endpoints, &all_uploads).await
+}
+
+/// Makes a request name the image by its id, if its name has another meaning on the engine. Returns whether it has done so.
+async fn pin_image(
+    engine: &Engine,
+    body: &mut Value,
+    original: &mut OriginalRequest,
+    id: &str,
+) -> bool {
+    let named = ApiRequest::get(format!("/images/{}/json", body["Image"].text()));
+    let has_moved = !engine.json(named).await.is_ok_and(|it| it["Id"] == id);
+    if has_moved {
+        let name = std::mem::replace(&mut body["Image"], id.into());
+        original.image.get_or_insert_with(|| name.text().to_owned());
+    }
+    has_moved
 }
 
 /// Gives the container its copies, the endpoint of this node, and new anonymous volumes.
@@ -163,9 +232,9 @@ async fn apply(
     context: &Context,
     name: &str,
     mut body: Value,
-    recipe: &Recipe,
+    networks: &Value,
+    all_uploads: &[Upload],
 ) -> ApiResult<String> {
-    let (networks, all_uploads) = (&recipe.networks, &recipe.uploads);
     let (engine, mode) = (
         &context.local,
         body["HostConfig"]["NetworkMode"].text().to_owned(),
@@ -176,11 +245,6 @@ async fn apply(
         body["HostConfig"]["NetworkMode"] = first.as_str().into();
         body["NetworkingConfig"] = json!({"EndpointsConfig": {*first: settings}});
     }
-    let remove = |reference: &str| {
-        ApiRequest::delete(format!("/containers/{reference}")).param("v", recipe.volumes.is_empty())
-    };
-    // An interrupted attempt can have left one.
-    let _ = engine.json(remove(name)).await;
     let created = engine
         .json(
             ApiRequest::post("/containers/create")
@@ -196,17 +260,14 @@ async fn apply(
                 .json(request.json(&json!({"Container": id, "EndpointConfig": settings})))
                 .await?;
         }
-        for upload in all_uploads {
-            upload.apply(engine, id).await?;
-        }
-        match all_uploads.is_empty() {
-            true => Ok(()),
-            false => uploads::save(context, id, all_uploads).await,
-        }
+        uploads::replay(context, id, all_uploads).await
     };
     let completed = complete.await;
     if completed.is_err() {
-        let _ = engine.json(remove(id)).await;
+        // The spare of a restored container must stay, so this bypasses the endpoint.
+        let _ = engine
+            .json(ApiRequest::delete(format!("/containers/{id}")))
+            .await;
     }
     completed.map(|()| id.to_owned())
 }

@@ -15,7 +15,7 @@ use super::body::Arrival;
 use super::plan::Host;
 use super::recipe::Recipe;
 use super::store::{self, Kind};
-use super::{peer_request, survey};
+use super::{peer_request, standby, survey};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -30,7 +30,7 @@ const DEPUTIES: usize = 2;
 /// With fewer nodes, the loss of one leaves no majority.
 const MIN_NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a recipe is compared with its container, and an image is copied again after a prune.
+/// How often a recipe is compared with its container, and the deputies are checked for its image.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_OBSTACLE_CHARACTERS: usize = 200;
 
@@ -138,6 +138,7 @@ async fn sweep(context: &Context) {
             .is_some_and(|it| it.deputies.contains(&local))
     };
     store::sweep(context, Kind::Recipe, is_deputy).await;
+    standby::release_removed(context).await;
     if nodes.0.get(&local).is_some_and(|it| it.info().is_some()) {
         store::sweep(context, Kind::Uploads, |id| known(id).is_some()).await;
     }

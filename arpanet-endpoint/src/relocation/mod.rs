@@ -1,7 +1,8 @@
 //! Brings containers to other nodes: on request ([`moves`], by a [`plan`]), or after the failure of their host ([`failover`]).
 //!
 //! The container's node describes it in a [`recipe`], which includes its [`uploads`]. The new node derives a request from that ([`body`]),
-//! and the [replacement](crate::replacement) does the rest. For failover, [`deputies`] have the recipe in advance, in their [`store`].
+//! and the [replacement](crate::replacement) does the rest. For failover, [`deputies`] have the recipe in advance, in their [`store`],
+//! and keep its image on [`standby`].
 //! Published ports follow their home node by the rules of [`homes`]. Containers with volumes need a [`transfer`].
 
 mod body;
@@ -11,9 +12,11 @@ pub(crate) mod homes;
 mod moves;
 mod plan;
 mod recipe;
-mod store;
+mod standby;
+pub(crate) mod store;
 mod survey;
 pub(crate) mod transfer;
+mod upload_filter;
 pub(crate) mod uploads;
 
 use std::sync::Arc;
@@ -21,10 +24,13 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::json;
 
+pub(crate) use self::body::recreate;
 pub(crate) use self::deputies::{Protection, parse_failover};
 pub(crate) use self::failover::{cancel_failover, is_failover_requested};
 pub(crate) use self::moves::move_containers;
 pub use self::plan::example::ExampleCluster;
+pub(crate) use self::recipe::volumes_of;
+pub(crate) use self::standby::release_unneeded_images;
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::replacement::Generation;
@@ -45,6 +51,7 @@ pub(crate) async fn start(context: &Arc<Context>) {
     context.spawn(transfer::source::resume(Arc::clone(context), departures));
     context.spawn(transfer::target::follow(Arc::clone(context)));
     context.spawn(deputies::follow(Arc::clone(context)));
+    context.spawn(standby::follow(Arc::clone(context)));
     context.spawn(failover::follow(Arc::clone(context)));
 }
 
@@ -68,11 +75,25 @@ pub(crate) async fn route_peer(
             json!(context.complete(creation).await?)
         }
         "upload" => json!(uploads::add(context, &id, request.take_typed().await?).await?),
-        "check" => json!(store::has_recipe(context, &id, request.query.get("digest")).await?),
-        "store" => json!(store::put_recipe(context, &id, request).await?),
+        "check" => {
+            let has_recipe = store::has_recipe(context, &id, request.query.get("digest")).await?;
+            if has_recipe {
+                standby::keep_image(context, &id).await?;
+            }
+            json!(has_recipe)
+        }
+        "store" => {
+            store::put_recipe(context, &id, request).await?;
+            json!(standby::keep_image(context, &id).await?)
+        }
         "discard" => json!(store::remove(context, store::Kind::Recipe, &id).await?),
         "disk" => json!(Disk::measure(context, request.query.all("volume").collect()).await?),
         "transfer" => return transfer::source::respond(context, &request),
+        "reserve" => json!(
+            context
+                .complete(transfer::target::reserve(Arc::clone(context), request))
+                .await?
+        ),
         "fetch" => return transfer::target::fetch(context, &request),
         "install" => json!(
             context

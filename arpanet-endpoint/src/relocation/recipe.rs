@@ -6,7 +6,7 @@ use arpanet_core::ingress::HomePorts;
 use arpanet_core::replacement::MAX_NAME_LENGTH;
 use arpanet_core::{AppAddr, label};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::uploads::{self, Upload};
 use crate::context::Context;
@@ -15,11 +15,12 @@ use crate::error::{ApiError, ApiResult};
 use crate::files::FileBundle;
 use crate::json::Json;
 use crate::mounts::Mount;
+use crate::pruning::keepers::is_listed_keeper;
 use crate::removals::{Removals, is_running};
 use crate::replacement::{Place, addresses};
 use crate::request::ApiRequest;
 use crate::volumes::{self, disk};
-use crate::{containers, labels, mounts};
+use crate::{containers, labels, mounts, networks};
 
 /// Everything that a successor needs, except for the content of the image.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,11 +44,26 @@ pub(super) struct Recipe {
 }
 
 /// Returns the volumes that are data of an inspected container.
-pub(super) fn volumes_of(inspected: &Value) -> Vec<Mount> {
+pub(crate) fn volumes_of(inspected: &Value) -> Vec<Mount> {
     let is_disposable = is_disposable(&inspected["Config"]["Labels"]) == Some(true);
     let mut all = mounts::listed(inspected);
     all.retain(|it| !(it.is_bind() || it.is_anonymous() && is_disposable));
     all
+}
+
+/// Returns the [settings](Recipe::settings) and the [networks](Recipe::networks) of an inspected container.
+pub(super) fn settings_of(inspected: &Value) -> (Value, Value) {
+    let mut settings = inspected["Config"].clone();
+    settings.object_mut().retain(|name, _| name != "MacAddress");
+    settings["HostConfig"] = inspected["HostConfig"].clone();
+    // Without a value, the engine would use that of the image, although a client has cleared it.
+    if settings["Entrypoint"].is_null() {
+        settings["Entrypoint"] = json!([]);
+    }
+    let endpoints = inspected["NetworkSettings"]["Networks"].entries();
+    let requested = |endpoint| networks::requested_endpoint(endpoint, inspected["Id"].text());
+    let networks = endpoints.map(|(name, endpoint)| (name, requested(endpoint)));
+    (settings, networks.collect())
 }
 
 /// Returns why an inspected container cannot leave without its data, as a clause.
@@ -77,34 +93,12 @@ impl Recipe {
         let (mut files, ports) = checked.map_err(ApiError::conflict)?;
         files.read(context).await?;
         let (id, name) = (inspected["Id"].text(), Place::of_live(inspected).0);
-        let (mut settings, short_id) = (inspected["Config"].clone(), id.get(..12).unwrap_or(id));
-        let fields = settings.object_mut();
-        fields.retain(|name, value| {
-            name != "MacAddress" && (name != "Hostname" || value != short_id)
-        });
-        fields.insert("HostConfig".to_owned(), inspected["HostConfig"].clone());
-        let networks =
-            inspected["NetworkSettings"]["Networks"]
-                .entries()
-                .map(|(name, endpoint)| {
-                    let aliases = endpoint["Aliases"]
-                        .items()
-                        .iter()
-                        .filter(|it| *it != short_id);
-                    let fields = ["IPAMConfig", "Links", "DriverOpts", "GwPriority"];
-                    let fields = fields
-                        .into_iter()
-                        .filter_map(|it| Some((it, endpoint.get(it)?.clone())));
-                    (
-                        name,
-                        Value::from_iter(fields.chain([("Aliases", aliases.cloned().collect())])),
-                    )
-                });
+        let (settings, networks) = settings_of(inspected);
         let current = addresses::claimed(&context.cluster, context.local.node, name);
         Ok(Self {
             id: id.to_owned(),
             name: name.to_owned(),
-            networks: networks.collect(),
+            networks,
             addresses: addresses::merge(
                 current
                     .into_iter()
@@ -228,7 +222,10 @@ pub(super) async fn list(context: &Context, with_volumes: bool) -> ApiResult<Vec
             || (with_volumes && mounts::listed(it).iter().any(|it| !it.is_bind()))
     };
     let removed = Removals::of(context);
-    let remaining = list.items().iter().filter(|it| !removed.covers_live(it));
+    let remaining = list
+        .items()
+        .iter()
+        .filter(|it| !removed.covers_live(it) && !is_listed_keeper(it));
     for listed in remaining.filter(is_relevant) {
         match context.local.inspect(listed["Id"].text()).await {
             Err(error) if error.is_not_found() => {}

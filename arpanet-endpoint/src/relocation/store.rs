@@ -1,4 +1,4 @@
-//! The recipes, uploads and departures on this node's disk. They have secrets, so only root can enter their directory.
+//! The recipes, uploads, departures and spares on this node's disk. They have secrets, so only root can enter their directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,13 +20,15 @@ const MIN_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 #[display(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Of a container on another node.
     Recipe,
     /// Of a container on this node.
     Uploads,
     /// A [transfer](super::transfer) from this node, by its id.
     Departure,
+    /// A [spare](crate::pruning::spares), by the key of its container.
+    Spare,
 }
 
 fn path(context: &Context, kind: Kind, id: &str) -> ApiResult<PathBuf> {
@@ -63,7 +65,7 @@ async fn read_bytes(context: &Context, kind: Kind, id: &str) -> ApiResult<Option
     access(context, (kind, id), read).await
 }
 
-pub(super) async fn read<T: DeserializeOwned>(
+pub(crate) async fn read<T: DeserializeOwned>(
     context: &Context,
     kind: Kind,
     id: &str,
@@ -76,7 +78,7 @@ pub(super) async fn read<T: DeserializeOwned>(
         .transpose()
 }
 
-pub(super) async fn write(
+pub(crate) async fn write(
     context: &Context,
     kind: Kind,
     id: &str,
@@ -89,7 +91,7 @@ pub(super) async fn write(
     access(context, (kind, id), write).await
 }
 
-pub(super) async fn remove(context: &Context, kind: Kind, id: &str) -> ApiResult<()> {
+pub(crate) async fn remove(context: &Context, kind: Kind, id: &str) -> ApiResult<()> {
     let remove = |path: PathBuf| match path.exists() {
         true => remove_file_durably(&path),
         false => Ok(()),

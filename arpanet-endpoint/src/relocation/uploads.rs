@@ -1,11 +1,13 @@
 //! The archives that a client has copied into a container before its start. Compose sends inline configs and secrets in this way.
+//!
+//! A successor gets them again, except for the files that have gone [into a mount](super::upload_filter).
 
 use std::path::Path;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http_body_util::BodyExt;
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -14,6 +16,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::peer_request;
 use super::store::{self, Kind};
+use super::upload_filter::{self, UploadFilter};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -52,7 +55,30 @@ impl Upload {
         (&self.query, name(self), size(self)) == (&earlier.query, name(earlier), size(earlier))
     }
 
-    pub(super) async fn apply(&self, engine: &Engine, id: &str) -> ApiResult<()> {
+    /// Returns the part that does not write into a mount, or `None` if nothing remains.
+    ///
+    /// # Errors
+    /// 409 if that is unknown. Its message is a clause about the container.
+    async fn outside_of_mounts(&self, filter: &mut UploadFilter<'_>) -> ApiResult<Option<Self>> {
+        let query = Query::parse(&self.query);
+        let Some(archive) = &self.archive else {
+            return match filter.is_mounted(query.get("path")).await? {
+                true => Ok(None),
+                false => Err(ApiError::conflict(format!(
+                    "clients have copied more than {} MiB into it before its start",
+                    MAX_BYTES >> 20
+                ))),
+            };
+        };
+        let archive = BASE64_STANDARD.decode(archive).unwrap_or_default();
+        let remaining = filter.apply(query.get("path"), archive).await?;
+        Ok(remaining.map(|archive| Self {
+            query: self.query.clone(),
+            archive: Some(BASE64_STANDARD.encode(archive)),
+        }))
+    }
+
+    async fn apply(&self, engine: &Engine, id: &str) -> ApiResult<()> {
         let archive = BASE64_STANDARD.decode(self.archive.as_deref().unwrap_or_default());
         let mut request = ApiRequest::new(Method::PUT, format!("/containers/{id}/archive"));
         request.query = Query::parse(&self.query);
@@ -62,6 +88,35 @@ impl Upload {
             .await
             .map(drop)
     }
+}
+
+/// Repeats uploads for a new container of this node, and stores them. This writes into none of its mounts.
+///
+/// The node of the predecessor has filtered them, too, unless it has version 0.1.3. Only that node knows the links that a program has created.
+pub(super) async fn replay(context: &Context, id: &str, all: &[Upload]) -> ApiResult<()> {
+    if all.is_empty() {
+        return Ok(());
+    }
+    let (engine, mut applied) = (&context.local, Vec::new());
+    let inspected = engine.inspect(id).await?;
+    for upload in all {
+        // Each upload can change the links.
+        let mut filter = UploadFilter::new(engine, &inspected).await?;
+        if let Some(upload) = upload.outside_of_mounts(&mut filter).await? {
+            upload.apply(engine, id).await?;
+            applied.push(upload);
+        }
+    }
+    save(context, id, &applied).await
+}
+
+/// Returns the uploads of a container of this node that no longer exists, as far as they were within the limit.
+pub(super) async fn stored(context: &Context, id: &str) -> ApiResult<Vec<Upload>> {
+    let mut all = store::read::<Vec<Upload>>(context, Kind::Uploads, id)
+        .await?
+        .unwrap_or_default();
+    all.retain(|upload| upload.archive.is_some());
+    Ok(all)
 }
 
 /// Passes an upload to an inspected container that does not run, and makes its node store a copy.
@@ -111,14 +166,14 @@ pub(super) async fn add(context: &Context, id: &str, mut upload: Upload) -> ApiR
     save(context, id, &all).await
 }
 
-pub(super) async fn save(context: &Context, id: &str, all: &[Upload]) -> ApiResult<()> {
+async fn save(context: &Context, id: &str, all: &[Upload]) -> ApiResult<()> {
     store::write(context, Kind::Uploads, id, json!(all).to_string().into()).await
 }
 
-/// Returns the uploads of an inspected container of this node.
+/// Returns the uploads of an inspected container of this node, without the files in its mounts.
 ///
 /// # Errors
-/// 409 if they exceed the limit. Its message is a clause about the container.
+/// 409 if they exceed the limit, or cannot be read. Its message is a clause about the container.
 pub(super) async fn of_container(context: &Context, inspected: &Value) -> ApiResult<Vec<Upload>> {
     let (id, placement) = (
         inspected["Id"].text(),
@@ -132,13 +187,17 @@ pub(super) async fn of_container(context: &Context, inspected: &Value) -> ApiRes
             save(context, id, &found).await.map(|()| found)?
         }
     };
-    match all.iter().all(|it| it.archive.is_some()) {
-        true => Ok(all),
-        false => Err(ApiError::conflict(format!(
-            "clients have copied more than {} MiB into it before its start",
-            MAX_BYTES >> 20
-        ))),
+    if all.is_empty() {
+        return Ok(all);
     }
+    let (mut filter, mut remaining) = (
+        UploadFilter::new(&context.local, inspected).await?,
+        Vec::new(),
+    );
+    for upload in &all {
+        remaining.extend(upload.outside_of_mounts(&mut filter).await?);
+    }
+    Ok(remaining)
 }
 
 /// Returns the files that a container had in addition to its image when it started. Version 0.1.2 has stored no uploads.
@@ -174,14 +233,11 @@ async fn find_earlier_files(engine: &Engine, inspected: &Value) -> ApiResult<Vec
         )
     });
     for path in paths.into_iter().take(MAX_CHANGES) {
-        let request = |method| {
-            ApiRequest::new(method, format!("/containers/{id}/archive")).param("path", path)
+        let request = ApiRequest::get(format!("/containers/{id}/archive")).param("path", path);
+        let stat = match upload_filter::stat(engine, id, path).await {
+            Err(error) if error.status != StatusCode::SERVICE_UNAVAILABLE => continue,
+            stat => stat?,
         };
-        let response = engine.send(request(Method::HEAD)).await?;
-        let stat = response.headers().get("x-docker-container-path-stat");
-        let stat =
-            stat.and_then(|it| serde_json::from_slice(&BASE64_STANDARD.decode(it).ok()?).ok());
-        let stat: Value = stat.unwrap_or_default();
         let size = stat["size"]
             .as_u64()
             .and_then(|it| usize::try_from(it).ok());
@@ -191,7 +247,7 @@ async fn find_earlier_files(engine: &Engine, inspected: &Value) -> ApiResult<Vec
             && started.is_none_or(|started| time(&stat["mtime"]).is_some_and(|it| it <= started))
             && size.is_some_and(|size| bytes + size < MAX_BYTES / 2)
         {
-            let archive = read_body(engine.call(request(Method::GET)).await?.into_body()).await;
+            let archive = read_body(engine.call(request).await?.into_body()).await;
             let archive = archive.map_err(|error| engine.unreachable(&error))?;
             bytes += archive.len();
             let mut query = Query::default();

@@ -18,7 +18,6 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
-use crate::json::Json;
 use crate::locks::HeldLocks;
 use crate::request::ApiRequest;
 
@@ -39,12 +38,12 @@ pub(crate) fn can_return(context: &Context, node: NodeAddr, since: Instant) -> b
 /// # Errors
 /// After a rollback, with the cause. 503 if its node stays unreachable.
 pub(crate) async fn deploy(context: Arc<Context>, inspected: Value) -> ApiResult<()> {
-    let (id, replica) = (inspected["Id"].text(), Place::of_live(&inspected).0);
+    let Member { key, replica, .. } = Member::from_live(context.local.node, &inspected);
     let service = Service::of_live(&inspected);
     let _lock = service.lock(&context).await;
-    let mut driver = Driver::new(&context, &service, Some(id));
+    let mut driver = Driver::new(&context, &service, Some(&key));
     let members = driver.run().await?;
-    let has_name = |it: &Member| it.id == id && it.place == Place::Current;
+    let has_name = |it: &Member| it.key == key && it.place == Place::Current;
     let Some((generation, cause)) = driver.failure else {
         return match members.iter().any(has_name) {
             true => Ok(()),
@@ -83,18 +82,14 @@ pub(crate) async fn take_over(
     engine: &Engine,
     id: &str,
 ) -> ApiResult<()> {
-    rename(
-        engine,
-        &Member::from_live(engine.node, &engine.inspect(id).await?),
-        Place::Next,
-    )
-    .await?;
-    let mut driver = Driver::new(context, service, Some(id));
+    let successor = Member::from_live(engine.node, &engine.inspect(id).await?);
+    rename(engine, &successor, Place::Next).await?;
+    let mut driver = Driver::new(context, service, Some(&successor.key));
     let members = driver.run().await?;
     match driver.failure {
         _ if members
             .iter()
-            .any(|it| it.id == id && it.place == Place::Current) =>
+            .any(|it| it.key == successor.key && it.place == Place::Current) =>
         {
             Ok(())
         }
@@ -324,7 +319,7 @@ pub(super) async fn rename(engine: &Engine, member: &Member, place: Place) -> Ap
 
 /// As in Compose, the anonymous volumes stay, because the successor can have them.
 pub(super) async fn remove(engine: &Engine, member: &Member) -> ApiResult<()> {
-    let request = ApiRequest::delete(format!("/containers/{}", member.id));
+    let request = engine.removal(&member.id);
     match engine.json(request.param("force", true)).await {
         Err(error) if !error.is_not_found() => return Err(error),
         _ => announce(engine, member).await,

@@ -22,7 +22,7 @@ pub(super) type Step<'a> = (&'a Member, Action);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Situation<'a> {
     pub(super) members: &'a [Member],
-    /// The id of the successor whose start a client has requested. Others may lack their secrets, or wait for a migration.
+    /// The key of the successor whose start a client has requested. Others may lack their secrets, or wait for a migration.
     pub(super) requested: Option<&'a str>,
     /// The ids of the launched containers, with the reason if they have not become ready.
     pub(super) verdicts: &'a BTreeMap<String, Result<(), String>>,
@@ -90,7 +90,7 @@ impl<'a> Situation<'a> {
     }
 
     fn is_requested(&self, member: &Member) -> bool {
-        self.requested == Some(&member.id)
+        self.requested == Some(&member.key)
     }
 
     fn verdict(&self, member: &Member) -> Option<bool> {

@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
+use crate::pruning::spares;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 
@@ -73,6 +74,8 @@ async fn retire(context: &Context, id: &str) -> ApiResult<()> {
     }
     // It can have got its name back meanwhile.
     if let Place::Old | Place::Failed = Place::of_live(&context.local.inspect(id).await?).1 {
+        // A rollback needs it again.
+        spares::try_keep(&context.local, id).await;
         let stop = ApiRequest::post(format!("/containers/{id}/stop"));
         context.local.json(stop).await?;
     }

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::error::ApiResult;
 use crate::json::Json;
 use crate::locks::{self, HeldLocks};
+use crate::pruning::spares;
 use crate::removals::Removals;
 use crate::request::ApiRequest;
 use crate::{containers, labels};
@@ -41,8 +42,28 @@ impl Service {
         locks::lock(context, [format!("service {self}")].into()).await
     }
 
-    /// Asks all engines for its containers.
+    /// Asks all engines for its containers. Those of a deploy that a prune has just removed are restored first.
     pub(crate) async fn members(&self, context: &Context) -> ApiResult<Vec<Member>> {
+        let (nodes, members) = (context.nodes(), self.list(context).await?);
+        let mut has_restored = false;
+        for node in nodes.iter() {
+            for known in node.inventory.iter().flat_map(|it| it.containers.values()) {
+                if known.place().1 != Place::Current
+                    && Self::of(&known.name, &known.labels) == *self
+                    && members.iter().all(|member| member.key != known.key())
+                    && let Some(engine) = &node.engine
+                {
+                    has_restored |= spares::find_on(engine, known.key()).await.is_some();
+                }
+            }
+        }
+        match has_restored {
+            true => self.list(context).await,
+            false => Ok(members),
+        }
+    }
+
+    async fn list(&self, context: &Context) -> ApiResult<Vec<Member>> {
         let filter = match self {
             Self::Compose { project, name } => {
                 vec![

@@ -16,12 +16,15 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::disk::{LocalVolume, users};
+use super::disk::{self, LocalVolume, users};
 use super::location::{VolumeLocation, announce};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::json::Json;
 use crate::nodes::Node;
+use crate::pruning::keepers::{self, Owner};
+use crate::pruning::spares;
 use crate::relocation::transfer;
 use crate::removals::is_running;
 use crate::request::ApiRequest;
@@ -238,8 +241,10 @@ pub(crate) async fn receive_archive(
         let fill = async {
             check_import(context, name, may_replace).await?;
             let _lock = transfer::lock(context, &id).await;
-            let staging = LocalVolume::stage(context, name, (context.local.node, &id)).await?;
+            let import = (context.local.node, id.as_str());
             let install = async {
+                keep_during_import(context, name, &id).await?;
+                let staging = LocalVolume::stage(context, name, import).await?;
                 staging.unpack(&mut body, |_| {}).await?;
                 staging.sync().await?;
                 check_import(context, name, may_replace).await?;
@@ -255,7 +260,7 @@ pub(crate) async fn receive_archive(
                 volume.sync().await
             };
             let result = install.await;
-            let _ = staging.remove().await;
+            let _ = disk::discard_staged(context, &[name], import).await;
             result
         };
         let result = fill.await;
@@ -264,6 +269,18 @@ pub(crate) async fn receive_archive(
     };
     context.complete(receive).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Protects an existing volume from a prune, and its stopped containers until their next start.
+async fn keep_during_import(context: &Context, name: &str, id: &str) -> ApiResult<()> {
+    for user in users(&context.local, name).await? {
+        spares::try_keep(&context.local, user["Id"].text()).await;
+    }
+    let owner = Owner::Arrival(context.local.node, id.to_owned());
+    match keepers::keep(context, &owner, None, [name]).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Replaces a directory in one step.

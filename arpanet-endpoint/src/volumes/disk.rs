@@ -20,6 +20,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::labels;
+use crate::pruning::keepers::{self, Owner, is_listed_keeper};
 use crate::request::ApiRequest;
 use crate::response::{Body, BodySender};
 
@@ -73,14 +74,23 @@ impl<'a> LocalVolume<'a> {
         Self::request(context, ApiRequest::post("/volumes/create").json(&body)).await
     }
 
-    /// Creates the volume that receives a copy from the node `source`. If that gives the copy up, this node removes the volume.
+    /// Creates the volume that receives a copy from the node `source`, and keeps it until [`discard_staged`]. A second call changes nothing.
+    ///
+    /// If the source gives the copy up, this node removes the volume.
     pub(crate) async fn stage(
         context: &'a Context,
         name: &str,
         (source, id): (NodeAddr, &str),
     ) -> ApiResult<Self> {
-        let all_labels = json!({labels::TRANSFER: format!("{source} {id} {name}")});
-        Self::create(context, &staging_name(name, id), &all_labels).await
+        let (staging, owner) = (
+            staging_name(name, id),
+            Owner::Arrival(source, id.to_owned()),
+        );
+        Self::create(context, &staging, &staging_labels(name, (source, id))).await?;
+        if !context.keepers.keeps_volume(&owner, &staging) {
+            keepers::keep(context, &owner, None, [staging.as_str()]).await?;
+        }
+        Self::open(context, &staging).await
     }
 
     async fn request(context: &'a Context, request: ApiRequest) -> ApiResult<Self> {
@@ -194,18 +204,37 @@ pub(crate) async fn remove_local(context: &Context, name: &str) -> ApiResult<()>
     }
 }
 
-/// Returns the containers of an engine that mount a volume, also stopped ones.
+/// Returns the containers of an engine that mount a volume, also stopped ones, and without keepers.
 pub(crate) async fn users(engine: &Engine, name: &str) -> ApiResult<Vec<Value>> {
     let request = ApiRequest::get("/containers/json").param("all", true);
-    Ok(engine
+    let mut users = engine
         .json(request.filter("volume", [name]))
         .await?
-        .into_items())
+        .into_items();
+    users.retain(|user| !is_listed_keeper(user));
+    Ok(users)
 }
 
 /// The name of a directory has at most 255 bytes.
 pub(crate) fn staging_name(volume: &str, id: &str) -> String {
     format!("{volume:.200}{STAGING_INFIX}{id}")
+}
+
+pub(crate) fn staging_labels(volume: &str, (source, id): (NodeAddr, &str)) -> Value {
+    json!({labels::TRANSFER: format!("{source} {id} {volume}")})
+}
+
+/// Ends the keepers of a transfer or an import, and removes the staging volumes of these volumes.
+pub(crate) async fn discard_staged(
+    context: &Context,
+    volumes: &[&str],
+    (source, id): (NodeAddr, &str),
+) -> ApiResult<()> {
+    keepers::release(context, &Owner::Arrival(source, id.to_owned())).await?;
+    for name in volumes {
+        remove_local(context, &staging_name(name, id)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the source, the id and the volume of a staging volume with these labels.

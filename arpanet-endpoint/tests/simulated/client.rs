@@ -1,8 +1,9 @@
 //! Sends the request sequences of Docker's client and of Compose 2.40, for the project `shop`.
 
-use arpanet_test_support::engine::{IMAGE, IMAGE_WITH_VOLUME, call, filters};
+use arpanet_test_support::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_with_bytes, filters};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use std::os::unix::fs::MetadataExt;
 use tokio::io::DuplexStream;
 
 use crate::cluster::NETWORK;
@@ -133,6 +134,29 @@ pub(crate) fn id(container: &Value) -> &str {
     container["Id"].as_str().unwrap()
 }
 
+/// Returns a tar archive of files with their contents. A content such as `-> /data` makes a symbolic link.
+pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
+    let owner = std::fs::metadata("/proc/self").unwrap();
+    let mut builder = tar::Builder::new(Vec::new());
+    for (name, content) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_mode(0o644);
+        header.set_uid(owner.uid().into());
+        header.set_gid(owner.gid().into());
+        if let Some(target) = content.strip_prefix("-> ") {
+            header.set_entry_type(tar::EntryType::Symlink);
+            header.set_size(0);
+            builder.append_link(&mut header, name, target).unwrap();
+        } else {
+            header.set_size(content.len() as u64);
+            builder
+                .append_data(&mut header, name, content.as_bytes())
+                .unwrap();
+        }
+    }
+    builder.into_inner().unwrap()
+}
+
 pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
     /// The responses to creations.
@@ -173,6 +197,30 @@ impl Docker {
 
     pub(crate) async fn send(&self, line: &str) -> Outcome<Value> {
         self.send_with(line, &Value::Null).await
+    }
+
+    /// `docker cp` of files with their contents into a directory of a container.
+    pub(crate) async fn upload(
+        &self,
+        container: &str,
+        directory: &str,
+        files: &[(&str, &str)],
+    ) -> Outcome {
+        self.upload_archive(container, directory, archive(files))
+            .await
+    }
+
+    pub(crate) async fn upload_archive(
+        &self,
+        container: &str,
+        directory: &str,
+        archive: Vec<u8>,
+    ) -> Outcome {
+        let line = format!("PUT /containers/{container}/archive?path={directory}");
+        match call_with_bytes((self.connect)(), &line, archive).await {
+            (..400, _) => Ok(()),
+            (status, body) => Err(format!("{status} {body}")),
+        }
     }
 
     pub(crate) async fn list(&self, filter: Value) -> Vec<Value> {
@@ -296,8 +344,7 @@ impl Docker {
                     .any(|it| it.name == label(&container, "service"))
             {
                 if container["Labels"]["secret"].is_string() {
-                    let upload = format!("PUT /containers/{}/archive?path=/", id(&container));
-                    self.send_with(&upload, &"secret".into()).await?;
+                    self.upload(id(&container), "/", &[("secret", "x")]).await?;
                 }
                 self.act("start", id(&container)).await?;
             }

@@ -11,6 +11,7 @@ use arpanet_client::{NodeDetails, StatusDetails};
 use arpanet_core::admission::{Password, Seed};
 use arpanet_core::cluster::CallStream;
 use arpanet_core::discovery::Health;
+use arpanet_core::relocation::FailoverSettings;
 use arpanet_core::roster::Role;
 use arpanet_core::runtime::{ContainerSpec, PublishedPort};
 use arpanet_core::{Cluster, ContainerName, NodeAddr, label};
@@ -66,6 +67,26 @@ impl Host {
     /// Returns the file that stands for a path of this host.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         self.state_dir.path().join("root").join(&path[1..])
+    }
+
+    /// Returns the containers of its engine, without keepers.
+    pub(crate) fn containers(&self) -> Vec<Container> {
+        let state = self.engine.state();
+        state
+            .containers
+            .values()
+            .filter(|it| !it.is_keeper())
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn keepers(&self) -> usize {
+        let state = self.engine.state();
+        state
+            .containers
+            .values()
+            .filter(|it| it.is_keeper())
+            .count()
     }
 
     pub(crate) fn write(&self, path: &str, content: impl AsRef<[u8]>) {
@@ -193,7 +214,9 @@ impl SimulatedCluster {
         let (world, address) = (self.world.clone(), self.hosts[host].address);
         let mut mirrored = BTreeMap::<String, ContainerName>::new();
         self.hosts[host].engine.state().observe(move |containers| {
-            let running = containers.values().filter(|it| it.state == "running");
+            let running = containers
+                .values()
+                .filter(|it| it.state == "running" && !it.is_keeper());
             let current =
                 BTreeMap::from_iter(running.map(|it| (it.id.clone(), it.name.parse().unwrap())));
             for (_, name) in mirrored.iter().filter(|it| !current.contains_key(it.0)) {
@@ -249,9 +272,14 @@ impl SimulatedCluster {
         self.finish_start(host, node).await;
     }
 
-    /// Joins a host that is off with a new identity, as `arpanet2 rejoin` does.
+    /// Joins a host that is off or cut off with a new identity, as `arpanet2 rejoin` does. Running containers keep running.
     pub(crate) async fn rejoin(&mut self, host: usize, seed: usize) {
+        if self.hosts[host].node.take().is_some() {
+            self.stop_endpoint(host).await;
+            self.world.power_off(self.hosts[host].address);
+        }
         let (address, seed) = (self.hosts[host].address, self.hosts[seed].address);
+        self.world.heal(address);
         self.world.reinstall(address);
         let (node, password) = (
             self.world.cluster(address),
@@ -270,6 +298,33 @@ impl SimulatedCluster {
         self.mirror_containers(host);
         self.start_endpoint(host).await;
         self.settle().await;
+    }
+
+    pub(crate) async fn enable_failover(&self) {
+        let setting =
+            (self.node(0)).put_record(FailoverSettings::KEY, r#"{"by_restart_policy": true}"#);
+        setting.await.unwrap();
+    }
+
+    /// `docker system prune -af --volumes` on a host's own engine. As before Docker 23, this includes named volumes.
+    pub(crate) async fn prune(&self, host: usize) {
+        for objects in ["containers", "volumes", "images"] {
+            let line = format!("POST /v1.41/{objects}/prune");
+            self.engine(host)
+                .send_exactly(&line, &json!(null))
+                .await
+                .unwrap();
+        }
+    }
+
+    /// Whether a running container accepts the connections of clients that know its address.
+    pub(crate) async fn accepts_connections(&self, host: usize, name: &str) -> bool {
+        let (runtime, name) = (self.node(host).runtime().unwrap(), name.parse().unwrap());
+        let namespace = runtime.inspect(&name).await.unwrap().namespace.unwrap();
+        !self
+            .world
+            .overlay(self.hosts[host].address)
+            .refuses_connections(&namespace)
     }
 
     /// Returns a client of a host's endpoint.
@@ -367,7 +422,9 @@ fn spec(container: &Container) -> ContainerSpec {
     spec.labels = serde_json::from_value(container.body["Labels"].clone()).unwrap_or_default();
     let config = label::parse(&spec.labels, None);
     spec.ingress = config.ingress;
-    if container.body["HostConfig"]["NetworkMode"] == NETWORK {
+    if spec.labels.contains_key(label::IP) {
+        spec.nets = config.nets;
+    } else if container.body["HostConfig"]["NetworkMode"] == NETWORK {
         spec = spec.net(SUBNET.parse().unwrap());
     }
     match spec.labels.get("com.docker.compose.service").cloned() {

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::{Service, assert_refused, id};
 use crate::cluster::SimulatedCluster;
 
-fn web(version: &str) -> Service {
+pub(crate) fn web(version: &str) -> Service {
     Service::stateless("web", 3).label("version", version)
 }
 
@@ -21,10 +21,10 @@ fn with_check(mut service: Service, test: &[&str]) -> Service {
 }
 
 /// Returns the name, the version and the state of all containers on the engines.
-fn containers(cluster: &SimulatedCluster) -> Vec<String> {
+pub(crate) fn containers(cluster: &SimulatedCluster) -> Vec<String> {
     let mut all = Vec::new();
     for host in &cluster.hosts {
-        all.extend(host.engine.state().containers.values().map(|it| {
+        all.extend(host.containers().iter().map(|it| {
             let version = it.body["Labels"]["version"].as_str().unwrap_or_default();
             format!("{} {version} {}", it.name, it.state)
         }));
@@ -33,13 +33,13 @@ fn containers(cluster: &SimulatedCluster) -> Vec<String> {
     all
 }
 
-fn running(version: &str) -> Vec<String> {
+pub(crate) fn running(version: &str) -> Vec<String> {
     (1..=3)
         .map(|it| format!("shop-web-{it} {version} running"))
         .collect()
 }
 
-async fn start() -> SimulatedCluster {
+pub(crate) async fn start() -> SimulatedCluster {
     let cluster = SimulatedCluster::start().await;
     cluster.docker(0).up(&[web("1")]).await.unwrap();
     cluster.settle().await;

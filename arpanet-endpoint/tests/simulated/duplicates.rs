@@ -1,7 +1,9 @@
 //! Of two containers with data and one name, clients reach only the established one.
 
+use std::time::Duration;
+
 use crate::client::{Service, assert_refused, id};
-use crate::cluster::SimulatedCluster;
+use crate::cluster::{SimulatedCluster, wait};
 
 async fn assert_established(cluster: &SimulatedCluster, established: usize) {
     for host in 0..3 {
@@ -13,6 +15,10 @@ async fn assert_established(cluster: &SimulatedCluster, established: usize) {
         let ingress = cluster.node(host).ingress();
         let nodes = Vec::from_iter(ingress[0].instances.iter().map(|it| it.node));
         assert_eq!(nodes, [cluster.hosts[established].address]);
+        for container in cluster.hosts[host].containers() {
+            let accepts = cluster.accepts_connections(host, &container.name).await;
+            assert_eq!(accepts, host == established, "on {host}");
+        }
         let status = cluster.status(host).await;
         assert!(
             status.contains(&format!(
@@ -68,7 +74,84 @@ async fn a_deploy_to_an_own_engine_gets_no_clients() {
             .unwrap();
         cluster.settle().await;
         assert_eq!(cluster.resolve(2, "db").await, [0]);
+        assert!(cluster.accepts_connections(0, "copy").await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_clock_decides_and_the_established_container_keeps_its_fixed_address() {
+    let day = Duration::from_secs(24 * 60 * 60);
+    for (is_off, [first, second], late) in [
+        (true, [0, 1], 0),
+        (true, [2, 1], 1),
+        (false, [0, 2], 0),
+        (false, [1, 0], 1),
+    ] {
+        let mut cluster = SimulatedCluster::start().await;
+        let service = databases()[0].clone().label("arpanet.ip", "10.1.0.200/24");
+        cluster.hosts[[first, second][late]]
+            .engine
+            .state()
+            .clock_delay = day;
+        cluster
+            .docker(first)
+            .up(&[service.clone().on(first)])
+            .await
+            .unwrap();
+        cluster.settle().await;
+        match is_off {
+            true => cluster.power_off(first).await,
+            false => cluster.cut(first).await,
+        }
+        cluster
+            .node(second)
+            .forget(cluster.hosts[first].address)
+            .await
+            .unwrap();
+        cluster.settle().await;
+        // This node then lacks the last inventory of the forgotten one, as after a restore.
+        if late == 1 {
+            cluster.stop_endpoint(second).await;
+            std::fs::remove_file(cluster.hosts[second].state_dir.path().join("endpoint.json"))
+                .unwrap();
+            cluster.start_endpoint(second).await;
+            cluster.settle().await;
+        }
+        cluster
+            .docker(second)
+            .up(&[service.on(second)])
+            .await
+            .unwrap();
+        cluster.rejoin(first, second).await;
+        wait(5).await;
+        assert_established(&cluster, second).await;
+        for (host, has_lost) in [(first, true), (second, false)] {
+            let (node, name) = (cluster.node(host), "shop-db-1".parse().unwrap());
+            let container = node.runtime().unwrap().inspect(&name).await.unwrap();
+            assert_eq!(!node.lost_addresses(&container).is_empty(), has_lost);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_side_of_a_partition_with_the_majority_keeps_its_clients_also_after_an_attempt_to_move()
+{
+    let (cluster, project) = (SimulatedCluster::start().await, [databases()[2].clone()]);
+    cluster.cut(0).await;
+    assert!(!cluster.node(0).has_quorum());
+    cluster.docker(0).up(&project).await.unwrap();
+    cluster.docker(1).up(&project).await.unwrap();
+    wait(5).await;
+    cluster.heal().await;
+    let established = cluster.hosts_of("shop-db-1")[1];
+    assert_established(&cluster, established).await;
+    let id = cluster.hosts[established].containers().remove(0).id;
+    let events = cluster
+        .relocate_volumes(1, cluster.to(&id, 3 - established))
+        .await
+        .unwrap();
+    assert!(events.contains("exists with different data"), "{events}");
+    assert_established(&cluster, established).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,37 +1,20 @@
 //! The containers of a dead host start on other nodes.
 
-use std::time::Duration;
-
-use arpanet_core::relocation::{FailoverSettings, MoveGoal};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use arpanet_core::relocation::MoveGoal;
 use serde_json::json;
-use tokio::time::timeout;
 
 use crate::client::Service;
-use crate::cluster::{SimulatedCluster, simulate_each_seed, wait};
-use crate::volumes::Rows;
+use crate::cluster::{SimulatedCluster, wait};
 
 const SECRET: &str = "PASSWORD=hunter2";
 
 /// Starts these services, with failover for their restart policy.
-async fn start(project: &[Service]) -> SimulatedCluster {
+pub(crate) async fn start(project: &[Service]) -> SimulatedCluster {
     let cluster = SimulatedCluster::start().await;
-    let setting = cluster
-        .node(0)
-        .put_record(FailoverSettings::KEY, r#"{"by_restart_policy": true}"#);
-    setting.await.unwrap();
+    cluster.enable_failover().await;
     cluster.docker(0).up(project).await.unwrap();
     wait(5).await;
     cluster
-}
-
-/// Returns the names of the containers on the hosts.
-fn names(cluster: &SimulatedCluster, hosts: &[usize]) -> String {
-    let layout = cluster.layout();
-    let mut names = Vec::from_iter(hosts.iter().flat_map(|it| layout[*it].split_whitespace()));
-    names.sort_unstable();
-    names.join(" ")
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +50,7 @@ async fn the_requested_containers_of_a_dead_entry_node_serve_again_and_exist_onc
     wait(50).await;
     assert_eq!(cluster.resolve(1, "web").await.len(), 2);
     wait(15).await;
-    assert_eq!(names(&cluster, &[1, 2]), "web-1 web-2 web-3");
+    assert_eq!(cluster.names(&[1, 2]), "web-1 web-2 web-3");
     assert_eq!(
         (cluster.resolve(1, "web").await.len(), cluster.homes(2)),
         (3, vec![1])
@@ -77,7 +60,7 @@ async fn the_requested_containers_of_a_dead_entry_node_serve_again_and_exist_onc
 
     cluster.power_on(0).await;
     wait(5).await;
-    assert_eq!(names(&cluster, &[0]), "db-1 declined-1 pinned-1");
+    assert_eq!(cluster.names(&[0]), "db-1 declined-1 pinned-1");
     assert_eq!(
         (cluster.homes(2), cluster.status(2).await),
         (vec![0], String::new())
@@ -94,7 +77,7 @@ async fn a_container_that_restarts_repeatedly_fails_over_and_keeps_trying() {
     let mut cluster = start(&[worker]).await;
     cluster.power_off(0).await;
     wait(65).await;
-    assert_eq!(names(&cluster, &[1, 2]), "worker-1 worker-2 worker-3");
+    assert_eq!(cluster.names(&[1, 2]), "worker-1 worker-2 worker-3");
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,87 +168,6 @@ async fn a_forgotten_host_that_joins_again_removes_its_replaced_containers() {
     cluster.settle().await;
     cluster.rejoin(2, 0).await;
     wait(5).await;
-    assert_eq!(names(&cluster, &[0, 1]), "web-1 web-2 web-3");
-    assert_eq!(names(&cluster, &[2]), "");
-}
-
-#[test]
-fn random_moves_partitions_and_power_cuts_leave_each_container_and_volume_once() {
-    simulate_each_seed(22, "random_moves", run);
-}
-
-#[allow(clippy::print_stdout, reason = "the steps explain a failure")]
-async fn run(seed: u64) {
-    let project = [
-        Service::stateless("web", 3),
-        Service::stateless("job", 1),
-        Service::with_volume("db"),
-    ]
-    .map(Service::restarting);
-    let (mut cluster, mut random) = (start(&project).await, StdRng::seed_from_u64(seed));
-    let mut rows = Rows::default();
-    for _ in 0..6 {
-        for _ in 0..3 {
-            rows.write(&cluster);
-            let [entry, host, victim, paused] = [(); 4].map(|()| random.random_range(0..3));
-            let goal = match random.random_range(0..6) {
-                0 => MoveGoal::Rebalance,
-                1 => cluster.evacuation(host, None),
-                2 => cluster.to("shop-job-1", host),
-                3 => cluster.to("shop-web-1", host),
-                _ => cluster.to("shop-db-1", host),
-            };
-            // The fault follows after some time, or in the middle of a request to an engine.
-            let (step, mut pause) = (random.random_range(0..6), None);
-            if cluster.hosts[entry].node.is_some() {
-                let limit = Duration::from_millis(random.random_range(0..6_000));
-                let paused = cluster.hosts[paused].engine.state().pause_after(step);
-                tokio::select! {
-                    biased;
-                    outcome = timeout(limit, cluster.relocate_volumes(entry, goal.clone())) => {
-                        println!("{goal:?} on {entry}: {outcome:?} after {limit:?}");
-                    }
-                    guard = paused => {
-                        println!("{goal:?} on {entry}: interrupted at step {step}");
-                        pause = Some(guard);
-                    }
-                }
-            }
-            let (fault, seconds) = (
-                random.random_range(0..5),
-                [0, 5, 62, 80][random.random_range(0..4)],
-            );
-            println!(
-                "fault {fault} of {victim} for {seconds} s: {:?}",
-                cluster.layout()
-            );
-            match (fault, cluster.hosts[victim].node.is_some()) {
-                (0, true) => cluster.cut(victim).await,
-                (1, true) => cluster.power_off(victim).await,
-                (2, _) => cluster.heal().await,
-                (_, false) => cluster.power_on(victim).await,
-                _ => {}
-            }
-            drop(pause);
-            rows.write(&cluster);
-            if cluster.hosts[entry].node.is_some() && random.random() {
-                let (docker, is_forced) = (cluster.docker(entry), random.random());
-                println!(
-                    "up on {entry}: {:?}",
-                    docker.converge(&project[2..], is_forced).await
-                );
-            }
-            wait(seconds).await;
-        }
-        cluster.heal().await;
-        for host in 0..3 {
-            if cluster.hosts[host].node.is_none() {
-                cluster.power_on(host).await;
-            }
-        }
-        wait(80).await;
-        assert_eq!(names(&cluster, &[0, 1, 2]), "db-1 job-1 web-1 web-2 web-3");
-        assert_eq!(cluster.status(0).await, "");
-        rows.assert_complete(&cluster);
-    }
+    assert_eq!(cluster.names(&[0, 1]), "web-1 web-2 web-3");
+    assert_eq!(cluster.names(&[2]), "");
 }

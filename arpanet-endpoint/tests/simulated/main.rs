@@ -15,5 +15,8 @@ mod moves;
 mod placement;
 mod ports;
 mod property;
+mod prunes;
 mod spreading;
+mod successors;
+mod vanished;
 mod volumes;

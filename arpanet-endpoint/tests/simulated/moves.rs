@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use arpanet_core::relocation::{MoveGoal, MoveRequest};
 use serde_json::json;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Outcome, Service, assert_refused};
@@ -37,6 +38,23 @@ impl SimulatedCluster {
         Ok(lines)
     }
 
+    /// Runs an operation until a condition holds after a change on a host. Its engine responds when the result is dropped.
+    pub(crate) async fn pause_until(
+        &self,
+        host: usize,
+        condition: impl Fn() -> bool,
+        operation: impl Future<Output: std::fmt::Debug>,
+    ) -> oneshot::Sender<()> {
+        let mut operation = std::pin::pin!(operation);
+        loop {
+            let paused = self.hosts[host].engine.state().pause_after(0);
+            tokio::select! {
+                pause = paused => if condition() { return pause.unwrap() },
+                outcome = &mut operation => panic!("the operation has ended: {outcome:?}"),
+            }
+        }
+    }
+
     pub(crate) fn to(&self, name: &str, host: usize) -> MoveGoal {
         MoveGoal::Containers {
             containers: vec![name.to_owned()],
@@ -54,15 +72,25 @@ impl SimulatedCluster {
     /// Returns the names of the containers on each host. One that does not run is in parentheses.
     pub(crate) fn layout(&self) -> [String; 3] {
         [0, 1, 2].map(|host| {
-            let state = self.hosts[host].engine.state();
-            let names = state.containers.values().map(|it| match it.is_running() {
-                true => it.name.replace("shop-", ""),
-                false => format!("({})", it.name.replace("shop-", "")),
-            });
+            let names = self.hosts[host]
+                .containers()
+                .into_iter()
+                .map(|it| match it.is_running() {
+                    true => it.name.replace("shop-", ""),
+                    false => format!("({})", it.name.replace("shop-", "")),
+                });
             let mut names = Vec::from_iter(names);
             names.sort();
             names.join(" ")
         })
+    }
+
+    /// Same as [`layout`](Self::layout), as one sorted list for these hosts.
+    pub(crate) fn names(&self, hosts: &[usize]) -> String {
+        let layout = self.layout();
+        let mut names = Vec::from_iter(hosts.iter().flat_map(|it| layout[*it].split_whitespace()));
+        names.sort_unstable();
+        names.join(" ")
     }
 
     /// Returns the host on which a published port opens.

@@ -11,11 +11,11 @@ use tokio::sync::oneshot;
 use crate::client::{Outcome, Service, assert_refused};
 use crate::cluster::{SimulatedCluster, wait};
 
-fn directory(cluster: &SimulatedCluster, host: usize, volume: &str) -> PathBuf {
+pub(crate) fn directory(cluster: &SimulatedCluster, host: usize, volume: &str) -> PathBuf {
     cluster.hosts[host].path(&format!("/var/lib/docker/volumes/{volume}/_data"))
 }
 
-fn volumes(cluster: &SimulatedCluster) -> [String; 3] {
+pub(crate) fn volumes(cluster: &SimulatedCluster) -> [String; 3] {
     [0, 1, 2].map(|host| {
         Vec::from_iter(cluster.hosts[host].engine.state().volumes.keys().cloned()).join(" ")
     })
@@ -29,8 +29,8 @@ impl Rows {
     /// Each running container finds all earlier rows, and adds one.
     pub(crate) fn write(&mut self, cluster: &SimulatedCluster) {
         for host in 0..3 {
-            let state = cluster.hosts[host].engine.state();
-            let mut running = state.containers.values().filter(|it| it.is_running());
+            let containers = cluster.hosts[host].containers();
+            let mut running = containers.iter().filter(|it| it.is_running());
             if running.any(|it| it.sources().any(|it| it == "shop_db")) {
                 let directory = directory(cluster, host, "shop_db");
                 assert_eq!(directory.read_dir().unwrap().count(), self.0, "on {host}");
@@ -52,14 +52,14 @@ impl Rows {
     }
 }
 
-fn database() -> Service {
+pub(crate) fn database() -> Service {
     Service::with_volume("db")
         .set("RestartPolicy", json!({"Name": "always"}))
         .label("arpanet.node", "!0.3")
 }
 
 /// Returns a cluster whose first host has a database with one row.
-async fn start() -> (SimulatedCluster, Rows) {
+pub(crate) async fn start() -> (SimulatedCluster, Rows) {
     let (cluster, mut rows) = (SimulatedCluster::start().await, Rows::default());
     cluster.docker(0).up(&[database()]).await.unwrap();
     cluster.settle().await;

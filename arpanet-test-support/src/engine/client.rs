@@ -22,12 +22,21 @@ pub async fn call(
     line: &str,
     body: &Value,
 ) -> Reply {
-    let (method, target) = line.split_once(' ').unwrap();
     let body = if body.is_null() {
         String::new()
     } else {
         body.to_string()
     };
+    call_with_bytes(stream, line, body.into()).await
+}
+
+/// Same as [`call`], with any body.
+pub async fn call_with_bytes(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    line: &str,
+    body: Vec<u8>,
+) -> Reply {
+    let (method, target) = line.split_once(' ').unwrap();
     let request = hyper::Request::builder().method(method).uri(target);
     let request = request
         .header("host", "docker")

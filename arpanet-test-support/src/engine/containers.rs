@@ -1,12 +1,14 @@
 //! The containers of the fake engine.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
-use super::routes::{Request, image, text, texts};
+use super::routes::{Request, text, texts};
 use super::volumes::is_anonymous;
-use super::{EngineState, Outcome};
+use super::{EngineState, File, Outcome};
 
 /// A container of a [`FakeEngine`](super::FakeEngine).
 #[derive(Debug, Clone)]
@@ -23,7 +25,11 @@ pub struct Container {
     pub is_expected: bool,
     /// Whether it fails its health check.
     pub is_unhealthy: bool,
-    mounts: Vec<Value>,
+    /// The files that clients have copied into it, outside of its mounts.
+    pub files: BTreeMap<PathBuf, File>,
+    /// The id of its image.
+    pub(super) image: String,
+    pub(super) mounts: Vec<Value>,
     exit_code: i64,
     created: SystemTime,
     started: SystemTime,
@@ -35,6 +41,12 @@ impl Container {
     #[must_use]
     pub fn is_running(&self) -> bool {
         ["running", "restarting"].contains(&self.state)
+    }
+
+    /// Whether the endpoint runs it only to protect other objects from a prune.
+    #[must_use]
+    pub fn is_keeper(&self) -> bool {
+        self.name.starts_with("arpanet2-keeper-")
     }
 
     /// Iterates over the names of its volumes, and the paths that it mounts.
@@ -78,7 +90,7 @@ impl Container {
             .map(|it| humantime::format_rfc3339_nanos(it).to_string());
         json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": created,
-            "Image": image(text(&self.body["Image"])).unwrap()["Id"],
+            "Image": self.image,
             "Config": self.body, "HostConfig": self.body["HostConfig"],
             "State": {
                 "Status": self.state, "Running": self.is_running(), "ExitCode": self.exit_code, "Error": "", "OOMKilled": false,
@@ -103,6 +115,7 @@ impl EngineState {
                 let stopped = self.containers.values().filter(|it| !it.is_running());
                 let ids = Vec::from_iter(stopped.map(|it| it.id.clone()));
                 ids.iter().for_each(|id| self.remove(id, false));
+                self.emit("container", "prune", "", &json!({}));
                 return Ok((200, json!({"ContainersDeleted": ids})));
             }
             ("DELETE", [reference]) => (reference, "remove"),
@@ -121,7 +134,7 @@ impl EngineState {
                 return Ok((304, Value::Null));
             }
             "start" => self.start(id),
-            "archive" => {}
+            "archive" => self.unpack(id, &request.query["path"], &request.bytes),
             "update" => {
                 let settings = &mut self.containers.get_mut(id).unwrap().body["HostConfig"];
                 settings["RestartPolicy"] = request.body["RestartPolicy"].clone();
@@ -192,8 +205,13 @@ impl EngineState {
     }
 
     fn create(&mut self, request: &Request) -> Outcome {
-        let (body, id) = (&request.body, self.new_id());
-        let image = image(text(&body["Image"])).ok_or((404, "No such image".to_owned()))?;
+        let (mut body, id) = (request.body.clone(), self.new_id());
+        let image = self
+            .image(text(&body["Image"]))
+            .ok_or((404, "No such image".to_owned()))?;
+        if text(&body["Hostname"]).is_empty() {
+            body["Hostname"] = id[..12].into();
+        }
         let name = request.query.get("name").filter(|name| !name.is_empty());
         let name = self.free_name(name.map_or(&id[..8], String::as_str))?;
         let mut requested = Vec::new();
@@ -210,6 +228,9 @@ impl EngineState {
             .into_iter()
             .flatten()
         {
+            if let Some(labels) = mount["VolumeOptions"].get("Labels") {
+                self.create_volume(&json!({"Name": mount["Source"], "Labels": labels}));
+            }
             requested.push((
                 text(&mount["Source"]).to_owned(),
                 text(&mount["Target"]).to_owned(),
@@ -217,7 +238,9 @@ impl EngineState {
             ));
         }
         for target in [texts(&body["Volumes"]), texts(&image["Config"]["Volumes"])].concat() {
-            if requested.iter().all(|it| it.1 != target) {
+            if requested.iter().all(|it| it.1 != target)
+                && body["HostConfig"]["Tmpfs"].get(&target).is_none()
+            {
                 requested.push((String::new(), target, true));
             }
         }
@@ -232,12 +255,14 @@ impl EngineState {
             mounts: mounts.collect(),
             id: id.clone(),
             name,
-            body: body.clone(),
+            files: BTreeMap::new(),
+            image: text(&image["Id"]).to_owned(),
+            body,
             state: "created",
             is_expected: true,
             is_unhealthy: false,
             exit_code: 0,
-            created: SystemTime::now(),
+            created: SystemTime::now() - self.clock_delay,
             started: SystemTime::UNIX_EPOCH,
             finished: SystemTime::UNIX_EPOCH,
         };
@@ -251,7 +276,7 @@ impl EngineState {
         (container.state, container.started, container.exit_code) =
             ("running", SystemTime::now(), 0);
         (container.is_expected, container.is_unhealthy) = (true, false);
-        for source in container.sources() {
+        for source in container.sources().filter(|_| !container.is_keeper()) {
             self.content.entry(source.to_owned()).or_default();
         }
         let command = texts(&container.body["Cmd"]).pop().unwrap_or_default();

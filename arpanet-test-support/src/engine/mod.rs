@@ -1,9 +1,11 @@
 //! A Docker engine in memory, with the part of the API that the cluster endpoint and Compose use for containers and volumes.
 //!
-//! All engines have the same [images](IMAGE). The lab compares [`transcript`] with real engines.
+//! All engines begin with the same [images](IMAGE), and cannot copy them. The lab compares [`transcript`] with real engines.
 
 mod client;
 mod containers;
+mod files;
+mod images;
 mod routes;
 mod transcript;
 mod volumes;
@@ -13,7 +15,7 @@ use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -24,14 +26,17 @@ use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-pub use self::client::{Reply, call, filters};
+pub use self::client::{Reply, call, call_with_bytes, filters};
 pub use self::containers::Container;
+pub use self::files::File;
 pub use self::transcript::transcript;
 
 /// An image without volumes. Its containers run until they are stopped, unless their command ends with `exit CODE`.
 pub const IMAGE: &str = "arpanet2-lab";
 /// The same with `VOLUME /data`.
 pub const IMAGE_WITH_VOLUME: &str = "database";
+/// A symbolic link to `/data` that all images have.
+pub const DATA_LINK: &str = "/link";
 
 const DATA_ROOT: &str = "/var/lib/docker";
 
@@ -50,6 +55,10 @@ pub struct FakeEngine(Arc<Mutex<EngineState>>);
 pub struct EngineState {
     /// The containers, by id.
     pub containers: BTreeMap<String, Container>,
+    /// The images as the API returns them, by id.
+    pub images: BTreeMap<String, Value>,
+    /// How far the clock of its host is behind.
+    pub clock_delay: Duration,
     /// The volumes as the API returns them, by name.
     pub volumes: BTreeMap<String, Value>,
     /// The lines that containers have written, by the name of a volume or by a path.
@@ -84,6 +93,8 @@ impl FakeEngine {
     pub fn new(version: u16, seed: u64) -> Self {
         Self(Arc::new(Mutex::new(EngineState {
             containers: BTreeMap::new(),
+            images: images::built_in(),
+            clock_delay: Duration::ZERO,
             volumes: BTreeMap::new(),
             content: BTreeMap::new(),
             networks: BTreeMap::new(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -11,7 +12,7 @@ use hyper::body::{Frame, Incoming};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{DATA_ROOT, EngineState, FakeEngine, IMAGE, IMAGE_WITH_VOLUME, Outcome};
+use super::{DATA_ROOT, EngineState, FakeEngine, Outcome};
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -22,6 +23,7 @@ pub(super) struct Request {
     pub(super) query: BTreeMap<String, String>,
     pub(super) filters: BTreeMap<String, Vec<String>>,
     pub(super) body: Value,
+    pub(super) bytes: Vec<u8>,
 }
 
 impl Request {
@@ -83,7 +85,7 @@ pub(super) async fn respond(
     let response = answer(&mut engine.state(), &head, &body);
     let (release, released) = oneshot::channel();
     let pause = engine.state().pause.take_if(|(remaining, _)| {
-        head.method != "GET" && std::mem::replace(remaining, remaining.saturating_sub(1)) == 0
+        !head.method.is_safe() && std::mem::replace(remaining, remaining.saturating_sub(1)) == 0
     });
     if pause.is_some_and(|it| it.1.send(release).is_ok()) {
         let _ = released.await;
@@ -112,6 +114,7 @@ fn answer(
             .map(|(name, values)| (name, texts(&values)))
             .collect(),
         body: serde_json::from_slice(body).unwrap_or_default(),
+        bytes: body.to_vec(),
         version,
         query,
     };
@@ -120,6 +123,13 @@ fn answer(
             Err((400, format!("client version 1.{version} is too new")))
         }
         ("GET", ["events"]) => return hyper::Response::new(state.stream_events(request)),
+        ("HEAD", ["containers", id, "archive"]) if let Some(container) = state.find(id) => {
+            let stat = EngineState::stat(container, &request.query["path"]).to_string();
+            let response = hyper::Response::builder()
+                .header("x-docker-container-path-stat", BASE64_STANDARD.encode(stat));
+            return response.body(Full::default().boxed_unsync()).unwrap();
+        }
+        (method, ["images", rest @ ..]) => state.route_images(method, rest),
         (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
         (method, ["volumes", rest @ ..]) => state.route_volumes(method, rest, &request),
         ("GET", rest) => state.describe(rest),
@@ -138,18 +148,6 @@ fn answer(
         .unwrap()
 }
 
-pub(super) fn image(name: &str) -> Option<Value> {
-    let name = name.trim_end_matches(":latest");
-    let number = [IMAGE, IMAGE_WITH_VOLUME]
-        .iter()
-        .position(|it| *it == name)?;
-    let volumes = (name == IMAGE_WITH_VOLUME).then(|| json!({"/data": {}}));
-    Some(json!({
-        "Id": format!("sha256:{number:064x}"), "RepoTags": [format!("{name}:latest")], "Architecture": "amd64", "Created": 1,
-        "Config": {"Volumes": volumes}, "RootFS": {"Layers": ["sha256:0"]},
-    }))
-}
-
 impl EngineState {
     fn describe(&self, path: &[&str]) -> Outcome {
         let network = |(name, subnet): (&String, &String)| json!({"Name": name, "Id": name, "Driver": "arpanet", "IPAM": {"Config": [{"Subnet": subnet}]}});
@@ -160,8 +158,6 @@ impl EngineState {
                 json!({"Version": version, "ApiVersion": version, "MinAPIVersion": "1.24", "Arch": "amd64"}),
             ),
             ["info"] => Some(json!({"DockerRootDir": DATA_ROOT})),
-            ["images", "json"] => [IMAGE, IMAGE_WITH_VOLUME].into_iter().map(image).collect(),
-            ["images", name, "json"] => image(name),
             ["networks"] => Some(self.networks.iter().map(network).collect()),
             ["networks", name] => self.networks.get_key_value(*name).map(network),
             _ => return Err((501, format!("the fake engine lacks {path:?}"))),

@@ -134,7 +134,10 @@ fn compose_5_keeps_paths_and_anonymous_volumes() {
 #[arpanet_live::needs(docker, current-docker, clients)]
 #[test]
 fn clients_reach_only_the_established_database() {
-    let app = Application::start(Compose::V2, "db: {%, volumes: ['data:/data']}");
+    let app = Application::start(
+        Compose::V2,
+        "db: {%, volumes: ['data:/data'], ports: ['5432:80']}",
+    );
     let lab = &app.lab;
     let first = app.answers("node1", "db");
     app.run("node3", "DOCKER_HOST= docker compose up -d");
@@ -142,6 +145,14 @@ fn clients_reach_only_the_established_database() {
     for host in ["node1", "node3"] {
         assert_eq!(app.answers(host, "db"), first);
     }
+    // Neither its address nor the port that its engine binds leads to the duplicate, which can still connect to others.
+    let ip = lab.container_ip("node3", "shop-db-1", "shop_default");
+    assert_eq!(app.answers("node1", &ip), "");
+    assert_eq!(
+        lab.try_run("node1", "curl -sm 5 192.168.8.122:5432/id").out,
+        ""
+    );
+    assert_eq!(lab.docker("node3", "exec shop-db-1 wget -qO- db/id"), first);
     assert_contains(
         &app.try_run("node1", "docker compose up -d").err,
         &["hint: "],
@@ -155,20 +166,34 @@ fn clients_reach_only_the_established_database() {
     lab.arpanet2("node1", "docker node3 volume rm shop_data");
     wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
 
-    lab.cut("node2");
-    wait_for_success(|| lab.try_arpanet2("node1", "forget node2"));
-    wait_for_success(|| app.try_run("node1", "docker compose up -d"));
-    let second = app.answers("node1", "db");
-    assert!(!second.is_empty() && second != first, "{second}");
-    lab.heal();
-    app.run(
-        "node2",
-        &format!("ARPANET2_PASSWORD=Apples {BINARY} rejoin"),
-    );
-    assert_eq!(app.answers("node1", "db"), second);
-    wait_for_all_engines(lab);
-    app.wait_for_problem("node2", "Clients reach only the one on node1");
-    assert_eq!(app.answers("node2", "db"), second);
+    // The host of the database is only cut off in the first round, and off in the second.
+    for (lost, entry, is_off) in [("node2", "node1", false), ("node1", "node3", true)] {
+        let earlier = app.answers(entry, "db");
+        lab.arpanet2(entry, "drain node2");
+        match is_off {
+            true => lab.power_off(lost),
+            false => lab.cut(lost),
+        }
+        wait_for_success(|| lab.try_arpanet2(entry, &format!("forget {lost}")));
+        app.wait_for_problem(entry, "was given up with its node");
+        wait_for_success(|| app.try_run(entry, "docker compose up -d"));
+        let current = app.answers(entry, "db");
+        assert!(!current.is_empty() && current != earlier, "{current}");
+        match is_off {
+            true => lab.power_on(lost),
+            false => lab.heal(),
+        }
+        app.run(lost, &format!("ARPANET2_PASSWORD=Apples {BINARY} rejoin"));
+        assert_eq!(app.answers(entry, "db"), current);
+        wait_for_all_engines(lab);
+        app.wait_for_problem(lost, &format!("Clients reach only the one on {entry}"));
+        assert_eq!(app.answers(lost, "db"), current);
+        let by_port = |host: &str| lab.try_run(host, "curl -sm 5 127.0.0.1:5432/id").out;
+        assert_eq!([by_port(entry), by_port(lost)], [&*current, ""]);
+        lab.arpanet2(entry, &format!("docker {lost} rm -f shop-db-1"));
+        lab.arpanet2(entry, &format!("docker {lost} volume rm shop_data"));
+        wait_for_success(|| lab.try_arpanet2(entry, "status --check"));
+    }
 }
 
 #[arpanet_live::needs(docker, current-docker, clients)]

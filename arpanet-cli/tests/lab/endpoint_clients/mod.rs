@@ -32,6 +32,7 @@ mod load;
 mod manual;
 mod ports;
 mod project;
+mod prunes;
 mod relocation;
 mod shop;
 mod testcontainers;

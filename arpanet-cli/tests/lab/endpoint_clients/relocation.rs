@@ -105,6 +105,9 @@ fn containers_move_without_a_failed_request_and_fail_over() {
     });
     lab.power_off("node1");
     let deadline = Instant::now() + Duration::from_secs(5 + 10);
+    for host in &HOSTS[1..] {
+        lab.docker(host, "image prune -af");
+    }
     let running = || {
         HOSTS[1..]
             .iter()
@@ -121,7 +124,7 @@ fn containers_move_without_a_failed_request_and_fail_over() {
 
     lab.reboot("node1");
     wait_for_all_engines(lab);
-    wait_for_eq("", || lab.docker("node1", "ps -aq"));
+    wait_for_eq("", || lab.docker("node1", "ps -aq -f name=shop"));
     wait_for_eq("version 1", || page("120:8081/cgi-bin/page?cache"));
     let before = shop.start_times();
     shop.run("node1", "docker compose up -d");

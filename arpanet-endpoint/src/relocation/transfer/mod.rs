@@ -1,7 +1,8 @@
 //! Moves containers with their volumes, so that a power cut at any moment leaves one usable copy.
 //!
 //! 1. The [`source`] stores its intent, and publishes a [`Transfer`]. Endpoints then refuse the volumes and the containers.
-//! 2. It stops the containers. The [`target`] fetches each volume into a staging volume, and both nodes compare their digests.
+//! 2. Both nodes protect their part from [prunes](crate::pruning). The source stops the containers. The [`target`] fetches each volume into
+//!    a staging volume, and both nodes compare their digests.
 //! 3. The source commits. Until then, each failure starts its containers again. From then on, it waits for the target's answer.
 //! 4. The target installs the volumes, creates the containers, and publishes the same [`Transfer`] as a receipt. Without a receipt,
 //!    it can still undo everything, and refuse.
@@ -53,6 +54,15 @@ struct Shipment {
     volumes: Vec<Value>,
     /// For each container of the transfer, the request for its successor, and whether that should run.
     containers: Vec<(Arrival, bool)>,
+}
+
+/// What the target must keep until it has the containers.
+#[derive(Debug, Serialize, Deserialize)]
+struct Reservation {
+    transfer: Transfer,
+    /// The ids of the images on the target.
+    images: BTreeSet<String>,
+    networks: BTreeSet<String>,
 }
 
 /// A line of the response to a request that copies volumes.

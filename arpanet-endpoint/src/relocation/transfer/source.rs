@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::{Report, Shipment, Transfer};
+use super::{Report, Reservation, Shipment, Transfer};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::change_transfers;
 use crate::json::Json;
+use crate::pruning::spares;
 use crate::relocation::recipe::volumes_of;
 use crate::relocation::store::{self, Kind};
 use crate::relocation::{moves, peer_request};
@@ -24,7 +25,7 @@ use crate::request::ApiRequest;
 use crate::response::{self, BodySender, Response, json_line};
 use crate::volumes::disk::{self, Disk, LocalVolume};
 use crate::volumes::{self, Usage, VolumeLocation, backup};
-use crate::{containers, labels, locks};
+use crate::{containers, duplicates, labels, locks};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without an answer of the target, the client gets an error. The transfer continues.
@@ -96,6 +97,7 @@ pub(in crate::relocation) async fn resume(context: Arc<Context>, ids: Vec<String
             Ok(Some(mut departure)) => {
                 let shared = Arc::clone(&context);
                 context.spawn(async move {
+                    departure.protect_after_upgrade(&shared).await;
                     let _ = departure.conclude(&shared, None, None).await;
                 });
             }
@@ -138,7 +140,12 @@ impl Departure {
     async fn prepare(context: &Context, ids: &[String], target: &Engine) -> ApiResult<Self> {
         let mut all = Vec::new();
         for id in ids {
-            all.push(context.local.inspect(id).await?);
+            let inspected = context.local.inspect(id).await?;
+            let name = inspected["Name"].text().trim_start_matches('/');
+            // The successor would count as new, and lose its clients to the duplicate.
+            let (applications, node) = (context.cluster.applications(), context.local.node);
+            duplicates::check_unique(&applications, &context.nodes(), node, name)?;
+            all.push(inspected);
         }
         all.sort_by(|a, b| {
             a["State"]["StartedAt"]
@@ -200,9 +207,56 @@ impl Departure {
             .map(|it| it.0.recipe.id.as_str())
     }
 
+    /// The ids of the containers change if a prune removes them, but their keys stay.
+    fn keys(&self) -> impl Iterator<Item = &str> {
+        let containers = self.shipment.transfer.containers.iter();
+        containers.map(|[key, _]| key.as_str())
+    }
+
+    /// Protects the containers, their volumes and their copies from prunes on both nodes.
+    async fn protect(&self, context: &Context, target: &Engine) -> ApiResult<()> {
+        let recipes = self.shipment.containers.iter().map(|it| &it.0.recipe);
+        let networks = recipes.clone().flat_map(|recipe| recipe.networks.entries());
+        let reservation = json!(Reservation {
+            transfer: self.shipment.transfer.clone(),
+            images: recipes.map(|recipe| recipe.image.clone()).collect(),
+            networks: networks.map(|(name, _)| name.clone()).collect(),
+        });
+        let reserve = async {
+            match target.keeps_objects {
+                true => target
+                    .json(peer_request("reserve").json(&reservation))
+                    .await
+                    .map(drop),
+                false => Ok(()),
+            }
+        };
+        let keep = async {
+            for id in Vec::from_iter(self.ids()) {
+                spares::keep(context, id).await?;
+            }
+            Ok(())
+        };
+        let (reserved, kept) = tokio::join!(reserve, keep);
+        reserved.and(kept).map_err(|error| {
+            ApiError::conflict(format!("it could not be protected from a prune: {error}"))
+                .with_hint("nothing was stopped; check the free disk space of both nodes, and repeat the command")
+        })
+    }
+
     async fn save(&self, context: &Context) -> ApiResult<()> {
         let bytes = json!(self).to_string().into();
         store::write(context, Kind::Departure, &self.shipment.transfer.id, bytes).await
+    }
+
+    /// Version 0.1.3 has no spares, and its transfer can still wait for the target.
+    async fn protect_after_upgrade(&self, context: &Context) {
+        for (id, key) in Vec::from_iter(self.ids().zip(self.keys())) {
+            if self.phase == Phase::Committed && !spares::exists(context, key) {
+                persist(|| context.local.json(ApiRequest::get("/version"))).await;
+                spares::try_keep(&context.local, id).await;
+            }
+        }
     }
 
     /// Stops the containers, has the volumes copied, and commits.
@@ -239,12 +293,10 @@ impl Departure {
                     .with_hint("wait for the end of that"),
             );
         }
+        self.protect(context, target).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for id in Vec::from_iter(self.ids().rev()) {
-            context
-                .local
-                .json(ApiRequest::post(format!("/containers/{id}/stop")))
-                .await?;
+            change(context, ApiRequest::post(format!("/containers/{id}/stop"))).await?;
         }
         let mut done = 0;
         for (name, usage) in &mut self.usages {
@@ -279,7 +331,8 @@ impl Departure {
         for name in self.usages.keys() {
             let users = disk::users(&context.local, name).await?;
             let is_expected = |user: &&Value| {
-                self.ids().any(|id| user["Id"] == id) && (may_run || !is_running(user))
+                self.keys().any(|key| user["Labels"][labels::ID] == key)
+                    && (may_run || !is_running(user))
             };
             if let Some(user) = users.iter().find(|it| !is_expected(it)) {
                 let user = labels::container_name(user);
@@ -413,18 +466,22 @@ impl Departure {
     /// Returns the name of a container that could not start.
     async fn restart(&self, context: &Context) -> ApiResult<Option<String>> {
         let mut failed = None;
-        for (arrival, should_run) in &self.shipment.containers {
+        for ((arrival, should_run), key) in
+            Vec::from_iter(self.shipment.containers.iter().zip(self.keys()))
+        {
             let (recipe, engine) = (&arrival.recipe, &context.local);
-            let inspected = match engine.inspect(&recipe.id).await {
-                Err(error) if error.is_not_found() => continue,
-                inspected => inspected?,
+            let Some(listed) = spares::find(context, key).await? else {
+                failed = failed.or(should_run.then(|| recipe.name.clone()));
+                continue;
             };
+            let id = listed["Id"].text();
+            let inspected = engine.inspect(id).await?;
             let policy = &recipe.settings["HostConfig"]["RestartPolicy"];
             if inspected["HostConfig"]["RestartPolicy"] != *policy {
-                set_restart_policy(context, &recipe.id, policy).await?;
+                set_restart_policy(context, id, policy).await?;
             }
             if *should_run && !is_running(&inspected) {
-                let request = ApiRequest::post(format!("/containers/{}/start", recipe.id));
+                let request = ApiRequest::post(format!("/containers/{id}/start"));
                 match containers::start(context, (engine, &inspected), &recipe.addresses, request)
                     .await
                 {
@@ -444,8 +501,10 @@ impl Departure {
     async fn delete(&self, context: &Context) -> ApiResult<()> {
         // A full disk can be the reason for the move. Without this phase, a restart only keeps the rest of the volumes.
         let _ = self.save(context).await;
-        for id in self.ids() {
-            change(context, ApiRequest::delete(format!("/containers/{id}"))).await?;
+        for key in Vec::from_iter(self.keys()) {
+            if let Some(listed) = spares::give_up(context, key).await? {
+                change(context, context.local.removal(listed["Id"].text())).await?;
+            }
         }
         for name in self.usages.keys() {
             disk::remove_local(context, name).await?;

@@ -13,17 +13,19 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::source::Started;
-use super::{Report, Shipment, Transfer, lock, mutex};
+use super::{Report, Reservation, Shipment, Transfer, lock, mutex};
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_transfers};
 use crate::json::Json;
-use crate::relocation::body::{self, Successor};
+use crate::pruning::keepers::{self, Owner};
+use crate::pruning::spares;
+use crate::relocation::body::{self, Arrival, Successor};
 use crate::relocation::{moves, peer_request};
 use crate::replacement::{Generation, Order, addresses};
 use crate::request::ApiRequest;
 use crate::response::{self, Response, json_line};
-use crate::volumes::disk::{self, Disk, LocalVolume, parse_staging, staging_name};
+use crate::volumes::disk::{self, Disk, LocalVolume, parse_staging, staging_labels, staging_name};
 use crate::volumes::{self, backup};
 use crate::{containers, labels};
 
@@ -31,6 +33,46 @@ use crate::{containers, labels};
 const MARKER: &str = "arpanet2-transfer";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+fn owner(transfer: &Transfer) -> Owner {
+    Owner::Arrival(transfer.from, transfer.id.clone())
+}
+
+async fn discard_staged(context: &Context, transfer: &Transfer) -> ApiResult<()> {
+    let volumes = Vec::from_iter(transfer.volumes.iter().map(String::as_str));
+    disk::discard_staged(context, &volumes, (transfer.from, &transfer.id)).await
+}
+
+/// Creates the staging volumes of a transfer, and keeps them with its images and networks.
+pub(in crate::relocation) async fn reserve(
+    context: Arc<Context>,
+    mut request: ApiRequest,
+) -> ApiResult<()> {
+    let Reservation {
+        transfer,
+        images,
+        networks,
+    } = request.take_typed().await?;
+    let (_lock, owner) = (lock(&context, &transfer.id).await, owner(&transfer));
+    keepers::keep_networks(&context, &owner, &networks).await?;
+    let mut staged = Vec::new();
+    for name in &transfer.volumes {
+        let all_labels = staging_labels(name, (transfer.from, &transfer.id));
+        let volume =
+            LocalVolume::create(&context, &staging_name(name, &transfer.id), &all_labels).await?;
+        staged.push(volume.name);
+    }
+    for image in &images {
+        keepers::keep(
+            &context,
+            &owner,
+            Some(image),
+            staged.iter().map(String::as_str),
+        )
+        .await?;
+    }
+    Ok(())
+}
 
 /// Copies a `volume` of a `node` into a staging volume, and reports its digest. This ends when the client disconnects.
 pub(in crate::relocation) fn fetch(
@@ -56,7 +98,7 @@ pub(in crate::relocation) fn fetch(
             () = sender.closed() => return,
         };
         if result.is_err() {
-            let _ = disk::remove_local(&shared, &staging_name(&name, &id)).await;
+            let _ = disk::discard_staged(&shared, &[&name], (source, &id)).await;
         }
         let _ = sender
             .send(line(Report::End(result.map_err(|it| it.message))))
@@ -121,7 +163,23 @@ pub(in crate::relocation) async fn install(
         }
         let (mut empty_volumes, mut refresh) = (Vec::new(), ApiRequest::post(REFRESH_PATH));
         for volume in &volumes {
-            let is_empty = install_volume(context, volume, &transfer.id).await?;
+            let body = volumes::creation_body(volume["Name"].text(), volume);
+            let request = ApiRequest::post("/volumes/create").json(&body);
+            context.local.json(request).await?;
+        }
+        // The spares of the containers take these keepers over.
+        for (Arrival { recipe, .. }, _) in &containers {
+            let mounted = recipe.volumes.iter().map(|mount| mount.source.as_str());
+            keepers::keep(
+                context,
+                &owner(transfer),
+                Some(&recipe.image),
+                Vec::from_iter(mounted),
+            )
+            .await?;
+        }
+        for volume in volumes.iter().filter(|volume| !volumes::is_shared(volume)) {
+            let is_empty = install_volume(context, volume["Name"].text(), &transfer.id).await?;
             empty_volumes.extend(is_empty.then(|| volume["Name"].text()));
         }
         for ((arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
@@ -136,9 +194,7 @@ pub(in crate::relocation) async fn install(
                 order,
             };
             let name = arrival.recipe.name.clone();
-            if let Some(created) = find_container(context, key).await? {
-                remove_unstarted(context, &created).await?;
-            }
+            remove_unstarted(context, key).await?;
             let successor = Successor {
                 key: key.clone(),
                 generation,
@@ -174,16 +230,8 @@ pub(in crate::relocation) async fn install(
 }
 
 /// Gives the directory of a staging volume to a new volume, together with its marker. Returns whether the volume is empty.
-async fn install_volume(context: &Context, model: &Value, id: &str) -> ApiResult<bool> {
-    let (name, node) = (model["Name"].text(), &context.local.name);
-    if volumes::is_shared(model) {
-        let body = volumes::creation_body(name, model);
-        return context
-            .local
-            .json(ApiRequest::post("/volumes/create").json(&body))
-            .await
-            .map(|_| false);
-    }
+async fn install_volume(context: &Context, name: &str, id: &str) -> ApiResult<bool> {
+    let node = &context.local.name;
     if let Some((volume, true)) = find(context, name, id).await? {
         return volume.is_empty().await;
     }
@@ -192,7 +240,7 @@ async fn install_volume(context: &Context, model: &Value, id: &str) -> ApiResult
             "the copy of the volume {name} was removed from {node}"
         )));
     };
-    let volume = LocalVolume::create(context, name, &model["Labels"]).await?;
+    let volume = LocalVolume::open(context, name).await?;
     if !volume.is_empty().await? || !disk::users(&context.local, name).await?.is_empty() {
         return Err(ApiError::conflict(format!(
             "{node} has got another volume {name} meanwhile"
@@ -207,34 +255,22 @@ async fn install_volume(context: &Context, model: &Value, id: &str) -> ApiResult
     volume.is_empty().await
 }
 
-async fn find_container(context: &Context, key: &str) -> ApiResult<Option<Value>> {
-    let request = ApiRequest::get("/containers/json").param("all", true);
-    let request = request.filter("label", [format!("{}={key}", labels::ID)]);
-    Ok(context.local.json(request).await?.into_items().pop())
-}
-
 /// A container that a client of the engine has started can have written data, so it stays.
-async fn remove_unstarted(context: &Context, listed: &Value) -> ApiResult<()> {
-    if listed["State"] == "created" {
-        context
-            .local
-            .json(ApiRequest::delete(format!(
-                "/containers/{}",
-                listed["Id"].text()
-            )))
-            .await?;
+async fn remove_unstarted(context: &Context, key: &str) -> ApiResult<()> {
+    let listed = spares::give_up(context, key).await?;
+    if let Some(listed) = listed.filter(|listed| listed["State"] == "created") {
+        let engine = &context.local;
+        engine.json(engine.removal(listed["Id"].text())).await?;
     }
     Ok(())
 }
 
 async fn undo(context: &Context, transfer: &Transfer) -> ApiResult<()> {
     for [_, key] in &transfer.containers {
-        if let Some(created) = find_container(context, key).await? {
-            remove_unstarted(context, &created).await?;
-        }
+        remove_unstarted(context, key).await?;
     }
+    discard_staged(context, transfer).await?;
     for name in &transfer.volumes {
-        disk::remove_local(context, &staging_name(name, &transfer.id)).await?;
         match find(context, name, &transfer.id).await {
             Ok(Some((volume, is_marked))) => {
                 let is_own = is_marked || volume.is_empty().await?;
@@ -260,7 +296,7 @@ async fn finish(context: &Context, transfer: &Transfer) -> ApiResult<Started> {
     }
     let mut started = Started::new();
     for [_, key] in &transfer.containers {
-        let Some(listed) = find_container(context, key).await? else {
+        let Some(listed) = spares::find(context, key).await? else {
             continue;
         };
         let (id, engine) = (listed["Id"].text(), &context.local);
@@ -281,10 +317,7 @@ async fn finish(context: &Context, transfer: &Transfer) -> ApiResult<Started> {
             .json(ApiRequest::post(REFRESH_PATH).param("container", id))
             .await?;
     }
-    for name in &transfer.volumes {
-        disk::remove_local(context, &staging_name(name, &transfer.id)).await?;
-    }
-    Ok(started)
+    discard_staged(context, transfer).await.map(|()| started)
 }
 
 async fn start(context: &Context, inspected: &Value) -> ApiResult<Result<(), String>> {
@@ -302,7 +335,7 @@ async fn start(context: &Context, inspected: &Value) -> ApiResult<Result<(), Str
     }
 }
 
-/// Completes the transfers with a receipt after a restart, and removes the receipts and staging volumes that no source needs any more.
+/// Completes the transfers with a receipt after a restart, and removes the receipts, keepers and staging volumes that no source needs any more.
 pub(in crate::relocation) async fn follow(context: Arc<Context>) {
     let (mut changes, local) = (context.nodes.subscribe(), context.local.node);
     let receipts = || {
@@ -337,10 +370,22 @@ pub(in crate::relocation) async fn follow(context: Arc<Context>) {
         let inventories = nodes.0.get(&local).into_iter().flat_map(|it| &it.inventory);
         let all = inventories.flat_map(|it| it.volumes.values());
         let staged = Vec::from_iter(all.filter_map(|it| parse_staging(&it.labels)));
+        let mut owners = context.keepers.owners();
+        owners.retain(|owner| matches!(owner, Owner::Arrival(..)));
+        for owner in &owners {
+            if let Owner::Arrival(source, id) = owner
+                && unfinished.iter().all(|transfer| transfer.id != *id)
+                && let Ok(_lock) = mutex(&context, id).try_lock_owned()
+                && (!nodes.0.contains_key(source) || has_ended(&context, *source, id).await)
+            {
+                let _ = keepers::release(&context, owner).await;
+            }
+        }
         for (source, id, name) in &staged {
             let _ = sweep(&context, *source, id, name).await;
         }
-        match receipts.is_empty() && staged.is_empty() && unfinished.is_empty() {
+        match receipts.is_empty() && staged.is_empty() && unfinished.is_empty() && owners.is_empty()
+        {
             true => drop(changes.changed().await),
             false => sleep(SWEEP_INTERVAL).await,
         }

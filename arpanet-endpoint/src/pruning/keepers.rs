@@ -1,0 +1,352 @@
+//! A *keeper* is an idle container that keeps an image and volumes in use, so that no prune deletes them.
+//!
+//! Each keeper has one or more [owners](Owner), and ends with the last one. Clients of the endpoint do not see keepers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use arpanet_core::blocking::PersistedValue;
+use arpanet_core::{NodeAddr, Result};
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::idle_program;
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{ApiError, ApiResult};
+use crate::host::LocalHost;
+use crate::inventory::{publish_kept_networks, stable_hash};
+use crate::json::Json;
+use crate::pool::Route;
+use crate::request::ApiRequest;
+use crate::response::{JsonLines, full_body};
+use crate::volumes::disk;
+use crate::{labels, state_file};
+
+const NAME_PREFIX: &str = "arpanet2-keeper-";
+/// The value of [`labels::KEEPER`] if the keeper has an image of its own, which ends with it.
+const OWN_IMAGE: &str = "own-image";
+/// A prune can remove a keeper between its creation and its start.
+const ATTEMPTS: usize = 3;
+
+/// The reason for which objects are kept.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Owner {
+    /// The [spare](super::spares) of the container with this [key](labels::key).
+    Spare(String),
+    /// The recipe of the container with this id, on a deputy.
+    Recipe(String),
+    /// The transfer or import with this id, whose data comes from this node.
+    Arrival(NodeAddr, String),
+}
+
+/// What an owner needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Claim {
+    /// The names of its keepers.
+    keepers: BTreeSet<String>,
+    /// The volumes that these mount.
+    volumes: BTreeSet<String>,
+    /// The cluster keeps these, because a keeper in a network would get an address and a name.
+    networks: BTreeSet<String>,
+}
+
+/// The content of `endpoint-keepers.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredClaims {
+    claims: Vec<(Owner, Claim)>,
+}
+
+/// The keepers' part of an endpoint. A claim is stored before its keeper starts, and until it has ended.
+#[derive(Debug)]
+pub(crate) struct Keepers(PersistedValue<StoredClaims>);
+
+impl Keepers {
+    pub(crate) async fn open(state_dir: &Path) -> Result<Self> {
+        let path = state_dir.join("endpoint-keepers.json");
+        Ok(Self(state_file::open(path).await?))
+    }
+
+    pub(crate) fn owners(&self) -> Vec<Owner> {
+        let stored = self.0.get();
+        stored.claims.iter().map(|it| it.0.clone()).collect()
+    }
+
+    fn claim(&self, owner: &Owner) -> Option<Claim> {
+        let stored = self.0.get();
+        let (_, claim) = stored.claims.iter().find(|(other, _)| other == owner)?;
+        Some(claim.clone())
+    }
+
+    pub(crate) fn has_owner(&self, owner: &Owner) -> bool {
+        self.claim(owner).is_some()
+    }
+
+    pub(crate) fn keeps_volume(&self, owner: &Owner, name: &str) -> bool {
+        (self.claim(owner)).is_some_and(|claim| claim.volumes.contains(name))
+    }
+
+    pub(crate) fn networks(&self) -> BTreeSet<String> {
+        let stored = self.0.get();
+        let claims = stored.claims.iter().map(|(_, claim)| claim);
+        claims.flat_map(|claim| claim.networks.clone()).collect()
+    }
+
+    fn owners_of(&self, keeper: &str) -> usize {
+        let stored = self.0.get();
+        let claims = stored.claims.iter().map(|(_, claim)| claim);
+        claims
+            .filter(|claim| claim.keepers.contains(keeper))
+            .count()
+    }
+
+    async fn change(&self, owner: &Owner, change: impl FnOnce(&mut Claim)) -> ApiResult<()> {
+        let stored = self.0.change(|StoredClaims { claims }| {
+            let index = claims.iter().position(|(other, _)| other == owner);
+            let index = index.unwrap_or_else(|| {
+                claims.push((owner.clone(), Claim::default()));
+                claims.len() - 1
+            });
+            change(&mut claims[index].1);
+        });
+        Ok(stored.await?)
+    }
+}
+
+/// Whether a container is a keeper. An image can give it the label, but not the name.
+pub(crate) fn is_keeper(name: &str, all_labels: &Value) -> bool {
+    name.starts_with(NAME_PREFIX) && all_labels[labels::KEEPER].is_string()
+}
+
+/// Same as [`is_keeper`], for a listed container.
+pub(crate) fn is_listed_keeper(listed: &Value) -> bool {
+    is_keeper(labels::container_name(listed), &listed["Labels"])
+}
+
+/// Returns the request that lists the keepers of an engine, and any other container with their label.
+pub(crate) fn list_request() -> ApiRequest {
+    let request = ApiRequest::get("/containers/json").param("all", true);
+    request.filter("label", [labels::KEEPER])
+}
+
+/// Makes all nodes keep these networks until the owner is released. Returns when they have received that.
+pub(crate) async fn keep_networks(
+    context: &Context,
+    owner: &Owner,
+    names: impl IntoIterator<Item = &String>,
+) -> ApiResult<()> {
+    let is_shared = |name: &&String| context.cluster.engine_network(name).is_some();
+    let names = Vec::from_iter(names.into_iter().filter(is_shared).cloned());
+    let add = |claim: &mut Claim| claim.networks.extend(names);
+    context.keepers.change(owner, add).await?;
+    publish_kept_networks(context).await
+}
+
+/// Keeps an image and volumes of this node until the owner is released. A second call only starts the keeper again if it has ended.
+///
+/// # Errors
+/// 404 if the image or a volume is missing, and those of the engine. The owner must be released in any case.
+pub(crate) async fn keep(
+    context: &Context,
+    owner: &Owner,
+    image: Option<&str>,
+    volumes: impl IntoIterator<Item = &str>,
+) -> ApiResult<()> {
+    let Some(program) = idle_program::archive() else {
+        return Ok(());
+    };
+    let (engine, mut prunable) = (&context.local, BTreeMap::new());
+    for name in Vec::from_iter(volumes) {
+        let request = ApiRequest::get(format!("/volumes/{name}"));
+        let mut volume = engine.json(request).await?;
+        // A prune skips the volumes with a driver or options.
+        if disk::obstacle(&volume).is_none() {
+            prunable.insert(name, volume["Labels"].take());
+        }
+    }
+    let content = json!([image, Vec::from_iter(prunable.keys())]).to_string();
+    let keeper = Keeper {
+        engine,
+        name: format!("{NAME_PREFIX}{:014x}", stable_hash(&content)),
+        image,
+        volumes: prunable,
+        program,
+    };
+    let _lock = context.locks.get(&keeper.name).lock_owned().await;
+    let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
+    context.keepers.change(owner, add).await?;
+    let mut result = keeper.ensure_running().await;
+    for _ in 1..ATTEMPTS {
+        if result.is_err() {
+            result = keeper.ensure_running().await;
+        }
+    }
+    result?;
+    let names = keeper.volumes.keys().map(|name| (*name).to_owned());
+    let add = |claim: &mut Claim| claim.volumes.extend(names);
+    context.keepers.change(owner, add).await
+}
+
+/// Ends the keepers that no other owner needs. A second call does nothing.
+pub(crate) async fn release(context: &Context, owner: &Owner) -> ApiResult<()> {
+    let Some(claim) = context.keepers.claim(owner) else {
+        return Ok(());
+    };
+    for name in &claim.keepers {
+        let _lock = context.locks.get(name).lock_owned().await;
+        let is_claimed = (context.keepers.claim(owner)).is_some_and(|it| it.keepers.contains(name));
+        if context.keepers.owners_of(name) == usize::from(is_claimed) {
+            remove(&context.local, name).await?;
+        }
+        let withdraw = |claim: &mut Claim| _ = claim.keepers.remove(name);
+        context.keepers.change(owner, withdraw).await?;
+    }
+    let withdraw = |stored: &mut StoredClaims| stored.claims.retain(|(other, _)| other != owner);
+    context.keepers.0.change(withdraw).await?;
+    publish_kept_networks(context).await
+}
+
+/// Removes the keepers without an owner, as after the loss of this node's files.
+pub(super) async fn remove_orphans(context: &Context) -> ApiResult<()> {
+    for name in names_on(&context.local).await? {
+        let _lock = context.locks.get(&name).lock_owned().await;
+        if context.keepers.owners_of(&name) == 0 {
+            remove(&context.local, &name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the idle containers with which an endpoint protects images and volumes from a prune. That endpoint must have stopped.
+///
+/// Does nothing if the engine's socket does not exist. A second call does nothing.
+///
+/// # Errors
+/// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond, and the other errors of the engine.
+pub async fn remove_keepers(engine_socket: &Path) -> Result<()> {
+    if !engine_socket.exists() {
+        return Ok(());
+    }
+    let route = Route::LocalEngine(Arc::new(LocalHost(engine_socket.to_owned())));
+    let closed = CancellationToken::new();
+    let routes = [route.clone(), route];
+    // Requests to a local engine do not use the address.
+    let engine = Engine::new("0.1".parse()?, "this host", routes, closed.clone());
+    let _close_on_return = closed.drop_guard();
+    for name in names_on(&engine).await? {
+        remove(&engine, &name).await?;
+    }
+    Ok(())
+}
+
+async fn names_on(engine: &Engine) -> ApiResult<Vec<String>> {
+    let list = engine.json(list_request()).await?;
+    let keepers = list.items().iter().filter(|it| is_listed_keeper(it));
+    Ok(keepers
+        .map(|it| labels::container_name(it).to_owned())
+        .collect())
+}
+
+async fn remove(engine: &Engine, name: &str) -> ApiResult<()> {
+    let inspected = match engine.inspect(name).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        inspected => inspected?,
+    };
+    let request = ApiRequest::delete(format!("/containers/{name}"));
+    engine.json(request.param("force", true)).await?;
+    if inspected["Config"]["Labels"][labels::KEEPER] == OWN_IMAGE {
+        // Another keeper can have an equal image.
+        let request = ApiRequest::delete(format!("/images/{}", inspected["Image"].text()));
+        let _ = engine.json(request).await;
+    }
+    Ok(())
+}
+
+struct Keeper<'a> {
+    engine: &'a Engine,
+    name: String,
+    /// The id of the image to keep.
+    image: Option<&'a str>,
+    /// The labels of the volumes to keep, by their names.
+    volumes: BTreeMap<&'a str, Value>,
+    /// A tar archive.
+    program: Vec<u8>,
+}
+
+impl Keeper<'_> {
+    async fn ensure_running(&self) -> ApiResult<()> {
+        let (engine, name) = (self.engine, &self.name);
+        match engine.inspect(name).await {
+            Ok(inspected) if inspected["State"]["Running"] == true => return Ok(()),
+            Ok(_) => remove(engine, name).await?,
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+        let image = match self.image {
+            Some(id) => id.to_owned(),
+            None => self.import_image().await?,
+        };
+        let inspection = ApiRequest::get(format!("/images/{image}/json"));
+        let body = self.settings(&image, &engine.json(inspection).await?["Config"]);
+        let creation = ApiRequest::post("/containers/create").param("name", name);
+        engine.json(creation.json(&body)).await?;
+        let upload = ApiRequest::new(Method::PUT, format!("/containers/{name}/archive"));
+        engine
+            .json(self.with_program(upload.param("path", "/")))
+            .await?;
+        let start = ApiRequest::post(format!("/containers/{name}/start"));
+        engine.json(start).await.map(drop)
+    }
+
+    fn with_program(&self, request: ApiRequest) -> ApiRequest {
+        request.body("application/x-tar", full_body(self.program.clone()))
+    }
+
+    /// Returns the id of a new image without a name.
+    async fn import_image(&self) -> ApiResult<String> {
+        let request = ApiRequest::post("/images/create").param("fromSrc", "-");
+        let mut lines = JsonLines::new(self.engine.call(self.with_program(request)).await?);
+        let mut last = Value::Null;
+        while let Ok(Some(line)) = lines.next().await {
+            last = line;
+        }
+        match (last["status"].as_str(), last["error"].text()) {
+            (Some(id), "") => Ok(id.to_owned()),
+            (_, error) => Err(
+                ApiError::internal(format!("could not import an image: {error}"))
+                    .on_node(&self.engine.name),
+            ),
+        }
+    }
+
+    /// Overrides all settings of the image that would run its code, create a volume, or make other programs notice the keeper.
+    fn settings(&self, image: &str, image_settings: &Value) -> Value {
+        let blank = |field: &str| {
+            Value::from_iter(image_settings[field].entries().map(|(key, _)| (key, "")))
+        };
+        let mut all_labels = blank("Labels");
+        all_labels[labels::KEEPER] = self.image.map_or(OWN_IMAGE, |_| "image").into();
+        // If a prune has just removed a volume, the engine creates it again, with these labels.
+        let mounts = self.volumes.iter().map(|(name, all_labels)| {
+            json!({
+                "Type": "volume", "Source": name, "Target": format!("/arpanet2-volumes/{name}"), "ReadOnly": true,
+                "VolumeOptions": {"NoCopy": true, "Labels": all_labels},
+            })
+        });
+        json!({
+            "Image": image, "Entrypoint": [idle_program::PATH], "Cmd": [], "User": "0:0", "WorkingDir": "/",
+            "Labels": all_labels, "Healthcheck": {"Test": ["NONE"]}, "StopSignal": "SIGKILL", "NetworkDisabled": true,
+            "HostConfig": {
+                "Mounts": Value::from_iter(mounts), "Tmpfs": blank("Volumes"), "NetworkMode": "none", "Init": false,
+                "RestartPolicy": {"Name": "always"}, "LogConfig": {"Type": "none"},
+                "CapDrop": ["ALL"], "SecurityOpt": ["no-new-privileges"],
+            },
+        })
+    }
+}

@@ -1,0 +1,48 @@
+//! Protects an application from `docker system prune` while arpanet2 has stopped its containers, or has not started them yet.
+//!
+//! A prune on an engine's own socket cannot be refused, and deletes everything that no running container uses. So [`keepers`] keep images
+//! and volumes in use, and [`spares`] restore the stopped containers. The [`cause`] of a removal decides whether that is wanted.
+//! Removals by endpoints pass through the container's node ([`removal`]), so that they end the protection at once.
+
+pub(crate) mod cause;
+pub(crate) mod filters;
+mod idle_program;
+pub(crate) mod keepers;
+pub(crate) mod removal;
+pub(crate) mod spares;
+
+use std::sync::Arc;
+
+use serde_json::json;
+
+use crate::context::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::relocation;
+use crate::request::ApiRequest;
+use crate::response::{self, Response};
+
+/// The prefix of the routes that concern the protected objects of a node.
+pub(crate) const ROUTE_PREFIX: &str = "/arpanet2/pruning/";
+
+fn peer_request(step: &str) -> ApiRequest {
+    ApiRequest::post(format!("{ROUTE_PREFIX}{step}"))
+}
+
+pub(crate) async fn route_peer(context: &Arc<Context>, request: ApiRequest) -> ApiResult<Response> {
+    let shared = Arc::clone(context);
+    let handle = async move {
+        let (context, query) = (&*shared, &request.query);
+        Ok(match request.path.trim_start_matches(ROUTE_PREFIX) {
+            "keep" => json!(spares::keep(context, query.get("container")).await?),
+            "restore" => json!(spares::find(context, query.get("key")).await?),
+            "release" => json!(relocation::release_unneeded_images(context).await),
+            _ => return Err(ApiError::not_found("page not found")),
+        })
+    };
+    Ok(response::ok(&context.complete(handle).await?))
+}
+
+/// Makes all nodes end the keepers of removed containers now. They would otherwise do so a moment after a client's `rmi` or prune.
+pub(crate) async fn release_unneeded(context: &Context) {
+    let _ = context.nodes().ask_all(&peer_request("release")).await;
+}

@@ -1,0 +1,86 @@
+//! The images of the fake engine.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::routes::text;
+use super::{EngineState, IMAGE, IMAGE_WITH_VOLUME, Outcome};
+
+fn describe(id: String, name: Option<&str>) -> (String, Value) {
+    let volumes = (name == Some(IMAGE_WITH_VOLUME)).then(|| json!({"/data": {}}));
+    let tags = Vec::from_iter(name.map(|name| format!("{name}:latest")));
+    let image = json!({
+        "Id": id, "RepoTags": tags, "Architecture": "amd64", "Created": 1,
+        "Config": {"Volumes": volumes}, "RootFS": {"Layers": ["sha256:0"]},
+    });
+    (id, image)
+}
+
+pub(super) fn built_in() -> BTreeMap<String, Value> {
+    let names = [IMAGE, IMAGE_WITH_VOLUME].into_iter().enumerate();
+    let images = names.map(|(number, name)| describe(format!("sha256:{number:064x}"), Some(name)));
+    images.collect()
+}
+
+impl EngineState {
+    pub(super) fn route_images(&mut self, method: &str, path: &[&str]) -> Outcome {
+        let missing = |name: &str| (404, format!("No such image: {name}"));
+        match (method, path) {
+            ("GET", ["json"]) => Ok((200, self.images.values().cloned().collect())),
+            ("GET", [name, "json"]) => Ok((200, self.image(name).ok_or_else(|| missing(name))?)),
+            ("POST", ["create"]) => {
+                let (id, image) = describe(format!("sha256:{}", self.new_id()), None);
+                self.images.insert(id.clone(), image);
+                Ok((200, json!({"status": id})))
+            }
+            // As with `--all`.
+            ("POST", ["prune"]) => {
+                for id in Vec::from_iter(self.images.keys().cloned()) {
+                    let _ = self.remove_image(&id);
+                }
+                Ok((200, json!({"ImagesDeleted": null, "SpaceReclaimed": 0})))
+            }
+            ("DELETE", [name]) => {
+                let image = self.image(name).ok_or_else(|| missing(name))?;
+                self.remove_image(text(&image["Id"]))
+            }
+            _ => Err((
+                501,
+                format!("the fake engine lacks {method} /images/{path:?}"),
+            )),
+        }
+    }
+
+    /// Returns an image by its name or its id.
+    pub(super) fn image(&self, name: &str) -> Option<Value> {
+        let tag = format!("{}:latest", name.trim_end_matches(":latest"));
+        let mut images = self.images.values();
+        images
+            .find(|image| image["Id"] == name || image["RepoTags"][0] == tag)
+            .cloned()
+    }
+
+    fn remove_image(&mut self, id: &str) -> Outcome {
+        if self
+            .containers
+            .values()
+            .any(|container| container.image == id)
+        {
+            return Err((409, format!("image {id} is being used by a container")));
+        }
+        self.images.remove(id);
+        self.emit("image", "delete", id, &json!({}));
+        Ok((200, json!([{"Deleted": id}])))
+    }
+
+    /// Gives the engine the images back that were removed.
+    pub fn pull_images(&mut self) {
+        for (id, image) in built_in() {
+            let name = text(&image["RepoTags"][0]).to_owned();
+            if self.images.insert(id, image).is_none() {
+                self.emit("image", "pull", &name, &json!({}));
+            }
+        }
+    }
+}

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints a filter for nextest with the slow tests that the changes since a commit concern.
 
-Usage: select_tests.py [BASE]. Without a known base, it selects all.
+Usage: select_tests.py [BASE]. Without a known base, it selects all groups.
 Standard error gets the reasons.
 """
 
@@ -15,6 +15,7 @@ from pathlib import Path
 
 TABLE = tomllib.loads(Path(__file__).with_name("test-groups.toml").read_text())
 GROUPS: dict[str, str] = TABLE["groups"]
+FULL_ONLY: str = TABLE["full-only"]
 PATHS: dict[str, list[str]] = TABLE["paths"]
 # A rotation runs one of this many groups.
 ROTATION_PERIOD = 3
@@ -64,7 +65,7 @@ def to_filter(selection: Selection) -> str:
         if group in selection.groups:
             parts.append(f"(({tests}) - ({earlier}))")
         earlier += f" | {tests}"
-    return " | ".join(parts) or "none()"
+    return f"({' | '.join(parts)}) - ({FULL_ONLY})" if parts else "none()"
 
 
 def git(*arguments: str) -> str:
@@ -89,6 +90,7 @@ def main() -> None:
     if len(selection.groups) < len(GROUPS):
         for tests in sorted(selection.own_tests):
             print(f"{'also':<14}runs: {tests}", file=sys.stderr)
+    print(f"{'full-only':<14}left out: .ci/tests --full runs {FULL_ONLY}", file=sys.stderr)
     print(to_filter(selection))
 
 

@@ -5,7 +5,27 @@ import unittest
 from fnmatch import filter as matching
 from pathlib import Path
 
-from select_tests import GROUPS, PATHS, ROTATION_PERIOD, git, select, select_since, to_filter
+from select_tests import (
+    FULL_ONLY,
+    GROUPS,
+    PATHS,
+    ROTATION_PERIOD,
+    git,
+    select,
+    select_since,
+    to_filter,
+)
+
+# The names by which code takes part in a deploy, a move or a failover.
+DEPLOY_NAMES = (
+    r"\b(replacement|relocation|application|handover|preferences|redirects)::"
+    r"|\b(Suffix|is_withheld|former_addresses|set_redirects)\b"
+)
+
+
+def matches(expression, name):
+    """Whether one of the regular expressions in a filter matches the name of a test."""
+    return any(re.search(it, name) for it in re.findall(r"test\(/(.*?)/\)", expression))
 
 
 class SelectTests(unittest.TestCase):
@@ -33,7 +53,45 @@ class SelectTests(unittest.TestCase):
 
     def test_a_module_of_the_lab_selects_itself(self):
         selection = select(["arpanet-cli/tests/lab/systemd/machine.rs"], 0)
-        self.assertEqual(to_filter(selection), "(package(arpanet-cli) & test(/^systemd::/))")
+        own = "(package(arpanet-cli) & test(/^systemd::/))"
+        self.assertEqual(to_filter(selection), f"({own}) - ({FULL_ONLY})")
+
+    def test_each_part_of_deploys_selects_their_tests_in_every_commit(self):
+        crates = [f"arpanet-{name}/src" for name in ["core", "router", "endpoint"]]
+        paths = git("grep", "-lE", DEPLOY_NAMES, "--", *crates).splitlines()
+        paths += [
+            "arpanet-core/src/application.rs",
+            "arpanet-core/src/cluster/handover.rs",
+            "arpanet-core/src/cluster/ipam/preferences.rs",
+            "arpanet-core/src/cluster/reconcile/redirects.rs",
+            "arpanet-core/src/relocation.rs",
+            "arpanet-core/src/replacement.rs",
+            "arpanet-router/src/redirects.rs",
+        ]
+        for path in paths:
+            # These files only declare and export the modules.
+            if path not in ["arpanet-core/src/lib.rs", "arpanet-core/src/cluster/mod.rs"]:
+                self.assertEqual(select([path], 0).groups.get("deploys"), path)
+
+    def test_the_deploy_tests_belong_to_their_group(self):
+        for module in ["deploys", "relocation", "volumes"]:
+            self.assertTrue(Path(f"arpanet-cli/tests/lab/endpoint_clients/{module}.rs").exists())
+            name = f"endpoint_clients::{module}::test__needs_docker_current_docker_clients"
+            group = next(group for group, tests in GROUPS.items() if matches(tests, name))
+            self.assertEqual(group, "deploys")
+
+    def test_earlier_releases_and_repetitions_are_left_to_the_full_level(self):
+        for name, is_left_out in {
+            "upgrade::test__needs_docker_second_release": True,
+            "upgrade::test__needs_docker_third_release": True,
+            "upgrade::test__needs_docker_previous": False,
+            "endpoint_clients::deploys::test::with_compose_5__needs_conda": True,
+            "endpoint_clients::deploys::test::with_compose_2__needs_clients": False,
+            "endpoint_clients::data::compose_5_keeps_paths__needs_conda": True,
+            "endpoint_clients::traefik::test__needs_conda": False,
+        }.items():
+            self.assertEqual(matches(FULL_ONLY, name), is_left_out, name)
+        self.assertTrue(to_filter(select_since("")).endswith(f") - ({FULL_ONLY})"))
 
     def test_an_unknown_path_or_base_selects_all(self):
         for path in ["Cargo.lock", "new/file.rs", "arpanet-cli/tests/lab/test_lab.rs"]:

@@ -6,7 +6,7 @@
 use proc_macro::{Ident, TokenStream, TokenTree};
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 16] = [
+const NAMES: [&str; 18] = [
     "root",
     "docker",
     "current-docker",
@@ -19,9 +19,11 @@ const NAMES: [&str; 16] = [
     "systemd",
     "previous",
     "second-release",
+    "third-release",
     "faketime",
     "qemu",
     "wireguard",
+    "no-wireguard",
     "weave",
 ];
 

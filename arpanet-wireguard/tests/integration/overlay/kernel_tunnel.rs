@@ -138,13 +138,11 @@ async fn port_conflict_has_a_hint() {
     one.reset_and_verify().await;
 }
 
-#[arpanet_live::needs(root)]
+#[arpanet_live::needs(root, no-wireguard)]
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_kernel_support_has_a_hint_and_leaves_no_changes() {
     let [mut host] = OverlayHost::on_switch().await.unwrap();
-    if kernel_has_wireguard().await.unwrap() {
-        return;
-    }
+    assert!(!kernel_has_wireguard().await.unwrap());
     set_tunnel_factory(&mut host, Arc::new(TunnelKind::Kernel));
     for error in [
         host.overlay.preflight(host.node).await.unwrap_err(),

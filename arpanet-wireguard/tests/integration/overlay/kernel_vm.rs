@@ -8,9 +8,10 @@ use arpanet_testkit::prerequisites;
 
 /// Allows for a busy machine.
 const VM_TIMEOUT: Duration = Duration::from_secs(600);
-/// This test, and those that do not depend on the kernel's tunnel and are slow in a virtual machine.
+/// This test, those for a kernel without WireGuard, and slow ones that do not depend on the kernel's tunnel.
 const SKIPPED_TESTS: &[&str] = &[
     "kernel_vm::",
+    "_no_wireguard",
     "isolation::",
     "endpoints::",
     "tunnel_calls::",

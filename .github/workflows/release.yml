@@ -1,4 +1,4 @@
-# Publishes a release for each tag such as v0.1.0.
+# Publishes a release for each tag such as v0.1.4.
 name: release
 
 on:

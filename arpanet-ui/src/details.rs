@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use arpanet_client::problems::{Problem, ProblemKind};
 use arpanet_client::{
     ListedIngress, ListedNode, NetworkDetails, NodeClient, NodeDetails, NodeSummary, StackInfo,
+    display_version,
 };
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use serde::Serialize;
@@ -34,7 +35,14 @@ impl Details {
             agent.ingress(),
             agent.problems(true),
         );
-        let (details, nodes, networks, ingress) = (details?, nodes?, networks?, ingress?);
+        let (mut details, mut nodes, networks, ingress) = (details?, nodes?, networks?, ingress?);
+        let listed = nodes.iter_mut().map(|it| &mut it.listed);
+        for version in listed
+            .chain(&mut details.stopped_nodes)
+            .flat_map(|it| &mut it.version)
+        {
+            *version = display_version(version).to_owned();
+        }
         let mut problems = problems.map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(
                 ErrorKind::Incompatible,

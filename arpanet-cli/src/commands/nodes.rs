@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
-use arpanet_client::{ListedNode, StatusDetails};
+use arpanet_client::{ListedNode, StatusDetails, display_version};
 use arpanet_core::Result;
 use arpanet_core::cluster::NodeResources;
 use arpanet_core::discovery::MemberState;
@@ -59,7 +59,7 @@ impl NodeRow<'_> {
             self.state(),
             or_dash(node.endpoint),
             or_dash(node.rtt_ms.map(|rtt| format!("{rtt:.2} ms"))),
-            or_dash(node.version.as_ref()),
+            or_dash(node.version.as_deref().map(display_version)),
             or_dash(self.since.as_ref()),
         ]
     }

@@ -7,7 +7,7 @@ mod tests;
 use std::process::ExitCode;
 
 use arpanet_client::problems::Problem;
-use arpanet_client::{ListedInstance, ListedService, Status, StatusDetails};
+use arpanet_client::{ListedInstance, ListedService, Status, StatusDetails, display_version};
 use arpanet_core::Result;
 use arpanet_core::application::Applications;
 use arpanet_core::discovery::Health;
@@ -156,7 +156,7 @@ fn render_header(status: &Status) -> String {
         status.stack.discovery,
         status.stack.runtime,
         status.stack.dns,
-        status.version,
+        display_version(&status.version),
     )
 }
 

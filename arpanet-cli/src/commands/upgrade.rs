@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use arpanet_client::Shutdown;
+use arpanet_client::{Shutdown, display_version};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_node::files::{file_error, remove_file};
 use arpanet_node::host;
@@ -115,9 +115,9 @@ fn stage(file: &Path, staged: &Path) -> Result<String> {
         usage_error(format!("could not read {}", file.display()), hint).with_source(source)
     })?;
     replace_file(staged, &content, 0o755).map_err(file_error("write", staged))?;
-    let version = run_program(staged, &["--version"])
-        .ok()
-        .filter(|version| version.starts_with("arpanet2 "));
+    let output = run_program(staged, &["--version"]).unwrap_or_default();
+    let version = output.strip_prefix("arpanet2 ");
+    let version = version.map(|it| format!("arpanet2 {}", display_version(it)));
     version.ok_or_else(|| {
         usage_error(
             format!(

@@ -158,10 +158,13 @@ fn keeps_the_running_version_if_the_new_one_fails() {
     );
     lab.shell(
         "node1",
-        "printf '#!/bin/sh\ntest $1 = --version && echo arpanet2 9.9' > /run/broken",
+        "printf '#!/bin/sh\ntest $1 = --version && echo arpanet2 0.1.0' > /run/broken",
     );
     let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /run/broken"));
-    assert_contains(&output.err, &["did not resume with arpanet2 9.9"]);
+    assert_contains(
+        &output.err,
+        &["did not resume with arpanet2 0.1.3 or older"],
+    );
     assert_eq!(output.code, Some(1));
     lab.run("node1", &format!("{PROGRAM} status"));
     assert_eq!(lab.run("node1", "ls -A /var/lib/bin"), "arpanet2");

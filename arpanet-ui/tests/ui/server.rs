@@ -74,8 +74,8 @@ fn only_its_own_requests_with_the_token_reach_the_agent() {
     );
 }
 
-#[test]
-fn the_feed_has_no_environment_arguments_or_records() {
+/// Returns the feed of a cluster with one node, up to the first message of each kind.
+fn read_feed() -> String {
     let agent = SimulatedAgent::start(1);
     let mut response = send(
         &agent,
@@ -89,6 +89,18 @@ fn the_feed_has_no_environment_arguments_or_records() {
         let chunk = agent.runtime.block_on(response.chunk()).unwrap();
         feed += &String::from_utf8_lossy(&chunk.expect(&feed));
     }
+    feed
+}
+
+#[test]
+fn the_feed_explains_the_version_of_earlier_releases() {
+    let feed = read_feed();
+    assert!(feed.contains(r#""version":"0.1.3 or older""#), "{feed}");
+}
+
+#[test]
+fn the_feed_has_no_environment_arguments_or_records() {
+    let feed = read_feed();
     assert!(
         feed.contains("app0-1") && feed.contains("cmd:check …") && !feed.contains(SECRET),
         "{feed}"

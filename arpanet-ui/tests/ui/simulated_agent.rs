@@ -98,7 +98,7 @@ fn node(number: usize) -> Value {
     });
     json!({
         "type": "member", "removed": false, "address": address, "name": name, "role": "server", "state": "alive",
-        "drained": false, "labels": {}, "rtt_ms": 0.4, "resources": resources,
+        "drained": false, "labels": {}, "rtt_ms": 0.4, "resources": resources, "version": "0.1.0",
     })
 }
 

@@ -63,6 +63,18 @@ fn twenty_nodes_fit_a_screen_without_the_built_in_services() {
 }
 
 #[test]
+fn only_the_text_explains_the_version_of_earlier_releases() {
+    let mut details = cluster(2);
+    for (node, version) in details.status.nodes.iter_mut().zip(["0.1.0", "0.1.4"]) {
+        node.version = Some(version.to_owned());
+    }
+    assert_eq!(json!(nodes::rows(&details))[0]["version"], "0.1.0");
+    let text = text(details, false);
+    assert_eq!(text.matches("0.1.3 or older").count(), 2, "{text}");
+    assert!(text.contains("0.1.4") && !text.contains("0.1.0"), "{text}");
+}
+
+#[test]
 fn a_shortened_list_keeps_the_nodes_with_problems() {
     let mut details = cluster(50);
     details.status.nodes[49].state = MemberState::Down;

@@ -9,14 +9,16 @@ use serde_json::Value;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_text};
 
-/// Sends a request to the agent. Prints the first line of the body, or the allowed methods for `OPTIONS`.
+const ENDPOINT: &str = "/run/arpanet2/docker.sock";
+
+/// Sends a request to a socket. Prints the first line of the body, or the allowed methods for `OPTIONS`.
 const REQUEST: &str = "
 import http.client, socket, sys
 method, path, *body = sys.argv[1].split(' ', 2)
 connection = http.client.HTTPConnection('agent')
 connection.sock = socket.socket(socket.AF_UNIX)
 connection.sock.settimeout(60)
-connection.sock.connect('/run/arpanet2/agent.sock')
+connection.sock.connect(sys.argv[2])
 connection.request(method, path, ''.join(body), {'content-type': 'application/json'})
 response = connection.getresponse()
 print(response.getheader('allow', '') if method == 'OPTIONS' else response.readline().decode())
@@ -41,7 +43,14 @@ fn read_until(lab: &TestLab, command: &str, text: &str) -> String {
 
 /// Sends `METHOD PATH BODY` to the agent of `node1`. The body is optional.
 fn request(lab: &TestLab, line: &str) -> String {
-    lab.run_args("node1", &["/usr/bin/python3", "-S", "-c", REQUEST, line])
+    request_at(lab, "/run/arpanet2/agent.sock", line)
+}
+
+fn request_at(lab: &TestLab, socket: &str, line: &str) -> String {
+    lab.run_args(
+        "node1",
+        &["/usr/bin/python3", "-S", "-c", REQUEST, line, socket],
+    )
 }
 
 /// Adds one line for each key in a value, such as `PREFIX.nodes[].name`.
@@ -187,6 +196,28 @@ fn routes() {
     wait_for("the end of the agent", is_running, |is_running| !is_running);
 }
 
+/// The socket of an endpoint has the same routes as its port for other endpoints. A route exists also if it rejects the request.
+#[arpanet_live::needs(docker)]
+#[test]
+fn routes_between_endpoints() {
+    let lab = TestLab::start_with_docker(1);
+    lab.create_cluster();
+    let is_missing = |route: &&str| {
+        // Without a name, the engine would respond like the endpoint for an unknown route.
+        let line = format!("{route}?container=missing&name=missing");
+        request_at(&lab, ENDPOINT, &line).contains("page not found")
+    };
+    let unknown = [
+        "PUT /arpanet2/data",
+        "POST /arpanet2/relocation/unknown",
+        "POST /arpanet2/replacement/unknown",
+    ];
+    assert!(unknown.iter().all(is_missing));
+    let routes = include_str!("../released/peer-routes.txt").lines();
+    let missing: Vec<_> = routes.filter(is_missing).collect();
+    assert!(missing.is_empty(), "released, but missing: {missing:#?}");
+}
+
 #[arpanet_live::needs(root)]
 #[test]
 fn json_keys_of_the_embedded_stack() {
@@ -256,8 +287,7 @@ fn json_keys_of_docker_and_consul() {
     let mut recorder = KeyRecorder::new(lab);
     recorder.record(&["setup --dry-run --docker-api daemon"]);
     recorder.run("node1", "boot 0.1 Apples");
-    let endpoint = "-H unix:///run/arpanet2/docker.sock";
-    let create = format!("{endpoint} run -d --name placed arpanet2-lab sleep 3600");
+    let create = format!("-H unix://{ENDPOINT} run -d --name placed arpanet2-lab sleep 3600");
     recorder.lab.docker("node1", &create);
     recorder.record(&[
         "push arpanet2-lab",
@@ -269,4 +299,67 @@ fn json_keys_of_docker_and_consul() {
         r#"POST /v1/images/pull {"image": "arpanet2-lab"}"#,
     ]);
     recorder.finish("json-docker-consul.txt");
+}
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn json_keys_of_applications() {
+    let mut recorder = KeyRecorder::new(TestLab::start_with_docker(2));
+    recorder.run("node1", "boot 0.1 Apples");
+    recorder.run("node2", &format!("server 0.2 Apples 0.1 {SEED}"));
+    let docker =
+        |lab: &TestLab, line: &str| lab.docker("node1", &format!("-H unix://{ENDPOINT} {line}"));
+    let start = |lab: &TestLab, name: &str, options: &str| {
+        let labels = ["project=shop", &format!("service={name}"), "config-hash=1"];
+        let labels = labels
+            .map(|it| format!("-l com.docker.compose.{it}"))
+            .join(" ");
+        docker(
+            lab,
+            &format!("run -d --name {name} --network shop --stop-timeout 0 {labels} {options}"),
+        );
+    };
+    let wait_for_applications = |lab: &TestLab, text: &str| {
+        wait_for_text(text, || request(lab, "GET /v1/applications"));
+    };
+    wait_for_text("node2", || docker(&recorder.lab, "info"));
+    docker(&recorder.lab, "network create --subnet 10.1.0.0/24 shop");
+    start(
+        &recorder.lab,
+        "db",
+        "--ip 10.1.0.5 -v data:/data -l arpanet.failover=true arpanet2-lab sleep 3600",
+    );
+    recorder.record(&[
+        "failover --grace 30s",
+        "move db --volumes --to node2",
+        r#"POST /v1/moves {"goal": "containers", "containers": ["db"], "dry_run": true}"#,
+        "volume export data /run/data.tar",
+        "volume import copy /run/data.tar",
+        "drain 0.2 --move --volumes --dry-run",
+    ]);
+
+    // A crash, a duplicate and an obstacle add their optional keys.
+    start(&recorder.lab, "job", "arpanet2-lab false");
+    recorder.lab.docker("node2", "volume create copy");
+    for text in ["exited with code 1", "copies", "failover_obstacles"] {
+        wait_for_applications(&recorder.lab, text);
+    }
+    recorder.record(&["GET /v1/problems", "status"]);
+    recorder.record_until("events --state", "synced");
+
+    // Its successor does not become ready either, so the move continues.
+    let check = "-l arpanet.update=start-first --health-cmd false --health-interval 1h";
+    start(
+        &recorder.lab,
+        "web",
+        &format!("{check} arpanet2-lab sleep 3600"),
+    );
+    read_until(
+        &recorder.lab,
+        &format!("{} move web", recorder.program()),
+        "",
+    );
+    wait_for_applications(&recorder.lab, "deploying");
+    recorder.record(&["GET /v1/applications", "services --containers"]);
+    recorder.finish("json-applications.txt");
 }

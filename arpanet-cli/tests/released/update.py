@@ -71,6 +71,26 @@ def routes():
         yield from (f"{method.upper()} {path}" for method in methods)
 
 
+def peer_routes():
+    """Yields the routes that an endpoint serves to other endpoints."""
+    crate = "arpanet-endpoint/src"
+    constants = subprocess.check_output(
+        ["git", "-C", HERE, "grep", "-h", '&str = "/arpanet2/', commit, "--", f":/{crate}"],
+        text=True,
+    )
+    routers = source(f"{crate}/router.rs") + source(f"{crate}/images/mod.rs")
+    for name, path in re.findall(r'const (\w+): &str = "(.+[^/])";', constants):
+        arms = re.findall(rf'\(("[A-Z" |]+"), (?:\w+::)*{name}\b', routers)
+        if not arms:
+            sys.exit(f"error: found no method for {path} in {commit}")
+        yield from (f"{method} {path}" for method in re.findall(r"\w+", " ".join(arms)))
+    for module in "relocation", "replacement":
+        steps = re.findall(r'^ +"(\w+)" =>', source(f"{crate}/{module}/mod.rs"), re.M)
+        if not steps:
+            sys.exit(f"error: found no routes of {module} in {commit}")
+        yield from (f"POST /arpanet2/{module}/{step}" for step in steps)
+
+
 def api_fields():
     """Yields the parameters of each route, and the fields and values of each schema."""
     for path, methods in API["paths"].items():
@@ -100,6 +120,7 @@ for file, lines in {
     "commands.txt": commands(),
     "labels.txt": labels(),
     "pages.txt": pages(),
+    "peer-routes.txt": peer_routes(),
     "routes.txt": routes(),
     "settings.txt": re.findall(
         r"^#(\w+ = .*)", source("arpanet-node/src/config/config.toml"), re.M

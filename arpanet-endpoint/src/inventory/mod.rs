@@ -6,6 +6,8 @@
 mod local;
 mod publisher;
 mod records;
+#[cfg(test)]
+mod released_state;
 mod summary;
 mod tracker;
 
@@ -252,19 +254,28 @@ mod tests {
             .collect()
     }
 
+    /// Opens the `endpoint.json` of node 0.1, and checks that no value is lost.
+    pub(super) async fn open_whole(path: &Path) -> InventoryState {
+        let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap(), None);
+        let state = state.await.unwrap();
+        let stored = state.stored.get();
+        assert_eq!(json!(*stored), read_json(path));
+        for node in stored.nodes.iter().chain(&stored.former) {
+            let inventory = records::decode(&node.records);
+            assert_eq!(parse(&records::encode(&inventory)), parse(&node.records));
+        }
+        state
+    }
+
     #[tokio::test]
     async fn state_format_1_opens_whole() {
         for path in state_fixtures::find("docker/endpoint.json") {
-            let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap(), None);
-            let state = state.await.unwrap();
-            let stored = state.stored.get();
-            assert_eq!(json!(*stored), read_json(&path));
+            let state = open_whole(&path).await;
             assert_eq!(state.removals().len(), 1);
 
             let mut data = BTreeSet::new();
-            for node in &stored.nodes {
+            for node in &state.stored.get().nodes {
                 let inventory = records::decode(&node.records);
-                assert_eq!(parse(&records::encode(&inventory)), parse(&node.records));
                 data.extend(inventory.volumes.into_keys());
                 data.extend(inventory.containers.into_values().filter_map(|it| it.data));
             }

@@ -15,10 +15,10 @@ use crate::json::Json;
 use crate::labels;
 
 /// The prefix of the records of handovers. The address of the earlier home node follows.
-const RECORD_PREFIX: &str = "arpanet/home/";
+pub(super) const RECORD_PREFIX: &str = "arpanet/home/";
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Handover {
+pub(super) struct Handover {
     to: NodeAddr,
     /// In nanoseconds since 1970. Later projects can have their ports on the node again.
     time: u64,

@@ -11,6 +11,8 @@ pub(crate) mod homes;
 mod moves;
 mod plan;
 mod recipe;
+#[cfg(test)]
+mod released_state;
 mod store;
 mod survey;
 pub(crate) mod transfer;

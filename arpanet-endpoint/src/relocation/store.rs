@@ -14,7 +14,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::request::ApiRequest;
 use crate::response::read_body;
 
-const DIRECTORY: &str = "recipes";
+pub(super) const DIRECTORY: &str = "recipes";
 /// Time in which the inventories name a new container and its deputies.
 const MIN_AGE: Duration = Duration::from_secs(60);
 

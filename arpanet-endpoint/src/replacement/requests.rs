@@ -1,5 +1,8 @@
 //! The requests of clients for a replica that has several containers, or is about to.
 
+#[cfg(test)]
+mod released_state;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime};

@@ -43,7 +43,7 @@ enum Phase {
 
 /// The stored intent.
 #[derive(Debug, Serialize, Deserialize)]
-struct Departure {
+pub(in crate::relocation) struct Departure {
     phase: Phase,
     shipment: Shipment,
     /// The state of each volume before its copy.

@@ -89,6 +89,12 @@ pub(crate) fn second_release() -> String {
     program.expect("ARPANET_SECOND_RELEASE; see .ci/previous-release")
 }
 
+/// Returns the program of the third release, 0.1.2.
+pub(crate) fn third_release() -> String {
+    let program = std::env::var("ARPANET_THIRD_RELEASE");
+    program.expect("ARPANET_THIRD_RELEASE; see .ci/previous-release")
+}
+
 /// Returns the program of a real weave router, if `ARPANET_WEAVER` is set.
 pub(crate) fn weave_program() -> Option<PathBuf> {
     let program = PathBuf::from(std::env::var_os(WEAVER_VARIABLE)?);

@@ -1,4 +1,4 @@
-//! A Compose application with a volume and ingress serves all requests while its cluster is upgraded.
+//! A Compose application serves all requests while its cluster is upgraded. Deploys, moves and failover work between both releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -8,11 +8,13 @@ use std::thread;
 use std::time::Duration;
 
 use arpanet_netlink::Namespace;
+use serde_json::Value;
 
+use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
 use super::{HOSTS, wait_for_all_engines};
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release};
-use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release, third_release};
+use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
 
 /// Each host has its own copy.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
@@ -50,8 +52,31 @@ volumes:
   data:
 "#;
 
-/// Starts three nodes of the previous release. The host `node4` stays outside.
-fn start_previous_cluster() -> TestLab {
+/// `web` serves an inline config, so each of its moves and failovers needs an upload.
+const MOVING_APPLICATION: &str = r#"
+name: shop
+services:
+  web:
+    image: arpanet2-lab
+    command: httpd -f -h /www
+    init: true
+    environment: [VERSION]
+    deploy: {replicas: 3}
+    configs: [{source: page, target: /www/index.html}]
+    labels: {arpanet.ingress: "8080:80", arpanet.failover: "true"}
+  db:
+    image: arpanet2-lab
+    command: httpd -f -h /data
+    init: true
+    volumes: ["data:/data"]
+configs:
+  page: {content: "version ${VERSION}\n"}
+volumes:
+  data:
+"#;
+
+/// Starts three nodes of a release. The host `node4` stays outside.
+pub(super) fn start_release(release: &str) -> Project {
     let lab = TestLab::start_with_current_docker(4);
     let joins = [
         "boot 0.1 Apples".to_owned(),
@@ -59,15 +84,22 @@ fn start_previous_cluster() -> TestLab {
         format!("client 0.3 Apples 0.1 {SEED}"),
     ];
     for (host, join) in HOSTS.iter().zip(joins) {
-        lab.run(
-            host,
-            &format!("install -D {} {PROGRAM}", previous_release()),
-        );
+        lab.run(host, &format!("install -D {release} {PROGRAM}"));
         lab.run(host, &format!("install -s {BINARY} /var/lib/new"));
         lab.run(host, &format!("{PROGRAM} {join}"));
     }
     wait_for_all_engines(&lab);
-    lab
+    Project::with_cluster(Compose::V2, lab)
+}
+
+/// Replaces the release on a host of [`start_release`], and waits until all endpoints reach each other again.
+pub(super) fn upgrade(lab: &TestLab, host: &str) {
+    lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
+    lab.shell(
+        host,
+        "cmp /proc/$(cat /run/arpanet2/agent.lock)/exe /var/lib/new",
+    );
+    wait_for_all_engines(lab);
 }
 
 fn connect(client: &Namespace, to: &str) -> io::Result<TcpStream> {
@@ -119,7 +151,16 @@ fn count_responses(client: &Namespace, operation: impl FnOnce() + Send) -> BTree
 #[arpanet_live::needs(docker, current-docker, previous)]
 #[test]
 fn an_application_keeps_its_containers_data_and_clients() {
-    let project = Project::with_cluster(Compose::V2, start_previous_cluster());
+    upgrade_an_application(&start_release(&previous_release()));
+}
+
+#[arpanet_live::needs(docker, current-docker, third-release)]
+#[test]
+fn an_application_of_the_third_release_keeps_them_too() {
+    upgrade_an_application(&start_release(&third_release()));
+}
+
+fn upgrade_an_application(project: &Project) {
     let (lab, outside) = (&project.lab, project.lab.namespace("node4"));
     std::fs::write(project.path("compose.yaml"), APPLICATION).unwrap();
     project.run("node1", "docker compose up -d");
@@ -154,14 +195,9 @@ fn an_application_keeps_its_containers_data_and_clients() {
     for (host, port) in HOSTS.into_iter().zip(PORTS) {
         let open = connect(&outside, port);
         let responses = count_responses(&outside, || {
-            lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
-            lab.shell(
-                host,
-                "cmp /proc/$(cat /run/arpanet2/agent.lock)/exe /var/lib/new",
-            );
+            upgrade(lab, host);
             let response = request(open);
             assert!(expected.contains(&response), "{host}: {response}");
-            wait_for_all_engines(lab);
             project.run(host, "docker compose up -d");
         });
         eprintln!("responses during the upgrade of {host}: {responses:?}");
@@ -178,10 +214,165 @@ fn an_application_keeps_its_containers_data_and_clients() {
     wait_for_all_servers(PORTS[2]);
 }
 
+/// Starts [`MOVING_APPLICATION`] on the previous release, and then upgrades `node1`.
+fn start_mixed_cluster() -> Project {
+    let project = start_release(&previous_release());
+    std::fs::write(project.path("compose.yaml"), MOVING_APPLICATION).unwrap();
+    deploy(&project, "node2", 1);
+    upgrade(&project.lab, "node1");
+    project
+}
+
+/// Deploys a version of `web`, and waits until it serves all requests.
+fn deploy(project: &Project, entry: &str, version: u8) {
+    project.run(entry, &format!("VERSION={version} docker compose up -d"));
+    for port in PORTS {
+        expect_version(project, port, version);
+    }
+    wait_for_eq(3, || project.containers("web").len());
+}
+
+#[track_caller]
+fn expect_version(project: &Project, port: &str, version: u8) {
+    let responses = || project.responses("node4", &format!("http://{port}"));
+    wait_for_eq(lines(&format!("version {version}")), responses);
+}
+
+/// Moves a container with the program of the entry node, and checks the engine of its new node.
+fn move_container(project: &Project, entry: &str, (name, to): (&str, &str), options: &str) {
+    let lab = &project.lab;
+    lab.shell(entry, &format!("{PROGRAM} move {name} --to {to} {options}"));
+    let runs_on = |host: &&str| {
+        let names = lab.docker(host, "ps --format {{.Names}}");
+        names.lines().any(|it| it == name)
+    };
+    wait_for_eq([to], || Vec::from_iter(HOSTS.into_iter().filter(runs_on)));
+}
+
+/// Each release is the entry node, the source and the target.
 #[arpanet_live::needs(docker, current-docker, previous)]
 #[test]
+fn both_releases_deploy_and_move_together() {
+    let project = start_mixed_cluster();
+    let lab = &project.lab;
+    let clients = PORTS.map(|port| ("node4", repeat("", &format!("http://{port}/"))));
+    for port in PORTS {
+        expect_version(&project, port, 1);
+    }
+    let load = Load::start(&project, &clients);
+
+    for (entry, version) in [("node1", 2), ("node3", 3)] {
+        deploy(&project, entry, version);
+        load.expect_no_failure(&format!("a deploy from {entry}"));
+    }
+
+    let filter = "ps --filter label=com.docker.compose.service=web --format {{.Names}}";
+    let web = lab.docker("node2", filter);
+    let mut rows = Vec::new();
+    assert_eq!(project.containers_on("node2", "db").len(), 1);
+    for (entry, to) in [
+        ("node1", "node1"),
+        ("node1", "node3"),
+        ("node2", "node1"),
+        ("node2", "node2"),
+    ] {
+        let step = format!("a move to {to} by {entry}");
+        move_container(&project, entry, (&web, to), "");
+        let page = lab.docker(to, &format!("exec {web} cat /www/index.html"));
+        assert_eq!(page, "version 3", "{step}");
+
+        let write = format!("docker exec shop-db-1 sh -c 'echo {step} >>/data/rows'");
+        project.run(entry, &write);
+        move_container(&project, entry, ("shop-db-1", to), "--volumes");
+        load.expect_no_failure(&step);
+        rows.push(step);
+        let read = format!("docker exec {web} timeout 5 wget -qO- http://db/rows 2>&1");
+        wait_for_eq(rows.join("\n"), || project.try_run(entry, &read).out);
+        let has_volume = |host| lines(&lab.docker(host, "volume ls -q")).contains("shop_data");
+        wait_for_eq(HOSTS.map(|host| host == to), || HOSTS.map(has_volume));
+    }
+
+    let containers = || ["web", "db"].map(|service| project.containers(service));
+    let before = containers();
+    for entry in ["node1", "node2"] {
+        deploy(&project, entry, 3);
+        assert_eq!(containers(), before, "{entry}");
+    }
+}
+
+/// Returns the number of deputies that a host has stored for a container.
+fn count_deputies(lab: &TestLab, host: &str, id: &str) -> usize {
+    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+    let stored = parse(&lab.run(host, "cat /var/lib/arpanet2/endpoint.json"));
+    let nodes = stored["nodes"].as_array().unwrap().iter();
+    let records = nodes.flat_map(|it| it["records"].as_object().unwrap());
+    let lists = records.filter(|(key, _)| key.starts_with("endpoint/containers/"));
+    lists
+        .flat_map(|(_, list)| parse(list.as_str().unwrap()).as_array().unwrap().clone())
+        .filter(|container| container["id"].as_str().unwrap().starts_with(id))
+        .filter_map(|it| Some(it["details"]["protection"]["deputies"].as_array()?.len()))
+        .sum()
+}
+
+/// Cuts the power of a host, and waits until the two others run all replicas of `web`.
+fn fail_over(project: &Project, lost: &str) {
+    let lab = &project.lab;
+    let others = Vec::from_iter(HOSTS.into_iter().zip(PORTS).filter(|it| it.0 != lost));
+    let replicas = project.containers_on(lost, "web");
+    assert_eq!(replicas.len(), 1);
+    for (host, _) in &others {
+        wait_for_eq(2, || count_deputies(lab, host, replicas.first().unwrap()));
+    }
+    lab.power_off(lost);
+    let running = || {
+        let on_host = |host| {
+            project
+                .containers_on(host, "web")
+                .into_iter()
+                .map(move |id| (host, id))
+        };
+        Vec::from_iter(others.iter().flat_map(|it| on_host(it.0)))
+    };
+    wait_for_within("three replicas", TIMEOUT * 2, running, |it| it.len() == 3);
+    // Each replica has its config, and gets requests.
+    for (host, id) in running() {
+        let script = "grep -x \"version 1\" /www/index.html && echo $0 >/www/id";
+        lab.shell(host, &format!("docker exec {id} sh -c '{script}' {id}"));
+    }
+    let ids = BTreeSet::from_iter(running().into_iter().map(|it| it.1));
+    for (_, port) in &others {
+        wait_for_eq(ids.clone(), || {
+            project.responses("node4", &format!("http://{port}/id"))
+        });
+    }
+}
+
+#[arpanet_live::needs(docker, current-docker, previous)]
+#[test]
+fn each_release_takes_over_from_the_other() {
+    let project = start_mixed_cluster();
+    let lab = &project.lab;
+    lab.arpanet2("node1", "failover --grace 5s");
+    // The upgraded node creates a container, and describes it for its deputies.
+    project.run(
+        "node1",
+        "VERSION=1 docker compose up -d --force-recreate web",
+    );
+    wait_for_eq(3, || project.containers("web").len());
+    fail_over(&project, "node1");
+
+    lab.reboot("node1");
+    wait_for_all_engines(lab);
+    wait_for_eq(0, || project.containers_on("node1", "web").len());
+    lab.run("node3", &format!("{PROGRAM} rebalance"));
+    upgrade(lab, "node2");
+    fail_over(&project, "node3");
+}
+
+#[arpanet_live::needs(docker, current-docker, third-release)]
+#[test]
 fn the_data_of_existing_containers_is_protected() {
-    let project = Project::with_cluster(Compose::V2, start_previous_cluster());
+    let project = start_release(&third_release());
     let (lab, idle) = (
         &project.lab,
         "image: arpanet2-lab, init: true, command: sleep 600",
@@ -199,9 +390,8 @@ fn the_data_of_existing_containers_is_protected() {
         "docker compose up -d; docker compose stop job; docker exec shop-files-1 touch /data/row",
     );
     for host in HOSTS {
-        lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
+        upgrade(lab, host);
     }
-    wait_for_all_engines(lab);
     wait_for_text("1 stopped", || lab.arpanet2("node1", "status"));
     wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
 
@@ -214,10 +404,10 @@ fn the_data_of_existing_containers_is_protected() {
     assert_contains(&output.err, &["the anonymous volume at /data"]);
 }
 
-#[arpanet_live::needs(docker, current-docker, previous)]
+#[arpanet_live::needs(docker, current-docker, third-release)]
 #[test]
 fn published_ports_and_files_stay_on_their_nodes() {
-    let project = Project::with_cluster(Compose::V2, start_previous_cluster());
+    let project = start_release(&third_release());
     let (lab, outside) = (&project.lab, project.lab.namespace("node4"));
     let web = "image: arpanet2-lab, init: true, command: httpd -f -h /www, volumes: ['./www:/www:ro'], ports: ['8080:80']";
     let file = format!("name: shop\nservices: {{web: {{{web}}}}}");
@@ -230,8 +420,7 @@ fn published_ports_and_files_stay_on_their_nodes() {
     wait_for_eq([false, true, false], answers);
     let before = project.containers_on("node2", "web");
     for host in HOSTS {
-        lab.run(host, &format!("{PROGRAM} upgrade /var/lib/new"));
-        wait_for_all_engines(lab);
+        upgrade(lab, host);
         project.run(host, "docker compose up -d");
         assert_eq!(project.containers("web"), before, "{host}");
         assert_eq!(answers(), [false, true, false], "{host}");

@@ -5,6 +5,7 @@ use itertools::Itertools;
 use crate::tcp_stream::{EchoStream, check_stalls};
 use crate::test_lab::{
     BINARY, SEED, TestLab, assert_contains, check_error, previous_release, second_release,
+    third_release,
 };
 use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
@@ -22,6 +23,12 @@ fn upgrades_and_downgrades_the_previous_release() {
 #[test]
 fn upgrades_and_downgrades_the_second_release() {
     upgrade_and_downgrade(&second_release(), assert_old_routes_are_gone);
+}
+
+#[arpanet_live::needs(docker, third-release)]
+#[test]
+fn upgrades_and_downgrades_the_third_release() {
+    upgrade_and_downgrade(&third_release(), |_, _| {});
 }
 
 /// Upgrades one node after the other, and goes back. `check_upgraded` gets the rules of `node1` before the upgrade.
@@ -158,10 +165,13 @@ fn keeps_the_running_version_if_the_new_one_fails() {
     );
     lab.shell(
         "node1",
-        "printf '#!/bin/sh\ntest $1 = --version && echo arpanet2 9.9' > /run/broken",
+        "printf '#!/bin/sh\ntest $1 = --version && echo arpanet2 0.1.0' > /run/broken",
     );
     let output = lab.try_run("node1", &format!("{PROGRAM} upgrade /run/broken"));
-    assert_contains(&output.err, &["did not resume with arpanet2 9.9"]);
+    assert_contains(
+        &output.err,
+        &["did not resume with arpanet2 0.1.3 or older"],
+    );
     assert_eq!(output.code, Some(1));
     lab.run("node1", &format!("{PROGRAM} status"));
     assert_eq!(lab.run("node1", "ls -A /var/lib/bin"), "arpanet2");

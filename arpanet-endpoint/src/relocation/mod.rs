@@ -12,6 +12,8 @@ pub(crate) mod homes;
 mod moves;
 mod plan;
 mod recipe;
+#[cfg(test)]
+mod released_state;
 mod standby;
 pub(crate) mod store;
 mod survey;

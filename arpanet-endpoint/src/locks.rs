@@ -74,7 +74,7 @@ fn rank(name: &str, node: NodeAddr) -> u64 {
 ///
 /// A host that dies closes no connection, so the lock also ends when its `holder` is down.
 pub(crate) async fn grant(context: &Context, request: ApiRequest) -> ApiResult<Response> {
-    let lock = context.locks.get(request.query.get("name"));
+    let (lock, requested) = (context.locks.get(request.query.get("name")), Instant::now());
     let guard = lock.lock_owned().await;
     let (sender, response) = response::json_stream();
     let (cluster, holder) = (
@@ -83,10 +83,9 @@ pub(crate) async fn grant(context: &Context, request: ApiRequest) -> ApiResult<R
     );
     context.spawn(async move {
         let down = async {
-            // A holder that has just returned can still count as down.
-            let granted = Instant::now();
+            // A holder that has just returned can still count as down. It can also have gone down while it waited.
             while (holder.and_then(|it| cluster.downtime(it)))
-                .is_none_or(|it| it >= granted.elapsed())
+                .is_none_or(|it| it >= requested.elapsed())
             {
                 sleep(HOLDER_CHECK_INTERVAL).await;
             }

@@ -157,6 +157,8 @@ pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
+const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+
 pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
     /// The responses to creations.
@@ -186,7 +188,8 @@ impl Docker {
     }
 
     pub(crate) async fn send_exactly(&self, line: &str, body: &Value) -> Outcome<Value> {
-        match call((self.connect)(), line, body).await {
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, call((self.connect)(), line, body));
+        match response.await.unwrap_or_else(|_| panic!("{line} hangs")) {
             (..400, body) => Ok(body),
             (status, body) => Err(format!(
                 "{status} {}",

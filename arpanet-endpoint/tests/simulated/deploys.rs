@@ -448,3 +448,18 @@ async fn invalid_labels_are_refused_with_their_cause() {
     }
     assert_eq!(containers(&cluster), [""; 0]);
 }
+
+/// Each node with a successor requests the lock of the service, and can be down when it gets it.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_while_it_waits_for_the_lock_blocks_no_deploy() {
+    for (lost, seconds) in (0..3).flat_map(|lost| [(lost, 4), (lost, 8)]) {
+        let cluster = start().await;
+        let (docker, services) = (cluster.docker((lost + 1) % 3), [web("2")]);
+        let cut = async {
+            sleep(Duration::from_secs(seconds)).await;
+            cluster.cut(lost).await;
+        };
+        let _ = tokio::join!(docker.up(&services), cut);
+        docker.up(&[web("3")]).await.unwrap();
+    }
+}

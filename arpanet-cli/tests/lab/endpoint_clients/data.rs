@@ -174,7 +174,8 @@ fn clients_reach_only_the_established_database() {
             true => lab.power_off(lost),
             false => lab.cut(lost),
         }
-        wait_for_success(|| lab.try_arpanet2(entry, &format!("forget {lost}")));
+        let server = if is_off { "node2" } else { "node1" };
+        wait_for_success(|| lab.try_arpanet2(server, &format!("forget {lost}")));
         app.wait_for_problem(entry, "was given up with its node");
         wait_for_success(|| app.try_run(entry, "docker compose up -d"));
         let current = app.answers(entry, "db");

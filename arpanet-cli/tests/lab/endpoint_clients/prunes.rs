@@ -37,7 +37,9 @@ services:
 configs: {version: {content: "version ${VERSION:-1}\n"}}
 volumes: {data: {}}
 "#;
-const IMAGE: &str = "printf 'FROM arpanet2-lab\nRUN ln -s /data /link' | docker build -t app -";
+/// Builds the image `app`, whose `/link` leads to `/data`.
+pub(super) const IMAGE_WITH_LINK: &str =
+    "printf 'FROM arpanet2-lab\nRUN ln -s /data /link' | docker build -t app -";
 
 fn prune_all(lab: &TestLab) {
     for host in HOSTS {
@@ -92,7 +94,7 @@ fn a_database_moves_with_its_latest_data(project: &Project) {
         in_database("cat /data/table /data/other /anonymous/$HOSTNAME/queue /version"),
         "orders\norders\norders\nversion 1"
     );
-    in_database("wget -qT2 $HOSTNAME:9 2>&1 | grep -q refused");
+    in_database("timeout 5 wget -q $HOSTNAME:9 2>&1 | grep -q refused");
     assert_eq!(lab.docker(source, "volume ls -q"), "");
     expect_no_keepers(lab);
 }
@@ -160,7 +162,7 @@ fn down_settles_a_vanished_database(project: &Project) {
 
 fn survives_prunes(project: &Project) {
     std::fs::write(project.path("compose.yaml"), FILE).unwrap();
-    project.run("node1", IMAGE);
+    project.run("node1", IMAGE_WITH_LINK);
     a_database_moves_with_its_latest_data(project);
     a_rollback_restores_the_pruned_predecessor(project);
     down_settles_a_vanished_database(project);
@@ -180,7 +182,7 @@ fn an_application_survives_on_old_and_new_engines() {
 
 #[arpanet_live::needs(docker, current-docker, clients, conda)]
 #[test]
-fn an_application_survives_with_the_containerd_store() {
+fn with_compose_5_and_the_containerd_store_it_survives_too() {
     survives_prunes(&start(
         Compose::V5,
         TestLab::start_with_containerd_image_store(3),

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
+use super::prunes::IMAGE_WITH_LINK;
 use super::{HOSTS, wait_for_all_engines};
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release, third_release};
 use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
@@ -367,6 +368,53 @@ fn each_release_takes_over_from_the_other() {
     lab.run("node3", &format!("{PROGRAM} rebalance"));
     upgrade(lab, "node2");
     fail_over(&project, "node3");
+}
+
+/// The previous release has stored the uploads, and has given the recipes to the deputies.
+#[arpanet_live::needs(docker, current-docker, previous)]
+#[test]
+fn existing_containers_keep_their_data_and_host_names_through_moves_and_prunes() {
+    let project = start_release(&previous_release());
+    let lab = &project.lab;
+    let file = MOVING_APPLICATION.replace("arpanet2-lab", "app");
+    std::fs::write(project.path("compose.yaml"), file).unwrap();
+    project.run("node2", IMAGE_WITH_LINK);
+    deploy(&project, "node2", 1);
+    project.run(
+        "node2",
+        "docker compose stop db; echo backup >table; docker compose cp table db:/data/table
+        docker compose cp table db:/link/other; docker compose cp table db:/settings; docker compose start db
+        docker exec shop-db-1 sh -c 'echo orders | tee /data/table /data/other'",
+    );
+    let host_names = || {
+        let all = "docker inspect -f '{{.Name}} {{.Config.Hostname}}' $(docker ps -q)";
+        lines(&project.run("node1", all))
+    };
+    let before = host_names();
+    for host in HOSTS {
+        upgrade(lab, host);
+    }
+
+    move_container(&project, "node3", ("shop-db-1", "node1"), "--volumes");
+    let files = lab.docker(
+        "node1",
+        "exec shop-db-1 cat /data/table /data/other /settings",
+    );
+    assert_eq!(files, "orders\norders\nbackup");
+
+    // Only its keeper then has the image on node2.
+    lab.arpanet2("node1", "failover --grace 5s");
+    let filter = "ps --filter label=com.docker.compose.service=web --format {{.Names}}";
+    move_container(
+        &project,
+        "node1",
+        (&lab.docker("node2", filter), "node1"),
+        "",
+    );
+    wait_for_success(|| lab.try_docker("node2", "system prune -af --volumes"));
+    lab.docker("node2", "image inspect app");
+    fail_over(&project, "node3");
+    assert_eq!(host_names(), before);
 }
 
 #[arpanet_live::needs(docker, current-docker, third-release)]

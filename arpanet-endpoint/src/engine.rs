@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{ApiError, ApiResult};
 use crate::pool::{Pool, Route};
+use crate::pruning::{RACE_INTERVAL, RACE_TIME};
 use crate::request::ApiRequest;
 use crate::response::{Response, check_status, read_body};
 use crate::version::ApiVersions;
@@ -126,9 +127,20 @@ impl Engine {
             .await
     }
 
-    /// Whether the engine confirms that it does not have a container.
+    /// Whether the engine confirms that it does not have a container. Waits for the end of a removal that has begun.
     pub(crate) async fn lacks(&self, container: &str) -> bool {
-        (self.inspect(container).await).is_err_and(|error| error.is_not_found())
+        let since = tokio::time::Instant::now();
+        loop {
+            match self.inspect(container).await {
+                Ok(inspected)
+                    if inspected["State"]["Status"] == "removing"
+                        && since.elapsed() < RACE_TIME =>
+                {
+                    tokio::time::sleep(RACE_INTERVAL).await;
+                }
+                result => return result.is_err_and(|error| error.is_not_found()),
+            }
+        }
     }
 
     /// Returns the request that removes a container. If possible, it passes through the [node's endpoint](crate::pruning::removal).

@@ -48,7 +48,8 @@ impl ApiError {
 
     /// Appends the name of a node. Clients recognize errors by the start of their messages.
     pub(crate) fn on_node(mut self, node: &str) -> Self {
-        self.message = format!("{} (on {node})", self.message.trim_end());
+        let (message, suffix) = (self.message.trim_end(), format!(" (on {node})"));
+        self.message = format!("{}{suffix}", message.trim_end_matches(&suffix));
         self
     }
 

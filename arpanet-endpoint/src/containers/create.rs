@@ -19,7 +19,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::json::Json;
-use crate::pruning::spares;
+use crate::pruning::{retry_if_missing, spares};
 use crate::replacement::{self, Place};
 use crate::request::ApiRequest;
 use crate::{files, images, labels, locks, mounts, networks, volumes};
@@ -118,7 +118,12 @@ async fn place_and_create(
     };
     let target = survey.nodes.engine(plan.occupant.node);
     let target = target.ok_or_else(|| ApiError::internal("the chosen node has no engine"))?;
-    let created = apply(context, &plan, survey, target, head).await;
+    let create = || apply(context, &plan, survey, target, head.head());
+    // A prune can remove a replacement before its protection has begun.
+    let created = match (plan.operations.iter()).any(|it| matches!(it, Operation::KeepUntilStart)) {
+        true => retry_if_missing(create).await,
+        false => create().await,
+    };
     context.creations.finish(&id, created.is_ok());
     for operation in &plan.operations {
         if let Operation::CopyFiles(copies) = operation {
@@ -169,8 +174,12 @@ async fn apply(
                 result.map(|response| created = response)
             }
             Operation::KeepUntilStart => {
-                spares::try_keep(target, created["Id"].text()).await;
-                Ok(())
+                // Compose would go on to remove the predecessor, after which nothing keeps the volumes.
+                let kept = spares::keep_on(target, created["Id"].text()).await;
+                if kept.is_err() {
+                    let _ = target.json(target.removal(created["Id"].text())).await;
+                }
+                kept
             }
             Operation::Announce => {
                 let request =

@@ -1,6 +1,7 @@
 //! Finds the engine of a container by its id, its name or the start of its id, in this order.
 
 use arpanet_core::NodeAddr;
+use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::lost::{LostContainer, lost_on};
@@ -144,10 +145,22 @@ fn successor_named(context: &Context, name: &str) -> Option<String> {
     Some(all.find(|it| it.place() == (name, Place::Next))?.id.clone())
 }
 
+/// Whether no engine has the container with this id, while its replacement still has Compose's temporary name.
+pub(super) async fn is_missing_predecessor(context: &Context, id: &str) -> bool {
+    let (nodes, prefix) = (context.nodes(), format!("{id:.12}_"));
+    let inventories = nodes.inventories();
+    let mut known = inventories.iter().flat_map(|it| it.containers.values());
+    if !(labels::is_container_id(id) && known.any(|it| it.name.starts_with(&prefix))) {
+        return false;
+    }
+    let answers = join_all(Vec::from_iter(nodes.engines().map(|it| it.lacks(id)))).await;
+    answers.into_iter().all(|is_missing| is_missing)
+}
+
 /// Returns the id of the container that stands for one that no engine has: a restored one, or a moved one with that host name.
 ///
 /// Programs use their host name to inspect their own container. It selects only for requests that are `reading`, never for a removal.
-pub(super) async fn substitute(
+pub(crate) async fn substitute(
     context: &Context,
     reference: &str,
     is_reading: bool,

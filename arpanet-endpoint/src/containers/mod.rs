@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::create::create;
 use self::lookup::Found;
-pub(crate) use self::lookup::engine_of;
+pub(crate) use self::lookup::{engine_of, substitute};
 pub(crate) use self::lost::{LOST_EXIT_CODE, StoppedContainers, lost_on};
 pub(crate) use self::occupants::Creations;
 pub(crate) use self::original::{OriginalRequest, take_labels};
@@ -39,6 +39,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::REFRESH_PATH;
 use crate::json::Json;
+use crate::pruning;
 use crate::relocation::transfer::Transfers;
 use crate::relocation::uploads;
 use crate::removals::is_running;
@@ -77,6 +78,23 @@ async fn call(
     context: &Arc<Context>,
     reference: &str,
     action: &str,
+    request: ApiRequest,
+) -> ApiResult<Response> {
+    let result = find_and_call(context, reference, action, request).await;
+    // Compose gives up a replacement if a prune has removed the stopped predecessor first.
+    if action.is_empty()
+        && pruning::can_be_race(status_of(&result))
+        && lookup::is_missing_predecessor(context, reference).await
+    {
+        return Ok(response::empty(StatusCode::NO_CONTENT));
+    }
+    result
+}
+
+async fn find_and_call(
+    context: &Arc<Context>,
+    reference: &str,
+    action: &str,
     mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let inspection = match action {
@@ -97,9 +115,13 @@ async fn call(
                 request.path = format!("/containers/{id}/{action}")
                     .trim_end_matches('/')
                     .to_owned();
-                lookup::find(context, &id, inspection.head())
-                    .await
-                    .map_err(|_| error)?
+                match lookup::find(context, &id, inspection.head()).await {
+                    Err(_) if since.elapsed() < pruning::RACE_TIME => {
+                        sleep(pruning::RACE_INTERVAL).await;
+                        continue;
+                    }
+                    found => found.map_err(|_| error)?,
+                }
             }
             found => found?,
         };
@@ -117,7 +139,7 @@ async fn call(
             Found::Live(engine, inspected) => {
                 // A prune can remove a stopped container after the lookup. The next lookup then restores it.
                 let can_be_pruned =
-                    ["start", "rename"].contains(&action) && !is_running(&inspected);
+                    ["start", "rename", "archive"].contains(&action) && !is_running(&inspected);
                 let copy = match may_wait || can_be_pruned {
                     true => request.try_clone(uploads::MAX_BYTES).await,
                     false => None,
@@ -131,7 +153,11 @@ async fn call(
                         if error.status == StatusCode::SERVICE_UNAVAILABLE
                             && may_wait
                             && replacement::can_return(context, node, since) => {}
-                    Err(_) if can_be_pruned && !is_deploying && engine.lacks(&id).await => {}
+                    result
+                        if can_be_pruned
+                            && !is_deploying
+                            && status_of(&result).as_u16() >= 400
+                            && engine.lacks(&id).await => {}
                     result => return result,
                 }
             }
@@ -227,11 +253,8 @@ pub(crate) async fn start(
 ) -> ApiResult<Response> {
     let repetition = request.head();
     let result = start_once(context, container, preferred, request).await;
-    if result
-        .as_ref()
-        .map_or_else(|it| it.status, Response::status)
-        != StatusCode::NOT_FOUND
-    {
+    let status = status_of(&result);
+    if status.as_u16() < 400 || status == StatusCode::SERVICE_UNAVAILABLE {
         return result;
     }
     if engine.lacks(inspected["Id"].text()).await {
@@ -240,10 +263,17 @@ pub(crate) async fn start(
             "{name} was removed before its start"
         )));
     }
+    if status != StatusCode::NOT_FOUND {
+        return result;
+    }
     match networks::reconnect(context, engine, inspected).await {
         Ok(true) => start_once(context, container, preferred, repetition).await,
         _ => result,
     }
+}
+
+fn status_of(result: &ApiResult<Response>) -> StatusCode {
+    (result.as_ref()).map_or_else(|error| error.status, Response::status)
 }
 
 async fn start_once(

@@ -23,6 +23,9 @@ use crate::nodes::{Node, Nodes};
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response, json_line};
 
+/// A prune of the target can remove a copy while it arrives.
+const ATTEMPTS_WITH_TAG: usize = 5;
+
 /// The route of `arpanet2 push`.
 pub(super) const PUSH_PATH: &str = "/arpanet2/images/push";
 
@@ -53,12 +56,18 @@ pub(crate) async fn replicate(
         inspected["Image"].text(),
     );
     let is_own = |it: &(Engine, LocalImage)| it.0.node == context.local.node && it.1.local_id == id;
-    let image = resolve(context, name).await?;
-    if let Some(image) = image.filter(|it| it.is_portable() && it.copies.iter().any(is_own))
-        && provide(context, &image, target).await.is_ok()
-    {
+    for _ in 0..ATTEMPTS_WITH_TAG {
+        let image = resolve(context, name).await?;
+        let Some(image) = image.filter(|it| it.is_portable() && it.copies.iter().any(is_own))
+        else {
+            break;
+        };
         let request = ApiRequest::get(INSPECT_PATH).param("name", name);
-        return Ok(target.typed::<LocalImage>(request).await?.local_id);
+        if provide(context, &image, target).await.is_ok()
+            && let Ok(copy) = target.typed::<LocalImage>(request).await
+        {
+            return Ok(copy.local_id);
+        }
     }
     let local = local::inspect(context, id).await?;
     let _lock = locks::lock(context, [format!("image {id} {}", target.node)].into()).await;

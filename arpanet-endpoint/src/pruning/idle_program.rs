@@ -35,8 +35,9 @@ const LOAD_ADDRESS: u64 = 0x40_0000;
 const FILE_HEADER_BYTES: u16 = 64;
 const SEGMENT_HEADER_BYTES: u16 = 56;
 
-/// Returns an ELF file with one segment; see elf(5).
-fn executable(machine: u16, code: &[u8]) -> Vec<u8> {
+/// Returns an ELF file with one segment, see elf(5), or `None` on a processor for which there is none.
+pub(super) fn executable() -> Option<Vec<u8>> {
+    let (machine, code) = MACHINE?;
     let header_bytes = u64::from(FILE_HEADER_BYTES + SEGMENT_HEADER_BYTES);
     let file_bytes = header_bytes + code.len() as u64;
     let fields: [&[u8]; 20] = [
@@ -61,13 +62,12 @@ fn executable(machine: u16, code: &[u8]) -> Vec<u8> {
         &0x1_0000_u64.to_le_bytes(),              // p_align: the largest page size
         code,
     ];
-    fields.concat()
+    Some(fields.concat())
 }
 
-/// Returns a tar archive with the program at [`PATH`], or `None` on a processor for which there is none.
+/// Returns a tar archive with the program at [`PATH`].
 pub(super) fn archive() -> Option<Vec<u8>> {
-    let (machine, code) = MACHINE?;
-    let (program, mut header) = (executable(machine, code), tar::Header::new_ustar());
+    let (program, mut header) = (executable()?, tar::Header::new_ustar());
     header.set_size(program.len() as u64);
     header.set_mode(0o555);
     header.set_uid(0);

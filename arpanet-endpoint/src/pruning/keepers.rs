@@ -3,17 +3,17 @@
 //! Each keeper has one or more [owners](Owner), and ends with the last one. Clients of the endpoint do not see keepers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arpanet_core::blocking::PersistedValue;
+use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::{NodeAddr, Result};
-use hyper::Method;
+use arpanet_util::file::replace_file_durably;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::idle_program;
+use super::{idle_program, outlast_prunes};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
@@ -29,8 +29,8 @@ use crate::{labels, state_file};
 const NAME_PREFIX: &str = "arpanet2-keeper-";
 /// The value of [`labels::KEEPER`] if the keeper has an image of its own, which ends with it.
 const OWN_IMAGE: &str = "own-image";
-/// A prune can remove a keeper between its creation and its start.
-const ATTEMPTS: usize = 3;
+/// The idle program in the state directory. Keepers mount it, because an upload would give a prune much more time before their start.
+const PROGRAM_FILE: &str = "keeper-program";
 
 /// The reason for which objects are kept.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -158,7 +158,7 @@ pub(crate) async fn keep(
     image: Option<&str>,
     volumes: impl IntoIterator<Item = &str>,
 ) -> ApiResult<()> {
-    let Some(program) = idle_program::archive() else {
+    let Some(executable) = idle_program::executable() else {
         return Ok(());
     };
     let (engine, mut prunable) = (&context.local, BTreeMap::new());
@@ -176,21 +176,40 @@ pub(crate) async fn keep(
         name: format!("{NAME_PREFIX}{:014x}", stable_hash(&content)),
         image,
         volumes: prunable,
-        program,
+        program: install_program(context, executable).await?,
     };
     let _lock = context.locks.get(&keeper.name).lock_owned().await;
     let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
     context.keepers.change(owner, add).await?;
-    let mut result = keeper.ensure_running().await;
-    for _ in 1..ATTEMPTS {
-        if result.is_err() {
-            result = keeper.ensure_running().await;
+    // A missing image is final.
+    let attempt = || async {
+        match keeper.image_settings().await {
+            Err(error) => Ok(Err(error)),
+            Ok(settings) => keeper.start(settings).await.map(Ok),
         }
+    };
+    if !keeper.is_running().await? {
+        outlast_prunes(attempt).await??;
     }
-    result?;
     let names = keeper.volumes.keys().map(|name| (*name).to_owned());
     let add = |claim: &mut Claim| claim.volumes.extend(names);
     context.keepers.change(owner, add).await
+}
+
+/// Returns the path of the program on the host.
+async fn install_program(context: &Context, executable: Vec<u8>) -> ApiResult<PathBuf> {
+    let _lock = context.locks.get(PROGRAM_FILE).lock_owned().await;
+    let path = context.config.state_dir.join(PROGRAM_FILE);
+    let install = move || {
+        if std::fs::read(&path).is_ok_and(|stored| stored == executable) {
+            return Ok(path);
+        }
+        replace_file_durably(&path, &executable, 0o555).map(|()| path)
+    };
+    run_blocking(move || Ok(install())).await?.map_err(|error| {
+        ApiError::internal(format!("could not store the program of keepers: {error}"))
+            .on_node(&context.local.name)
+    })
 }
 
 /// Ends the keepers that no other owner needs. A second call does nothing.
@@ -259,7 +278,11 @@ async fn remove(engine: &Engine, name: &str) -> ApiResult<()> {
         inspected => inspected?,
     };
     let request = ApiRequest::delete(format!("/containers/{name}"));
-    engine.json(request.param("force", true)).await?;
+    if let Err(error) = engine.json(request.param("force", true)).await
+        && !engine.lacks(name).await
+    {
+        return Err(error);
+    }
     if inspected["Config"]["Labels"][labels::KEEPER] == OWN_IMAGE {
         // Another keeper can have an equal image.
         let request = ApiRequest::delete(format!("/images/{}", inspected["Image"].text()));
@@ -275,43 +298,52 @@ struct Keeper<'a> {
     image: Option<&'a str>,
     /// The labels of the volumes to keep, by their names.
     volumes: BTreeMap<&'a str, Value>,
-    /// A tar archive.
-    program: Vec<u8>,
+    /// The path of the idle program on the host.
+    program: PathBuf,
 }
 
 impl Keeper<'_> {
-    async fn ensure_running(&self) -> ApiResult<()> {
-        let (engine, name) = (self.engine, &self.name);
-        match engine.inspect(name).await {
-            Ok(inspected) if inspected["State"]["Running"] == true => return Ok(()),
-            Ok(_) => remove(engine, name).await?,
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
+    async fn is_running(&self) -> ApiResult<bool> {
+        match self.engine.inspect(&self.name).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            inspected => Ok(inspected?["State"]["Running"] == true),
         }
+    }
+
+    /// Returns the settings of the image to keep, or null without one.
+    async fn image_settings(&self) -> ApiResult<Value> {
+        let Some(image) = self.image else {
+            return Ok(Value::Null);
+        };
+        let inspection = ApiRequest::get(format!("/images/{image}/json"));
+        Ok(self.engine.json(inspection).await?["Config"].take())
+    }
+
+    /// Replaces a keeper that does not run.
+    async fn start(&self, image_settings: Value) -> ApiResult<()> {
+        let (engine, name) = (self.engine, &self.name);
+        remove(engine, name).await?;
         let image = match self.image {
             Some(id) => id.to_owned(),
             None => self.import_image().await?,
         };
-        let inspection = ApiRequest::get(format!("/images/{image}/json"));
-        let body = self.settings(&image, &engine.json(inspection).await?["Config"]);
         let creation = ApiRequest::post("/containers/create").param("name", name);
+        let body = self.settings(&image, &image_settings);
         engine.json(creation.json(&body)).await?;
-        let upload = ApiRequest::new(Method::PUT, format!("/containers/{name}/archive"));
-        engine
-            .json(self.with_program(upload.param("path", "/")))
-            .await?;
         let start = ApiRequest::post(format!("/containers/{name}/start"));
-        engine.json(start).await.map(drop)
-    }
-
-    fn with_program(&self, request: ApiRequest) -> ApiRequest {
-        request.body("application/x-tar", full_body(self.program.clone()))
+        match engine.json(start).await {
+            // An engine has various errors for a container that disappears during its start.
+            Err(error) if engine.lacks(name).await => Err(ApiError::conflict(error.message)),
+            result => result.map(drop),
+        }
     }
 
     /// Returns the id of a new image without a name.
     async fn import_image(&self) -> ApiResult<String> {
         let request = ApiRequest::post("/images/create").param("fromSrc", "-");
-        let mut lines = JsonLines::new(self.engine.call(self.with_program(request)).await?);
+        let archive = full_body(idle_program::archive().unwrap_or_default());
+        let request = request.body("application/x-tar", archive);
+        let mut lines = JsonLines::new(self.engine.call(request).await?);
         let mut last = Value::Null;
         while let Ok(Some(line)) = lines.next().await {
             last = line;
@@ -339,13 +371,14 @@ impl Keeper<'_> {
                 "VolumeOptions": {"NoCopy": true, "Labels": all_labels},
             })
         });
+        let program = json!({"Type": "bind", "Source": self.program, "Target": idle_program::PATH, "ReadOnly": true});
         json!({
             "Image": image, "Entrypoint": [idle_program::PATH], "Cmd": [], "User": "0:0", "WorkingDir": "/",
             "Labels": all_labels, "Healthcheck": {"Test": ["NONE"]}, "StopSignal": "SIGKILL", "NetworkDisabled": true,
             "HostConfig": {
-                "Mounts": Value::from_iter(mounts), "Tmpfs": blank("Volumes"), "NetworkMode": "none", "Init": false,
+                "Mounts": Value::from_iter(mounts.chain([program])), "Tmpfs": blank("Volumes"), "NetworkMode": "none", "Init": false,
                 "RestartPolicy": {"Name": "always"}, "LogConfig": {"Type": "none"},
-                "CapDrop": ["ALL"], "SecurityOpt": ["no-new-privileges"],
+                "CapDrop": ["ALL"], "SecurityOpt": ["no-new-privileges", "label=disable"], "UsernsMode": "host",
             },
         })
     }

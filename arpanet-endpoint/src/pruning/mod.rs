@@ -12,8 +12,11 @@ pub(crate) mod removal;
 pub(crate) mod spares;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use hyper::StatusCode;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::error::{ApiError, ApiResult};
@@ -23,6 +26,44 @@ use crate::response::{self, Response};
 
 /// The prefix of the routes that concern the protected objects of a node.
 pub(crate) const ROUTE_PREFIX: &str = "/arpanet2/pruning/";
+
+/// How long a step is repeated whose objects a prune removes before they are in use. Each attempt has a chance, however often prunes run.
+pub(crate) const RACE_TIME: Duration = Duration::from_secs(20);
+pub(crate) const RACE_INTERVAL: Duration = Duration::from_millis(50);
+const ATTEMPTS: usize = 8;
+
+/// Whether a prune can have caused an error, by removing an object or by beginning to do so.
+pub(crate) fn can_be_race(status: StatusCode) -> bool {
+    [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&status)
+}
+
+/// Repeats a step for [`RACE_TIME`] while it fails as it would during a prune.
+pub(crate) async fn outlast_prunes<T, F: Future<Output = ApiResult<T>>>(
+    step: impl Fn() -> F,
+) -> ApiResult<T> {
+    let since = Instant::now();
+    loop {
+        match step().await {
+            Err(error) if can_be_race(error.status) && since.elapsed() < RACE_TIME => {
+                sleep(RACE_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Repeats a step a few times while an object is missing. Unlike with [`outlast_prunes`], that can be final.
+pub(crate) async fn retry_if_missing<T, F: Future<Output = ApiResult<T>>>(
+    step: impl Fn() -> F,
+) -> ApiResult<T> {
+    for _ in 1..ATTEMPTS {
+        match step().await {
+            Err(error) if error.is_not_found() => {}
+            result => return result,
+        }
+    }
+    step().await
+}
 
 fn peer_request(step: &str) -> ApiRequest {
     ApiRequest::post(format!("{ROUTE_PREFIX}{step}"))

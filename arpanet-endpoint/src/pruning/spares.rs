@@ -13,10 +13,10 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::keepers::{self, Owner};
-use super::{cause, peer_request};
+use super::{can_be_race, cause, outlast_prunes, peer_request};
 use crate::context::Context;
 use crate::engine::Engine;
-use crate::error::ApiResult;
+use crate::error::{ApiError, ApiResult};
 use crate::inventory::{self, ContainerSummary, Inventory, vanished};
 use crate::json::Json;
 use crate::labels;
@@ -55,27 +55,57 @@ pub(crate) async fn keep(context: &Context, id: &str) -> ApiResult<()> {
     let Some(key) = inspected["Config"]["Labels"][labels::ID].as_str() else {
         return Ok(());
     };
-    let (_lock, owner) = (lock(context, key).await, owner(key));
-    let networks = inspected["NetworkSettings"]["Networks"].entries();
-    keepers::keep_networks(context, &owner, Vec::from_iter(networks.map(|it| it.0))).await?;
+    let (lock, owner) = (lock(context, key).await, owner(key));
     let volumes = volumes_of(&inspected);
     let volumes = Vec::from_iter(volumes.iter().map(|mount| mount.source.as_str()));
+    let are_in_use = have_running_users(context, &volumes).await?;
+    let networks = inspected["NetworkSettings"]["Networks"].entries();
+    keepers::keep_networks(context, &owner, Vec::from_iter(networks.map(|it| it.0))).await?;
     let kept = keepers::keep(context, &owner, inspected["Image"].as_str(), volumes).await;
     context.spares_changed.notify_one();
-    // No prune can have removed a volume while the container exists. Otherwise, the keeper could have got an empty one.
-    let inspected = context.local.inspect(id).await?;
+    // If a prune has removed the container meanwhile, and then an unused volume, the keeper has got an empty one.
+    let is_missing = context.local.lacks(id).await;
+    if is_missing && !(are_in_use && kept.is_ok()) {
+        return kept.and(Err(ApiError::not_found(format!("No such container: {id}"))));
+    }
     store::write(context, Kind::Spare, key, inspected.to_string().into()).await?;
+    drop(lock);
+    if is_missing {
+        find(context, key).await?;
+    }
     kept
 }
 
-/// Same as [`keep`], for a container of any node. A failure is only logged, because a deploy must not be worse than on one engine.
-pub(crate) async fn try_keep(engine: &Engine, id: &str) {
+async fn have_running_users(context: &Context, volumes: &[&str]) -> ApiResult<bool> {
+    for name in volumes {
+        let request = ApiRequest::get("/containers/json").filter("volume", [*name]);
+        if context.local.json(request).await?.items().is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Same as [`keep`], for a container of any node.
+///
+/// # Errors
+/// Only those that a prune can have caused. Others are logged, because a deploy must not be worse than on one engine.
+pub(crate) async fn keep_on(engine: &Engine, id: &str) -> ApiResult<()> {
     let request = peer_request("keep").param("container", id);
     if engine.keeps_objects
         && let Err(error) = engine.json(request).await
     {
         tracing::warn!(%error, container = id, "could not protect a container from a prune");
+        if can_be_race(error.status) {
+            return Err(error);
+        }
     }
+    Ok(())
+}
+
+/// Same as [`keep_on`], for a step that continues in any case.
+pub(crate) async fn try_keep(engine: &Engine, id: &str) {
+    let _ = keep_on(engine, id).await;
 }
 
 /// Ends the protection of a container. The caller holds its [`lock`].
@@ -100,7 +130,14 @@ pub(crate) async fn give_up(context: &Context, key: &str) -> ApiResult<Option<Va
 async fn list(context: &Context, key: &str) -> ApiResult<Option<Value>> {
     let request = ApiRequest::get("/containers/json").param("all", true);
     let request = request.filter("label", [format!("{}={key}", labels::ID)]);
-    Ok(context.local.json(request).await?.into_items().pop())
+    match context.local.json(request).await?.into_items().pop() {
+        Some(listed)
+            if listed["State"] == "removing" && context.local.lacks(listed["Id"].text()).await =>
+        {
+            Ok(None)
+        }
+        listed => Ok(listed),
+    }
 }
 
 /// Same as [`find`], on any node, and returns only the id.
@@ -113,6 +150,10 @@ pub(crate) async fn find_on(engine: &Engine, key: &str) -> Option<String> {
 /// Returns the listed container of this node with a key. Restores it first if it has a spare, and no command has removed it.
 pub(crate) async fn find(context: &Context, key: &str) -> ApiResult<Option<Value>> {
     let _lock = lock(context, key).await;
+    outlast_prunes(|| find_once(context, key)).await
+}
+
+async fn find_once(context: &Context, key: &str) -> ApiResult<Option<Value>> {
     let listed = list(context, key).await?;
     if !exists(context, key) {
         return Ok(listed);
@@ -132,11 +173,12 @@ pub(crate) async fn find(context: &Context, key: &str) -> ApiResult<Option<Value
         }
         None => {}
     }
-    match restore(context, key, &spare).await? {
-        Some(id) => inventory::refresh_containers(context, [id.as_str(), earlier_id]).await?,
-        None => discard(context, key).await?,
-    }
-    list(context, key).await
+    let Some(id) = restore(context, key, &spare).await? else {
+        return discard(context, key).await.map(|()| None);
+    };
+    inventory::refresh_containers(context, [id.as_str(), earlier_id]).await?;
+    let pruned_again = || ApiError::conflict("prunes keep removing the container");
+    list(context, key).await?.ok_or_else(pruned_again).map(Some)
 }
 
 /// Returns the id of the new container, or `None` if there should or can be none.
@@ -212,8 +254,11 @@ async fn maintain(context: &Context, key: &str, age: Duration) -> ApiResult<()> 
     };
     let inspected = match context.local.inspect(spare["Id"].text()).await {
         // A client has started an incomplete restoration, which `find` has accepted.
-        Err(error) if error.is_not_found() && list(context, key).await?.is_some() => {
-            return discard(context, key).await;
+        Err(error) if error.is_not_found() => {
+            return match list(context, key).await? {
+                Some(listed) if is_running(&listed) => discard(context, key).await,
+                _ => Err(error),
+            };
         }
         inspected => inspected?,
     };
@@ -227,8 +272,13 @@ async fn maintain(context: &Context, key: &str, age: Duration) -> ApiResult<()> 
         Some(Order::MoveStopFirst) => true,
         _ => !has_run && age < START_TIMEOUT,
     };
-    match awaits_start || Place::of_live(&inspected).1 != Place::Current || is_leaving(context, key)
-    {
+    let is_needed = match Place::of_live(&inspected).1 {
+        Place::Current => awaits_start,
+        // Each restoration would otherwise delay the removal of an abandoned successor.
+        Place::Temporary => age < CHECK_INTERVAL * 2,
+        _ => true,
+    };
+    match is_needed || is_leaving(context, key) {
         true => Ok(()),
         false => discard(context, key).await,
     }
@@ -246,7 +296,9 @@ pub(crate) async fn follow(context: Arc<Context>) {
     loop {
         let inventory = local_inventory(&context);
         for summary in inventory.iter().flat_map(|it| it.containers.values()) {
-            if summary.place().1 != Place::Current && !exists(&context, summary.key()) {
+            if ![Place::Current, Place::Temporary].contains(&summary.place().1)
+                && !exists(&context, summary.key())
+            {
                 let _ = keep(&context, &summary.id).await;
             }
         }

@@ -14,13 +14,13 @@ use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::ApiResult;
 use crate::json::Json;
-use crate::pruning::spares;
+use crate::pruning::{retry_if_missing, spares};
 use crate::replacement::{Generation, addresses};
 use crate::request::ApiRequest;
 use crate::{files, labels, mounts, networks};
 
 /// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
-const MAX_FORMER_IDS: usize = 4;
+const MAX_FORMER_IDS: usize = 8;
 
 /// The request for a successor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -138,10 +138,21 @@ pub(super) async fn create(
     let _ = engine
         .json(engine.removal(&name).param("v", recipe.volumes.is_empty()))
         .await;
-    let created = apply(context, &name, body, &recipe.networks, &recipe.uploads).await;
-    if let Ok(id) = &created {
-        spares::try_keep(engine, id).await;
-    }
+    let create_and_keep = || async {
+        let id = apply(
+            context,
+            &name,
+            body.clone(),
+            &recipe.networks,
+            &recipe.uploads,
+        )
+        .await?;
+        match spares::keep_on(engine, &id).await {
+            Err(error) if engine.lacks(&id).await => Err(error),
+            _ => Ok(id),
+        }
+    };
+    let created = retry_if_missing(create_and_keep).await;
     if let Some(files) = &files {
         files::settle(engine, files).await;
     }
@@ -177,7 +188,11 @@ pub(crate) async fn recreate(
         body["Labels"][labels::REQUEST] = json!(original).to_string().into();
     }
     let earlier_ids = body["Labels"][labels::FORMER_IDS].text().split(',');
-    let mut ids = Vec::from_iter(earlier_ids.filter(|id| !id.is_empty()).take(MAX_FORMER_IDS));
+    let mut ids = Vec::from_iter(earlier_ids.filter(|id| !id.is_empty()));
+    // Clients know the host name, the id from the creation, or a recent one.
+    if ids.len() > MAX_FORMER_IDS {
+        ids.remove(MAX_FORMER_IDS / 2);
+    }
     let short_id = earlier_id.get(..12).filter(|id| body["Hostname"] == *id);
     ids.extend(short_id.into_iter().chain([earlier_id]));
     body["Labels"][labels::FORMER_IDS] = ids.join(",").into();

@@ -19,6 +19,7 @@ use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_removals};
 use crate::locks::HeldLocks;
+use crate::pruning::outlast_prunes;
 use crate::request::ApiRequest;
 
 /// Time for which a step waits for an unreachable node, whose agent can be restarting.
@@ -82,8 +83,14 @@ pub(crate) async fn take_over(
     engine: &Engine,
     id: &str,
 ) -> ApiResult<()> {
-    let successor = Member::from_live(engine.node, &engine.inspect(id).await?);
-    rename(engine, &successor, Place::Next).await?;
+    let enlist = || async {
+        let restored = containers::substitute(context, id, false).await;
+        let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
+        let successor = Member::from_live(engine.node, &inspected);
+        rename(engine, &successor, Place::Next).await?;
+        Ok(successor)
+    };
+    let successor = outlast_prunes(enlist).await?;
     let mut driver = Driver::new(context, service, Some(&successor.key));
     let members = driver.run().await?;
     match driver.failure {

@@ -373,7 +373,8 @@ impl Docker {
             .await?;
         self.inspect(&new).await?;
         self.act("stop", old).await?;
-        self.remove(old, "").await?;
+        self.send(&format!("DELETE /containers/{old}")).await?;
+        self.removed.lock().push(old.to_owned());
         self.act(&format!("rename?name={name}"), &new).await
     }
 

@@ -452,12 +452,28 @@ async fn invalid_labels_are_refused_with_their_cause() {
 /// Each node with a successor requests the lock of the service, and can be down when it gets it.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_cut_off_while_it_waits_for_the_lock_blocks_no_deploy() {
-    for (lost, seconds) in (0..3).flat_map(|lost| [(lost, 4), (lost, 8)]) {
+    for lost in 0..3 {
         let cluster = start().await;
         let (docker, services) = (cluster.docker((lost + 1) % 3), [web("2")]);
         let cut = async {
-            sleep(Duration::from_secs(seconds)).await;
+            // The first successor holds the lock until the other nodes have noticed the loss.
+            let is_starting = || {
+                containers(&cluster)
+                    .iter()
+                    .any(|it| it.ends_with(" 2 running"))
+            };
+            while !is_starting() {
+                sleep(Duration::from_millis(100)).await;
+            }
+            let pauses = Vec::from_iter(
+                cluster
+                    .hosts
+                    .iter()
+                    .map(|it| it.engine.state().pause_after(0)),
+            );
+            sleep(Duration::from_secs(7)).await;
             cluster.cut(lost).await;
+            drop(pauses);
         };
         let _ = tokio::join!(docker.up(&services), cut);
         docker.up(&[web("3")]).await.unwrap();

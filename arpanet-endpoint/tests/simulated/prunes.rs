@@ -6,6 +6,8 @@ use std::pin::pin;
 use arpanet_core::relocation::VolumeImport;
 use arpanet_test_support::engine::{IMAGE, filters};
 use futures_util::stream;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::client::{Service, archive};
@@ -18,19 +20,34 @@ async fn with_prune<T>(
     (host, changes): (usize, usize),
     operation: impl Future<Output = T>,
 ) -> Option<T> {
-    let (paused, mut operation) = (
-        cluster.hosts[host].engine.state().pause_after(changes),
-        pin!(operation),
-    );
-    let pause = tokio::select! {
-        pause = paused => pause,
-        _ = &mut operation => return None,
-    };
-    for host in 0..3 {
-        cluster.prune(host).await;
+    let mut has_pruned = false;
+    let after_prune = std::iter::from_fn(|| {
+        has_pruned = true;
+        None
+    });
+    let gaps = [changes].into_iter().chain(after_prune);
+    let result = with_prunes(cluster, (host, gaps), operation).await;
+    has_pruned.then_some(result)
+}
+
+/// Prunes all engines repeatedly, with these numbers of changes on one of them in between. So a prune also hits the steps that repair an earlier one.
+pub(crate) async fn with_prunes<T>(
+    cluster: &SimulatedCluster,
+    (host, gaps): (usize, impl IntoIterator<Item = usize>),
+    operation: impl Future<Output = T>,
+) -> T {
+    let mut operation = pin!(operation);
+    for changes in gaps {
+        let paused = cluster.hosts[host].engine.state().pause_after(changes);
+        let _pause = tokio::select! {
+            pause = paused => pause,
+            result = &mut operation => return result,
+        };
+        for host in (0..3).filter(|host| cluster.hosts[*host].node.is_some()) {
+            cluster.prune(host).await;
+        }
     }
-    drop(pause);
-    Some(operation.await)
+    operation.await
 }
 
 #[track_caller]
@@ -163,6 +180,29 @@ async fn a_recreated_database_keeps_its_volume_through_a_prune_at_each_step() {
             }
             assert_eq!(table(&cluster), "rows", "step {step}: {outcome:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_database_is_recreated_and_moved_during_many_prunes() {
+    for (service, seed) in databases()
+        .into_iter()
+        .flat_map(|it| (0..6).map(move |seed| (it.clone(), seed)))
+    {
+        let (cluster, mut random) = (
+            start_with(service.clone()).await,
+            StdRng::seed_from_u64(seed),
+        );
+        let mut gaps = || Vec::from_iter((0..12).map(|_| random.random_range(0..3)));
+        let (docker, project) = (cluster.docker(1), [service]);
+        let outcome = with_prunes(&cluster, (0, gaps()), docker.converge(&project, true)).await;
+        assert_eq!(outcome, Ok(()), "seed {seed}");
+        assert_eq!(table(&cluster), "rows", "seed {seed}");
+        let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+        let events = with_prunes(&cluster, (usize::from(seed % 2 == 0), gaps()), moving).await;
+        wait(10).await;
+        assert_eq!(table(&cluster), "rows", "seed {seed}: {events:?}");
+        assert_no_keepers(&cluster);
     }
 }
 

@@ -14,9 +14,10 @@ use super::{Report, Reservation, Shipment, Transfer};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{ApiError, ApiResult};
+use crate::images;
 use crate::inventory::change_transfers;
 use crate::json::Json;
-use crate::pruning::spares;
+use crate::pruning::{outlast_prunes, spares};
 use crate::relocation::recipe::volumes_of;
 use crate::relocation::store::{self, Kind};
 use crate::relocation::{moves, peer_request};
@@ -123,16 +124,16 @@ async fn persist<F: Future<Output = ApiResult<T>>, T>(operation: impl Fn() -> F)
 }
 
 /// Sends a request for a container. Succeeds if a client of the engine has removed that container.
-async fn change(context: &Context, request: ApiRequest) -> ApiResult<()> {
+async fn change(context: &Context, id: &str, request: ApiRequest) -> ApiResult<()> {
     match context.local.json(request).await {
-        Err(error) if !error.is_not_found() => Err(error),
+        Err(error) if !context.local.lacks(id).await => Err(error),
         _ => Ok(()),
     }
 }
 
 async fn set_restart_policy(context: &Context, id: &str, policy: &Value) -> ApiResult<()> {
     let request = ApiRequest::post(format!("/containers/{id}/update"));
-    change(context, request.json(&json!({"RestartPolicy": policy}))).await
+    change(context, id, request.json(&json!({"RestartPolicy": policy}))).await
 }
 
 impl Departure {
@@ -222,15 +223,19 @@ impl Departure {
             images: recipes.map(|recipe| recipe.image.clone()).collect(),
             networks: networks.map(|(name, _)| name.clone()).collect(),
         });
-        let reserve = async {
-            match target.keeps_objects {
-                true => target
-                    .json(peer_request("reserve").json(&reservation))
-                    .await
-                    .map(drop),
-                false => Ok(()),
+        let reserve = outlast_prunes(|| async {
+            let request = peer_request("reserve").json(&reservation);
+            if target.keeps_objects
+                && let Err(error) = target.json(request).await
+            {
+                // A prune can have removed an image from the target since its copy.
+                for id in Vec::from_iter(self.ids()) {
+                    images::replicate(context, &context.local.inspect(id).await?, target).await?;
+                }
+                return Err(error);
             }
-        };
+            Ok(())
+        });
         let keep = async {
             for id in Vec::from_iter(self.ids()) {
                 spares::keep(context, id).await?;
@@ -240,7 +245,7 @@ impl Departure {
         let (reserved, kept) = tokio::join!(reserve, keep);
         reserved.and(kept).map_err(|error| {
             ApiError::conflict(format!("it could not be protected from a prune: {error}"))
-                .with_hint("nothing was stopped; check the free disk space of both nodes, and repeat the command")
+                .with_hint("nothing was stopped; repeat the command")
         })
     }
 
@@ -296,7 +301,12 @@ impl Departure {
         self.protect(context, target).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for id in Vec::from_iter(self.ids().rev()) {
-            change(context, ApiRequest::post(format!("/containers/{id}/stop"))).await?;
+            change(
+                context,
+                id,
+                ApiRequest::post(format!("/containers/{id}/stop")),
+            )
+            .await?;
         }
         let mut done = 0;
         for (name, usage) in &mut self.usages {
@@ -503,7 +513,8 @@ impl Departure {
         let _ = self.save(context).await;
         for key in Vec::from_iter(self.keys()) {
             if let Some(listed) = spares::give_up(context, key).await? {
-                change(context, context.local.removal(listed["Id"].text())).await?;
+                let id = listed["Id"].text();
+                change(context, id, context.local.removal(id)).await?;
             }
         }
         for name in self.usages.keys() {

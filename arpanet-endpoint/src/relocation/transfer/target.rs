@@ -19,7 +19,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::inventory::{REFRESH_PATH, Removal, change_transfers};
 use crate::json::Json;
 use crate::pruning::keepers::{self, Owner};
-use crate::pruning::spares;
+use crate::pruning::{retry_if_missing, spares};
 use crate::relocation::body::{self, Arrival, Successor};
 use crate::relocation::{moves, peer_request};
 use crate::replacement::{Generation, Order, addresses};
@@ -200,12 +200,20 @@ pub(in crate::relocation) async fn install(
                 generation,
                 empty_volumes: &empty_volumes,
             };
-            let id = body::create(context, arrival, successor).await?;
-            refresh.query.append("container", &id);
-            context
-                .local
-                .json(ApiRequest::post(format!("/containers/{id}/rename")).param("name", name))
-                .await?;
+            body::create(context, arrival, successor).await?;
+            let rename = || async {
+                let listed = spares::find(context, key).await?.unwrap_or_default();
+                let id = listed["Id"].text().to_owned();
+                let request = ApiRequest::post(format!("/containers/{id}/rename"));
+                context
+                    .local
+                    .json(request.param("name", &name))
+                    .await
+                    .map(|_| id)
+            };
+            refresh
+                .query
+                .append("container", &retry_if_missing(rename).await?);
         }
         Disk::sync(context).await?;
         // A node that knows the receipt must know the volumes and the containers.

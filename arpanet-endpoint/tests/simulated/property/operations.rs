@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Run, service_of};
 use crate::cluster::wait;
+use crate::prunes::with_prunes;
 
 impl Run {
     /// Begins a deploy of a good or a broken version. The next step follows at once, or when `up` has ended.
@@ -80,6 +81,9 @@ impl Run {
             _ => self.cluster.to("shop-db-1", target),
         };
         self.note_move();
+        if self.is_whole() && self.random.random_ratio(1, 3) {
+            return self.move_during_prunes(entry, goal, target).await;
+        }
         let (step, mut pause) = (self.random.random_range(0..20), None);
         let limit = Duration::from_millis(self.random.random_range(0..8_000));
         let paused = self.cluster.hosts[paused].engine.state().pause_after(step);
@@ -102,6 +106,20 @@ impl Run {
         }
         drop(pause);
         wait(*[0, 5, 62, 80].choose(&mut self.random).unwrap()).await;
+    }
+
+    async fn move_during_prunes(&mut self, entry: usize, goal: MoveGoal, paused: usize) {
+        println!("{goal:?} on {entry} during prunes");
+        self.note_prune();
+        let gaps = [(); 6].map(|()| self.random.random_range(0..4));
+        let moving = self.cluster.relocate_volumes(entry, goal);
+        let _ = with_prunes(&self.cluster, (paused, gaps), moving).await;
+        wait(5).await;
+        for host in &self.cluster.hosts {
+            // The ledger finds out whether they have deleted too much.
+            let state = &mut *host.engine.state();
+            (state.removed_containers, state.removed_data) = Default::default();
+        }
     }
 
     /// Stops the database, and copies its current table into it, as `compose cp` does with a backup.

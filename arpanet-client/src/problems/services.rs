@@ -182,11 +182,11 @@ fn of_application(
     });
     if let Some(ServiceContainer { name, .. }) = vanished.first() {
         let creation = match service.project {
-            Some(_) => "`docker compose up` creates it again",
+            Some(_) => "create it again with `docker compose create`",
             None => "create it again",
         };
         hints.push(format!(
-            "restore the volumes that `docker --context arpanet2 volume ls` lacks, with `arpanet2 volume import`; then {creation}, \
+            "{creation}, restore its lost volumes with `arpanet2 volume import --replace`, and start it; \
              or `docker --context arpanet2 rm {name}` gives it up"
         ));
     }

@@ -105,23 +105,21 @@ async fn find_and_call(
         Instant::now(),
         request.method == Method::GET || action == "exec",
     );
+    let mut reference = reference.to_owned();
     loop {
-        let found = match lookup::find(context, reference, inspection.head()).await {
+        let found = match lookup::find(context, &reference, inspection.head()).await {
             Err(error) if error.is_not_found() => {
-                let Some(id) = lookup::substitute(context, reference, is_reading).await else {
-                    return (vanished::respond(context, reference, action).await)
+                let id = lookup::substitute(context, &reference, is_reading).await;
+                // A container knows only its recent ids.
+                let Some(id) = id.filter(|id| *id != reference) else {
+                    return (vanished::respond(context, &reference, action).await)
                         .unwrap_or(Err(error));
                 };
                 request.path = format!("/containers/{id}/{action}")
                     .trim_end_matches('/')
                     .to_owned();
-                match lookup::find(context, &id, inspection.head()).await {
-                    Err(_) if since.elapsed() < pruning::RACE_TIME => {
-                        sleep(pruning::RACE_INTERVAL).await;
-                        continue;
-                    }
-                    found => found.map_err(|_| error)?,
-                }
+                reference = id;
+                continue;
             }
             found => found?,
         };

@@ -208,11 +208,18 @@ async fn restore(context: &Context, key: &str, spare: &Value) -> ApiResult<Optio
     if engine.inspect(&name).await.is_ok() {
         return Ok(None);
     }
+    let id = match recreate(context, spare, &name).await {
+        // If a prune overtakes a rename, Docker keeps the new name reserved until its restart.
+        Err(error) if error.message.contains("is already in use") && engine.lacks(&name).await => {
+            let (replica, _) = Place::of(&name, &spare["Config"]["Labels"], false);
+            recreate(context, spare, &format!("{earlier_id:.12}_{replica}")).await?
+        }
+        created => created?,
+    };
     tracing::warn!(
         container = name,
-        "creates a container again that a prune has removed"
+        "has created a container again that a prune had removed"
     );
-    let id = recreate(context, spare, &name).await?;
     let inspected = engine.inspect(&id).await?.to_string();
     store::write(context, Kind::Spare, key, inspected.into()).await?;
     Ok(Some(id))

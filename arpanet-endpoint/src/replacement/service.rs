@@ -82,7 +82,12 @@ impl Service {
         for (engine, list) in &answers.found {
             let listed = list.items().iter();
             let listed = listed.filter(|it| Self::of_live(it) == *self && !removed.covers_live(it));
-            members.extend(listed.map(|it| Member::from_live(engine.node, it)));
+            for listed in Vec::from_iter(listed) {
+                // One that a prune is removing would count as a container that has exited.
+                if listed["State"] != "removing" || !engine.lacks(listed["Id"].text()).await {
+                    members.push(Member::from_live(engine.node, listed));
+                }
+            }
         }
         for node in &answers.unreachable {
             let lost = containers::lost_on(context, node)

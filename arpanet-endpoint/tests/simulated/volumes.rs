@@ -179,7 +179,15 @@ async fn a_power_cut_of_either_node_at_any_step_leaves_one_volume_with_all_rows(
 #[tokio::test(start_paused = true)]
 async fn clients_cannot_use_a_volume_while_it_moves_and_status_shows_that() {
     let (mut cluster, mut rows) = start().await;
-    let pause = interrupt(&cluster, 1, 1).await;
+    let has_arrived = || {
+        cluster.hosts[1]
+            .engine
+            .state()
+            .volumes
+            .contains_key("shop_db")
+    };
+    let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+    let pause = cluster.pause_until(1, has_arrived, moving).await;
     cluster.settle().await;
     let docker = cluster.docker(2);
     for refused in [
@@ -221,20 +229,24 @@ async fn clients_cannot_use_a_volume_while_it_moves_and_status_shows_that() {
 
 #[tokio::test(start_paused = true)]
 async fn a_move_is_undone_if_others_change_either_copy() {
-    for cause in ["write", "prune", "name"] {
+    for cause in ["write", "removal", "name"] {
         let (cluster, mut rows) = start().await;
-        let pause = interrupt(&cluster, 0, 1).await;
+        // The source ends the restart policy when the copy is verified.
+        let is_copied = || {
+            let database = cluster.hosts[0].containers().remove(0);
+            database.body["HostConfig"]["RestartPolicy"]["Name"] == "no"
+        };
+        let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+        let pause = cluster.pause_until(0, is_copied, moving).await;
         match cause {
             "write" => {
                 std::fs::write(directory(&cluster, 0, "shop_db").join("0"), "changed").unwrap()
             }
-            "prune" => drop(
-                cluster
-                    .engine(1)
-                    .send_exactly("POST /v1.41/volumes/prune", &json!(null))
-                    .await
-                    .unwrap(),
-            ),
+            "removal" => {
+                cluster.hosts[1].engine.state().containers.clear();
+                cluster.prune(1).await;
+                cluster.hosts[1].engine.state().pull_images();
+            }
             _ => drop(
                 cluster
                     .engine(1)

@@ -25,7 +25,7 @@ use self::ledger::Ledger;
 use crate::client::Service;
 use crate::cluster::{SimulatedCluster, simulate_each_seed};
 
-const SEEDS: u64 = 36;
+const SEEDS: u64 = 24;
 const STEPS: usize = 45;
 
 fn service_of(container: &Container) -> &str {

@@ -70,9 +70,9 @@ pub(crate) async fn keep(context: &Context, id: &str) -> ApiResult<()> {
     }
     store::write(context, Kind::Spare, key, inspected.to_string().into()).await?;
     drop(lock);
-    if is_missing {
-        find(context, key).await?;
-    }
+    // Only the inventory notices a later removal, so it must know the container.
+    inventory::refresh_containers(context, [id]).await?;
+    find(context, key).await?;
     kept
 }
 

@@ -14,7 +14,7 @@ doc:
 
 # Checks the script of the web page. Needs Node.js.
 page:
-    cd arpanet-ui && npm ci --ignore-scripts --no-audit --no-fund && npm run check
+    cd clients/arpanet-ui && npm ci --ignore-scripts --no-audit --no-fund && npm run check
 
 # Runs the quick level of the tests.
 test:

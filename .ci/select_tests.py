@@ -32,10 +32,10 @@ class Selection:
 def own_tests(path: str) -> str | None:
     if found := re.match(r"arpanet-cli/tests/lab/(\w+)", path):
         return f"(package(arpanet-cli) & test(/^{found[1]}::/))"
-    crate = path.split("/")[0]
     # nextest rejects the name of a crate that the change has removed.
-    if crate != "arpanet-cli" and crate != "fuzz" and Path(crate, "Cargo.toml").exists():
-        return f"package({crate})"
+    for crate in Path(path).parents[:-1]:
+        if crate.name not in ["arpanet-cli", "fuzz"] and (crate / "Cargo.toml").exists():
+            return f"package({crate.name})"
     return None
 
 

@@ -47,7 +47,7 @@ class SelectTests(unittest.TestCase):
         self.assertEqual(to_filter(select(["docs/concepts.md", "CHANGELOG.md"], 0)), "none()")
 
     def test_a_crate_selects_its_groups_and_its_own_tests(self):
-        selection = select(["arpanet-ui/src/lib.rs"], 0)
+        selection = select(["clients/arpanet-ui/src/lib.rs"], 0)
         self.assertEqual(list(selection.groups), ["browser"])
         self.assertEqual(selection.own_tests, {"package(arpanet-ui)"})
 
@@ -57,7 +57,7 @@ class SelectTests(unittest.TestCase):
         self.assertEqual(to_filter(selection), f"({own}) - ({FULL_ONLY})")
 
     def test_each_part_of_deploys_selects_their_tests_in_every_commit(self):
-        crates = [f"arpanet-{name}/src" for name in ["core", "router", "endpoint"]]
+        crates = ["arpanet-core/src", "linux/arpanet-router/src", "services/arpanet-endpoint/src"]
         paths = git("grep", "-lE", DEPLOY_NAMES, "--", *crates).splitlines()
         paths += [
             "arpanet-core/src/application.rs",
@@ -66,7 +66,7 @@ class SelectTests(unittest.TestCase):
             "arpanet-core/src/cluster/reconcile/redirects.rs",
             "arpanet-core/src/relocation.rs",
             "arpanet-core/src/replacement.rs",
-            "arpanet-router/src/redirects.rs",
+            "linux/arpanet-router/src/redirects.rs",
         ]
         for path in paths:
             # These files only declare and export the modules.

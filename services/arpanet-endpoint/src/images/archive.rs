@@ -18,6 +18,8 @@ const MAX_FILES: usize = 10_000;
 pub(super) const MAX_JSON_BYTES: u64 = 8 << 20;
 const BLOB_DIRECTORY: &str = "blobs/sha256/";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
+const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// A section of a composed archive.
 #[derive(Debug)]
@@ -43,12 +45,12 @@ pub(super) struct Layer {
     pub(super) hash: String,
     /// The suffix of its media type.
     compression: &'static str,
-    /// The place of the stored bytes in their file.
+    /// The position of the stored bytes in their file.
     pub(super) range: Range<u64>,
 }
 
 impl Layer {
-    /// `start` has the first four of the stored bytes.
+    /// Creates a layer. `start` holds the first four stored bytes, which identify the compression.
     pub(super) fn new(id: &str, hash: &str, range: Range<u64>, start: &[u8]) -> Self {
         Self {
             id: id.to_owned(),
@@ -99,8 +101,13 @@ impl Archive {
         }
         let mut layers = Vec::new();
         for (own_path, id) in paths.iter().zip(ids) {
-            // Docker 20.10 stores a repeated layer as a link.
-            let equal = paths.iter().zip(ids).filter(|it| it.1 == id).map(|it| it.0);
+            // Docker 20.10 stores a repeated layer as a link. The content is then at the path of
+            // another layer with the same id.
+            let equal = paths
+                .iter()
+                .zip(ids)
+                .filter(|(_, other_id)| *other_id == id);
+            let equal = equal.map(|(path, _)| path);
             let mut candidates = [own_path].into_iter().chain(equal).map(Json::text);
             let path = candidates.find(|path| files.contains_key(*path));
             let (path, id) = (path.unwrap_or(own_path.text()), id.text());
@@ -126,20 +133,14 @@ impl Archive {
 
     fn manifest(&self) -> Bytes {
         let layers = self.layers.iter().map(|layer| {
-            let kind = format!(
-                "application/vnd.oci.image.layer.v1.tar{}",
-                layer.compression
-            );
+            let kind = format!("{LAYER_TYPE}{}", layer.compression);
             descriptor(&kind, &layer.hash, layer.range.end - layer.range.start)
         });
-        let (kind, size) = (
-            "application/vnd.oci.image.config.v1+json",
-            self.config.len(),
-        );
+
         encode(&json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPE,
-            "config": descriptor(kind, &hash(&self.config), size as u64),
+            "config": descriptor(CONFIG_TYPE, &hash(&self.config), self.config.len() as u64),
             "layers": Vec::from_iter(layers),
         }))
     }
@@ -151,22 +152,18 @@ impl Archive {
         let image = descriptor(MANIFEST_TYPE, &hash(&manifest), manifest.len() as u64);
         let paths = Vec::from_iter(self.layers.iter().map(|layer| blob(&layer.hash)));
         let classic = json!([{"Config": config_path, "RepoTags": null, "Layers": paths}]);
+        let layout = json!({"imageLayoutVersion": "1.0.0"});
+        let index = json!({"schemaVersion": 2, "manifests": [image]});
         let metadata = [
-            (
-                "oci-layout",
-                encode(&json!({"imageLayoutVersion": "1.0.0"})),
-            ),
-            (
-                "index.json",
-                encode(&json!({"schemaVersion": 2, "manifests": [image]})),
-            ),
+            ("oci-layout", encode(&layout)),
+            ("index.json", encode(&index)),
             ("manifest.json", encode(&classic)),
             (&blob(&hash(&manifest)), manifest.clone()),
             (&config_path, self.config.clone()),
         ];
         let metadata = metadata.map(|(path, bytes)| (path, Part::Bytes(bytes)));
         let layers = paths.iter().zip(&self.layers).skip(skipped_layers);
-        let layers = layers.map(|(path, it)| (path.as_str(), Part::Stored(it.clone())));
+        let layers = layers.map(|(path, layer)| (path.as_str(), Part::Stored(layer.clone())));
         let (mut parts, mut written) = (Vec::new(), BTreeSet::new());
         for (path, content) in metadata.into_iter().chain(layers) {
             if written.insert(path) {
@@ -181,7 +178,7 @@ impl Archive {
     }
 }
 
-/// Returns the places of the regular files.
+/// Returns the byte range of each regular file in a tar archive, by path.
 fn list_files(mut file: impl Read + Seek) -> io::Result<BTreeMap<String, Range<u64>>> {
     let (length, mut files) = (file.seek(SeekFrom::End(0))?, BTreeMap::new());
     file.rewind()?;
@@ -200,7 +197,7 @@ fn list_files(mut file: impl Read + Seek) -> io::Result<BTreeMap<String, Range<u
     Ok(files)
 }
 
-/// The path must have less than 100 bytes.
+/// Returns the tar header of a regular file. The path must be shorter than 100 bytes.
 fn header(path: &str, size: u64) -> Part {
     let mut header = tar::Header::new_gnu();
     header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
@@ -222,7 +219,7 @@ fn descriptor(media_type: &str, hash: &str, size: u64) -> Value {
 /// Returns the hexadecimal hash of a valid digest.
 pub(super) fn sha256_of(digest: &str) -> Option<&str> {
     let hash = digest.strip_prefix("sha256:");
-    hash.filter(|it| it.len() == 64 && hex::decode(it).is_ok())
+    hash.filter(|hash| hash.len() == 64 && hex::decode(hash).is_ok())
 }
 
 pub(super) fn hash(bytes: &[u8]) -> String {

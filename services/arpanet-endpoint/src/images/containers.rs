@@ -1,14 +1,15 @@
-//! Translates the image ids in the results and filters of containers, so that they equal those of the images' names.
+//! Translates the image ids in the responses and filters of container calls. Clients then see the
+//! same id for a container's image as for the image's name.
 
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::lookup::resolve;
+use super::lookup::{ImageCopy, resolve};
 use super::origin::{Identity, identify_on};
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::json::Json;
-use crate::query::Query;
+use crate::query::{Filters, Query};
 
 const DESCRIPTOR: &str = "ImageManifestDescriptor";
 
@@ -25,7 +26,8 @@ pub(crate) async fn translate_container(engine: &Engine, inspected: &mut Value) 
 
 /// Translates the containers that each engine has listed.
 pub(crate) async fn translate_lists(lists: &mut [(Engine, Value)]) {
-    let translations = lists.iter_mut().map(|it| translate_list(&it.0, &mut it.1));
+    let lists = lists.iter_mut();
+    let translations = lists.map(|(engine, list)| translate_list(engine, list));
     join_all(Vec::from_iter(translations)).await;
 }
 
@@ -37,8 +39,9 @@ async fn translate_list(engine: &Engine, list: &mut Value) {
     let identities = identify_on(engine, images.clone()).await;
     for container in list.as_array_mut().into_iter().flatten() {
         let position = images.binary_search(&image_of(container)).ok();
-        if let Some(identity) = position.and_then(|it| identities.get(it)) {
-            // An engine lists the id in place of a tag that has moved.
+        if let Some(identity) = position.and_then(|index| identities.get(index)) {
+            // If a tag has moved to another image, an engine lists the container's image id in
+            // place of the tag.
             if container["Image"] == container["ImageID"] {
                 *container.field_mut("Image") = identity.id.clone().into();
             }
@@ -71,7 +74,8 @@ fn translate(container: &mut Value, id_field: &str, identity: &Identity) {
 /// Replaces each image in the filter `ancestor` by its ids on all engines. An engine skips the ids that it does not have.
 pub(crate) async fn translate_filter(context: &Context, query: &mut Query) {
     let mut filters = query.filters();
-    let Some(names) = filters.0.get_mut("ancestor") else {
+    let Filters(by_name) = &mut filters;
+    let Some(names) = by_name.get_mut("ancestor") else {
         return;
     };
     for name in std::mem::take(names) {
@@ -79,9 +83,10 @@ pub(crate) async fn translate_filter(context: &Context, query: &mut Query) {
             names.push(name);
             continue;
         };
-        // Other nodes can have the image without this name.
+        // Other nodes can have the image without this name, so it is also looked up by id.
         let unnamed = resolve(context, &named.latest.id).await.ok().flatten();
-        for (_, local) in unnamed.into_iter().chain([named]).flat_map(|it| it.copies) {
+        let images = unnamed.into_iter().chain([named]);
+        for ImageCopy { local, .. } in images.flat_map(|image| image.copies) {
             names.push(local.local_id);
             names.extend(local.other_local_ids);
         }

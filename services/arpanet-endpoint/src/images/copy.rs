@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::lists::ClusterTags;
 use super::local::{self, COMPARE_PATH, INSPECT_PATH, LocalImage, Overlap};
-use super::lookup::{ClusterImage, is_same, resolve};
+use super::lookup::{ClusterImage, ImageCopy, is_same, resolve};
 use super::tags::is_digest;
 use super::transfer::{Order, Report, SEND_PATH};
 use super::{origin, registry};
@@ -23,16 +23,31 @@ use crate::nodes::{Node, Nodes};
 use crate::request::ApiRequest;
 use crate::response::{self, JsonLines, Response, json_line};
 
-/// A prune of the target can remove a copy while it arrives.
+/// The maximum number of attempts to copy an image with its tag. An attempt can fail because a
+/// prune on the target removes the copy while it arrives.
 const ATTEMPTS_WITH_TAG: usize = 5;
 
 /// The route of `arpanet2 push`.
 pub(super) const PUSH_PATH: &str = "/arpanet2/images/push";
 
-/// Receives the bytes that are sent, and their total.
+/// A callback that receives the number of bytes sent so far, and the total.
 type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
-/// Makes the name mean this image on an engine.
+/// The result of bringing an image to an engine.
+pub(super) struct Delivered {
+    /// The image's id on the target.
+    pub(super) local_id: String,
+    /// The number of transferred bytes. A pull counts with the size of the image.
+    pub(super) bytes: u64,
+}
+
+impl Delivered {
+    pub(super) const fn new(local_id: String, bytes: u64) -> Self {
+        Self { local_id, bytes }
+    }
+}
+
+/// Ensures that the image's name refers to this image on an engine, and copies the image if needed.
 pub(crate) async fn provide(
     context: &Context,
     image: &ClusterImage,
@@ -43,28 +58,27 @@ pub(crate) async fn provide(
     copied.inspect_err(|error| image.attempts.lock().fail(target.node, error))
 }
 
-/// Gives another engine the image of an inspected container of this node, and returns its id there.
+/// Copies the image of an inspected local container to another engine, and returns the image's id
+/// there.
 ///
-/// The copy gets no tag if that now means another image.
+/// If the container's tag now refers to another image, the copy gets no tag.
 pub(crate) async fn replicate(
     context: &Context,
     inspected: &Value,
     target: &Engine,
 ) -> ApiResult<String> {
-    let (name, id) = (
-        inspected["Config"]["Image"].text(),
-        inspected["Image"].text(),
-    );
-    let is_own = |it: &(Engine, LocalImage)| it.0.node == context.local.node && it.1.local_id == id;
+    let name = inspected["Config"]["Image"].text();
+    let id = inspected["Image"].text();
+    let is_usable = |image: &ClusterImage| {
+        let local = image.local_on(context.local.node);
+        image.is_portable() && local.is_some_and(|local| local.local_id == id)
+    };
     for _ in 0..ATTEMPTS_WITH_TAG {
-        let image = resolve(context, name).await?;
-        let Some(image) = image.filter(|it| it.is_portable() && it.copies.iter().any(is_own))
-        else {
+        let Some(image) = resolve(context, name).await?.filter(is_usable) else {
             break;
         };
-        let request = ApiRequest::get(INSPECT_PATH).param("name", name);
         if provide(context, &image, target).await.is_ok()
-            && let Ok(copy) = target.typed::<LocalImage>(request).await
+            && let Ok(copy) = inspect_on(target, name).await
         {
             return Ok(copy.local_id);
         }
@@ -79,21 +93,28 @@ pub(crate) async fn replicate(
         present_layers: overlap.layers,
         architecture: None,
     };
-    match overlap.equal_id {
-        Some(id) => Ok(id),
-        None => Ok(send_from(&context.local, &order, &|_, _| {}).await??.0),
+    if let Some(id) = overlap.equal_id {
+        return Ok(id);
     }
+    let delivered = send_from(&context.local, &order, &|_, _| {}).await??;
+    Ok(delivered.local_id)
 }
 
-/// Updates the tags of the entry node before a build, whose base images the endpoint cannot see.
+async fn inspect_on(engine: &Engine, name: &str) -> ApiResult<LocalImage> {
+    let request = ApiRequest::get(INSPECT_PATH).param("name", name);
+    engine.typed(request).await
+}
+
+/// Updates the outdated tags of the entry node before a build. The endpoint cannot see which base
+/// images a build uses, so it updates all of them.
 ///
 /// A failed copy is only logged: one image that this engine cannot load must not prevent all builds.
 pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     let (nodes, local) = (context.nodes(), &context.local);
-    let info = nodes.0.get(&local.node).and_then(Node::info);
+    let native = native_architecture(&nodes, local);
     for name in ClusterTags::read(context).await?.superseded(local.node) {
         if let Some(image) = resolve(context, name).await?
-            && info.is_some_and(|info| image.variant_for(&info.architecture) == info.architecture)
+            && native.is_some_and(|native| image.variant_for(native) == native)
             && let Err(error) = provide(context, &image, local).await
         {
             tracing::warn!(%error, "a build can use an outdated image");
@@ -102,7 +123,12 @@ pub(super) async fn update_outdated(context: &Context) -> ApiResult<()> {
     Ok(())
 }
 
-/// Returns the number of transferred bytes. A pull counts with the size of the image.
+fn native_architecture<'a>(Nodes(nodes): &'a Nodes, engine: &Engine) -> Option<&'a str> {
+    Some(&nodes.get(&engine.node)?.info()?.architecture)
+}
+
+/// Brings an image, its identity and its tag to an engine. Returns the number of transferred bytes.
+/// A pull counts with the size of the image.
 async fn copy(
     context: &Context,
     image: &ClusterImage,
@@ -110,22 +136,21 @@ async fn copy(
     progress: Progress<'_>,
 ) -> ApiResult<u64> {
     let (name, nodes) = (&image.name, context.nodes());
-    let info = nodes.0.get(&target.node).and_then(Node::info);
+    let native = native_architecture(&nodes, target);
     let delivery = Delivery {
         context,
         image,
         target,
-        architecture: info.map_or(image.architecture(), |it| {
-            image.variant_for(&it.architecture)
-        }),
+        architecture: native.map_or(image.architecture(), |native| image.variant_for(native)),
         progress,
     };
-    let (_lock, (local_id, bytes)) = match image.copy_on(target.node, delivery.architecture) {
+    let present = image.copy_on(target.node, delivery.architecture);
+    let (_lock, Delivered { local_id, bytes }) = match present {
         Some(_) if !image.is_portable() => return Ok(0),
         Some(local) if local.id == image.latest.id && !origin::is_stale(local, image) => {
             return Ok(0);
         }
-        Some(local) => (None, (local.local_id.clone(), 0)),
+        Some(local) => (None, Delivered::new(local.local_id.clone(), 0)),
         None if image.is_portable() => {
             let names = [format!("image {name} {}", target.node)].into();
             let lock = locks::lock(context, names).await;
@@ -158,25 +183,29 @@ struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
-    /// Returns the image's id on the target, and the transferred bytes. The registry is the last source.
-    async fn run(&self) -> ApiResult<(String, u64)> {
+    /// Tries the nodes that have the image first, and the registry last.
+    async fn run(&self) -> ApiResult<Delivered> {
         let (image, name, node) = (self.image, &self.image.name, &self.target.name);
-        // The previous holder of the lock has usually made the same copy.
-        let inspection = ApiRequest::get(INSPECT_PATH).param("name", name);
-        if let Ok(local) = self.target.typed::<LocalImage>(inspection).await
+        // The previous holder of the lock has usually made the same copy, so the target is checked
+        // again.
+        if let Ok(local) = inspect_on(self.target, name).await
             && is_same(&local, &image.latest)
             && local.has(self.architecture)
         {
-            return Ok((local.local_id, 0));
+            return Ok(Delivered::new(local.local_id, 0));
         }
         let mut failure = None;
-        // Only a pull gives an image its digest.
+        // Only a pull gives an image its digest, so an image that is named by digest is never
+        // copied from a node.
         let sources = image.copies.iter().filter(|_| !is_digest(name));
-        let mut sources = Vec::from_iter(sources.filter(|it| it.1.has(self.architecture)));
-        // All entry nodes choose the same source, also after further nodes have got the image. So at most one node exports it.
-        sources.sort_by_key(|(engine, it)| (!it.is_exported, it.is_inherited, engine.node));
-        for (source, local) in sources {
-            match self.load_from(source, local).await {
+        let mut sources = Vec::from_iter(sources.filter(|copy| copy.local.has(self.architecture)));
+        // An export is expensive, so at most one node should make one. With this order, all entry
+        // nodes choose the same source, even after further nodes have received the image.
+        sources.sort_by_key(|ImageCopy { engine, local }| {
+            (!local.is_exported, local.is_inherited, engine.node)
+        });
+        for source in sources {
+            match self.load_from(source).await {
                 Ok(result) => return result.map_err(|error| self.copy_failed(&error)),
                 Err(error) => failure = Some(self.copy_failed(&error)),
             }
@@ -190,7 +219,7 @@ impl Delivery<'_> {
                 self.architecture
             ))
             .with_hint("use another node, or build the image for that architecture")),
-            // After this error, clients pull the image with their credentials.
+            // A 404 makes clients pull the image with their own credentials.
             (Err(error), None) => Err(ApiError::not_found(format!(
                 "No such image: {name}: {node} could not pull it: {error}"
             ))
@@ -200,12 +229,10 @@ impl Delivery<'_> {
         }
     }
 
-    /// The outer error is the source's, and the inner one the target's.
-    async fn load_from(
-        &self,
-        source: &Engine,
-        local: &LocalImage,
-    ) -> ApiResult<ApiResult<(String, u64)>> {
+    /// Copies the image from one source, without the layers that the target has. The nested result
+    /// is that of [`send_from`].
+    async fn load_from(&self, source: &ImageCopy) -> ApiResult<ApiResult<Delivered>> {
+        let ImageCopy { engine, local } = source;
         let mut order = Order {
             local_id: local.local_id.clone(),
             target: self.target.node,
@@ -217,20 +244,20 @@ impl Delivery<'_> {
             match self.target.typed::<Overlap>(comparison).await {
                 Ok(Overlap {
                     equal_id: Some(id), ..
-                }) => return Ok(Ok((id, 0))),
+                }) => return Ok(Ok(Delivered::new(id, 0))),
                 Ok(overlap) => order.present_layers = overlap.layers,
                 Err(error) => return Ok(Err(error)),
             }
         } else if local.content.is_known() {
             order.architecture = Some(self.architecture.to_owned());
         }
-        send_from(source, &order, self.progress).await
+        send_from(engine, &order, self.progress).await
     }
 
     fn copy_failed(&self, error: &ApiError) -> ApiError {
         let (name, node) = (&self.image.name, &self.target.name);
         let message = format!("could not copy the image {name} to {node}: {error}");
-        // After a 404, clients would pull the image.
+        // A failed copy must be a server error, because clients would pull the image after a 404.
         match error.status.is_server_error() {
             true => ApiError::new(error.status, message),
             false => ApiError::internal(message),
@@ -238,12 +265,15 @@ impl Delivery<'_> {
     }
 }
 
-/// The outer error is the source's, so that another one can succeed. The inner one is the target's.
+/// Makes a source send an image, and waits for the result.
+///
+/// The outer error is a failure of the source, after which another source can still succeed. The
+/// inner error is a failure of the target.
 async fn send_from(
     source: &Engine,
     order: &Order,
     progress: Progress<'_>,
-) -> ApiResult<ApiResult<(String, u64)>> {
+) -> ApiResult<ApiResult<Delivered>> {
     let request = ApiRequest::post(SEND_PATH).json(&json!(order));
     let mut lines = JsonLines::new(source.call(request).await?);
     loop {
@@ -252,7 +282,7 @@ async fn send_from(
         let line = line.ok_or_else(|| source.unreachable(&"its agent has stopped"))?;
         match serde_json::from_value(line) {
             Ok(Report::Progress { current, total }) => progress(current, total),
-            Ok(Report::Loaded { id, bytes }) => return Ok(Ok((id, bytes))),
+            Ok(Report::Loaded { id, bytes }) => return Ok(Ok(Delivered::new(id, bytes))),
             Ok(Report::Failed {
                 status,
                 message,
@@ -271,7 +301,8 @@ async fn send_from(
     }
 }
 
-/// Copies the image `name` to each `node`, or else to all that can run it. Each line of the response is the progress or result of a node.
+/// Copies the image `name` to each `node`. Without that parameter, copies it to all nodes that can
+/// run it. Each line of the response is the progress or the result of one node.
 pub(super) async fn push(context: &Arc<Context>, request: ApiRequest) -> ApiResult<Response> {
     let (name, nodes) = (request.query.get("name"), context.nodes());
     let mut targets = BTreeMap::new();
@@ -285,7 +316,7 @@ pub(super) async fn push(context: &Arc<Context>, request: ApiRequest) -> ApiResu
     })?;
     let is_optional = targets.is_empty();
     if is_optional {
-        targets.clone_from(&nodes.0);
+        targets.extend(nodes.iter().map(|node| (node.address, node.clone())));
     }
     let (shared, (sender, response)) = (Arc::clone(context), response::json_stream());
     context.spawn(async move {
@@ -294,15 +325,12 @@ pub(super) async fn push(context: &Arc<Context>, request: ApiRequest) -> ApiResu
                 let line = json!({"node": node.name, "current": current, "total": total});
                 let _ = sender.try_send(Ok(json_line(&line)));
             };
-            let (result, is_required) = match suitable_engine(&image, node) {
-                Ok(target) => (
-                    copy(&shared, &image, target, &progress).await,
-                    image.architecture().is_empty()
-                        || node
-                            .info()
-                            .is_none_or(|it| image.is_built_for(&it.architecture)),
-                ),
-                Err(error) => (Err(error), false),
+            let target = suitable_engine(&image, node);
+            let is_built = (node.info()).is_none_or(|info| image.is_built_for(&info.architecture));
+            let is_required = target.is_ok() && (image.architecture().is_empty() || is_built);
+            let result = match target {
+                Ok(target) => copy(&shared, &image, target, &progress).await,
+                Err(error) => Err(error),
             };
             match result {
                 Ok(bytes) => json!({"bytes": bytes}),

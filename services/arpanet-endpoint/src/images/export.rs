@@ -1,4 +1,5 @@
-//! The files of an image that is sent. The output of `docker save` is shared by all targets, and kept briefly for further ones.
+//! Provides the files of an image that is being sent. All targets share one output of `docker
+//! save`, which is kept briefly for further targets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,18 +26,21 @@ use crate::response::BodySender;
 use crate::shared::SharedByName;
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// Parts of the engine's response that wait for the disk. Each has about 32 KiB.
+/// The maximum number of frames of the engine's response that wait to be written to disk. A frame
+/// has about 32 KiB.
 const QUEUED_FRAMES: usize = 32;
-/// The time after a copy in which a further one uses the same export. Compose creates dependent services one after another.
+/// The time for which an export is kept after a copy. Compose creates dependent services one after
+/// another, so further copies often follow.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// With less free disk space, an export is deleted when its copies end.
+/// The free disk space that is required to keep an export. With less space, the export is deleted
+/// as soon as its copies end.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 const KEEP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The place of a layer's bytes.
+/// The location of a layer's bytes.
 #[derive(Debug, Clone)]
 pub(super) enum LayerSource {
-    /// A file that has them in the layer's range.
+    /// A file that contains the bytes at [`Layer::range`].
     File(Arc<File>),
     Unpacked(UnpackedLayer),
 }
@@ -60,7 +64,7 @@ impl LayerSource {
     }
 }
 
-/// Passes bytes from a blocking thread to a task.
+/// A writer that passes bytes from a blocking thread to a task.
 struct ChunkWriter<'a>(&'a BodySender);
 
 impl Write for ChunkWriter<'_> {
@@ -83,7 +87,8 @@ pub(super) struct Export {
 }
 
 impl Export {
-    /// Stores the response to `docker save`. Its manifest comes last, so it cannot be filtered as a stream.
+    /// Stores the output of `docker save` in a temporary file. The manifest comes last in that
+    /// output, so layers cannot be filtered while streaming.
     ///
     /// The file has no name, so the kernel also deletes it after a crash.
     pub(super) async fn save(context: &Context, request: ApiRequest) -> ApiResult<Self> {
@@ -94,7 +99,9 @@ impl Export {
         let write = spawn_blocking(move || {
             let (mut file, mut frames) = (tempfile::tempfile_in(path)?, Vec::new());
             while queue.blocking_recv_many(&mut frames, QUEUED_FRAMES) > 0 {
-                frames.drain(..).try_for_each(|it| file.write_all(&it?))?;
+                for frame in frames.drain(..) {
+                    file.write_all(&frame?)?;
+                }
             }
             let (archive, file) = (Archive::read(&file)?, LayerSource::File(Arc::new(file)));
             let hashes = archive.layers.iter().map(|layer| layer.hash.clone());
@@ -103,7 +110,7 @@ impl Export {
         });
         let stored = async move {
             while let Some(frame) = body.frame().await {
-                let bytes = frame.map(|it| it.into_data().unwrap_or_default());
+                let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
                 if sender.send(bytes).await.is_err() {
                     break;
                 }
@@ -124,7 +131,7 @@ impl Export {
         spawn_blocking(move || {
             let mut output = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(&sender));
             let source = source.ok_or_else(|| io::ErrorKind::NotFound.into());
-            if let Err(error) = source.and_then(|it| it.write(range, &mut output)) {
+            if let Err(error) = source.and_then(|source| source.write(range, &mut output)) {
                 let _ = sender.blocking_send(Err(error));
             }
         });
@@ -136,7 +143,7 @@ impl Export {
             return false;
         };
         let disk = rustix::fs::fstatvfs(file);
-        disk.is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) >= MIN_FREE_BYTES)
+        disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_FREE_BYTES)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The calls that concern the images of all engines: the list, removal and pruning.
+//! Lists, removes and prunes the images of all engines.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::local::{TAGS_PATH, tags_of};
-use super::lookup::{require, resolve};
+use super::lookup::{ImageCopy, require, resolve};
 use super::origin::identify_on;
 use super::tags::{Tag, Tagging};
 use crate::context::Context;
@@ -26,11 +26,12 @@ pub(super) struct ClusterTags(BTreeMap<NodeAddr, BTreeMap<String, Tag>>);
 impl ClusterTags {
     pub(super) async fn read(context: &Context) -> ApiResult<Self> {
         let answers = context.nodes().ask_all(&ApiRequest::get(TAGS_PATH)).await?;
-        let tags = answers.typed().into_iter();
-        Ok(Self(tags.map(|(engine, it)| (engine.node, it)).collect()))
+        let by_node = |(engine, tags): (Engine, _)| (engine.node, tags);
+        Ok(Self(answers.typed().into_iter().map(by_node).collect()))
     }
 
-    /// Returns the latest tagging, if the node has its image.
+    /// Returns the latest tagging of a name in the cluster, or `None` unless the node's tag refers
+    /// to that image.
     fn current(&self, node: NodeAddr, name: &str) -> Option<&Tagging> {
         let tags = self.0.values().filter_map(|tags| tags.get(name));
         let latest = tags.map(|tag| &tag.tagging).max()?;
@@ -42,7 +43,8 @@ impl ClusterTags {
         tags.any(|tag| tag.tagging.id == id)
     }
 
-    /// Returns the tags of a node for which another one has a later image. Its content can still be the same.
+    /// Returns the tags of a node that were later set to another image id on another node. The two
+    /// images can still have the same content.
     pub(super) fn superseded(&self, node: NodeAddr) -> impl Iterator<Item = &String> {
         let names = self.0.get(&node).into_iter().flat_map(BTreeMap::keys);
         names.filter(move |name| self.current(node, name).is_none())
@@ -52,17 +54,15 @@ impl ClusterTags {
 /// Lists each image once, without the tags that are outdated.
 pub(super) async fn list(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let nodes = context.nodes();
-    let (mut lists, tags) = tokio::try_join!(nodes.ask_all(&request), ClusterTags::read(context))?;
-    lists
-        .found
-        .sort_by_key(|it| it.0.node != context.local.node);
-    let found = lists.found.into_iter();
+    let (answers, tags) = tokio::try_join!(nodes.ask_all(&request), ClusterTags::read(context))?;
+    let mut found = answers.found;
+    found.sort_by_key(|(engine, _)| engine.node != context.local.node);
+    let found = found.into_iter();
     let lists = found.map(|(engine, list)| entries(engine, list, &tags, &request));
     let mut images = BTreeMap::<String, Value>::new();
     for (name, image) in join_all(Vec::from_iter(lists)).await.into_iter().flatten() {
-        let listed = images
-            .entry(image["Id"].text().to_owned())
-            .or_insert(Value::Null);
+        let id = image["Id"].text().to_owned();
+        let listed = images.entry(id).or_insert(Value::Null);
         if listed.is_null() && name.is_empty() {
             *listed = image;
         } else if !name.is_empty() {
@@ -79,7 +79,9 @@ pub(super) async fn list(context: &Context, request: ApiRequest) -> ApiResult<Re
     Ok(response::ok(&images.into()))
 }
 
-/// Returns an engine's images with the identities that clients know: once for each current tag, or once with an empty name.
+/// Returns an engine's images as pairs of a name and an image, with the identities that clients
+/// know. An image appears once for each current tag. An image without tags appears once, with an
+/// empty name.
 async fn entries(
     engine: Engine,
     list: Value,
@@ -93,16 +95,14 @@ async fn entries(
         names.retain(|name| name.is_empty() || tags.current(engine.node, name).is_some());
         entries.extend(names.into_iter().map(|name| (name, image.clone())));
     }
-    let names = entries
-        .iter()
-        .map(|it| (it.0.clone(), it.1["Id"].text().to_owned()));
-    let mut identities = identify_on(&engine, Vec::from_iter(names))
-        .await
-        .into_iter();
+    let name_and_id = |(name, image): &(String, Value)| (name.clone(), image["Id"].text().into());
+    let names = entries.iter().map(name_and_id).collect();
+    let mut identities = identify_on(&engine, names).await.into_iter();
     for (name, image) in &mut entries {
-        let origin = identities.next().and_then(|it| it.origin);
-        // Clients remove dangling images by their ids, which must not mean an image with a tag.
-        if let Some(origin) = origin.filter(|it| !name.is_empty() || !tags.has_id(&it.id)) {
+        let origin = identities.next().and_then(|identity| identity.origin);
+        // Clients remove dangling images by id. A dangling copy therefore keeps its local id if the
+        // original's id belongs to a tagged image.
+        if let Some(origin) = origin.filter(|origin| !name.is_empty() || !tags.has_id(&origin.id)) {
             origin.describe(image, request);
         }
         if let Some(tagging) = tags.current(engine.node, name) {
@@ -112,7 +112,8 @@ async fn entries(
     entries
 }
 
-/// Removes a tag that no longer counts. Containers keep its image, as they do after a new build on their own engine.
+/// Removes a tag from an engine, even if containers use its image. The containers keep the image,
+/// as they do after a new build on their own engine.
 async fn untag(engine: &Engine, name: &str) -> ApiResult<Value> {
     let request = ApiRequest::delete(format!("/images/{name}")).param("force", true);
     match engine.json(request).await {
@@ -121,7 +122,10 @@ async fn untag(engine: &Engine, name: &str) -> ApiResult<Value> {
     }
 }
 
-/// Removes outdated images first, so that a failure cannot make the tag mean one of them.
+/// Removes an image or a tag from all engines.
+///
+/// If the removal fails halfway, the tag must not fall back to an earlier image. Outdated tags are
+/// therefore removed first.
 pub(super) async fn remove(
     context: &Context,
     name: &str,
@@ -135,18 +139,19 @@ pub(super) async fn remove(
     let is_id = !image.is_portable();
     for tag in image.latest.tags.iter().filter(|_| is_id) {
         let tagged = resolve(context, tag).await?;
-        let Some(tagged) = tagged.filter(|it| it.latest.id == image.latest.id) else {
+        let Some(tagged) = tagged.filter(|tagged| tagged.latest.id == image.latest.id) else {
             continue;
         };
-        let engines = tagged.copies.iter().map(|it| &it.0);
+        let engines = tagged.copies.iter().map(|copy| &copy.engine);
         for engine in engines.chain(&tagged.outdated) {
-            if !image.copies.iter().any(|it| it.0.node == engine.node) {
+            if !image.holders().contains(&engine.node) {
                 add_report(&mut report, untag(engine, tag).await?);
             }
         }
     }
-    // The entry node is last, so that it keeps an image that another node uses.
-    for (engine, local) in image.copies.iter().rev() {
+    // The removal fails on a node whose containers use the image. The entry node comes last, so
+    // that it keeps the image in that case.
+    for ImageCopy { engine, local } in image.copies.iter().rev() {
         let mut request = request.head();
         if local.is_alias {
             request.path = format!("/images/{}", local.local_id);
@@ -160,7 +165,10 @@ pub(super) async fn remove(
     Ok(response::ok(&items.into()))
 }
 
-/// An image whose tag is outdated counts as dangling. Only its engine could apply other filters to it.
+/// Prunes the images of all engines.
+///
+/// An image whose tag is outdated counts as dangling. Only its engine could apply other filters to
+/// it, so it is untagged only if there is no filter besides `dangling`.
 pub(super) async fn prune(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let (nodes, mut deleted) = (context.nodes(), Value::Null);
     pruning::release_unneeded(context).await;

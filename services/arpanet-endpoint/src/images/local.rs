@@ -18,7 +18,8 @@ use crate::response::check_status;
 pub(super) const INSPECT_PATH: &str = "/arpanet2/images/inspect";
 pub(super) const TAGS_PATH: &str = "/arpanet2/images/tags";
 pub(super) const COMPARE_PATH: &str = "/arpanet2/images/compare";
-/// The fields of an image's configuration that affect its containers. Versions of the API differ in the others.
+/// The fields of an image's configuration that affect its containers. The remaining fields differ
+/// between API versions, so they are not compared.
 const SETTINGS: [&str; 12] = [
     "User",
     "ExposedPorts",
@@ -34,10 +35,11 @@ const SETTINGS: [&str; 12] = [
     "OnBuild",
 ];
 const CONCURRENT_INSPECTIONS: usize = 4;
-/// Shorter texts are not looked up as the ids of other image stores.
+/// The minimum length of an id prefix that is looked up as the id from another image store.
 const MIN_ID_CHARS: usize = 4;
 
-/// What makes an image the same in both image stores.
+/// The properties by which images are compared. Unlike the id, they are equal in the classic store
+/// and the containerd store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Content {
     pub(super) architecture: String,
@@ -50,21 +52,22 @@ impl Content {
     pub(super) fn of(image: &Value) -> Self {
         let empty = [json!(null), json!(""), json!([]), json!({})];
         let settings = SETTINGS.map(|name| (name, image["Config"][name].clone()));
-        let settings = settings.into_iter().filter(|it| !empty.contains(&it.1));
+        let is_set = |(_, value): &(&str, Value)| !empty.contains(value);
         Self {
             architecture: image["Architecture"].text().to_owned(),
             layers: texts(&image["RootFS"]["Layers"]).collect(),
-            settings: settings.collect(),
+            settings: settings.into_iter().filter(is_set).collect(),
         }
     }
 
-    /// Whether the engine has reported it. The containerd store does not for an image that it can run but not export.
+    /// Whether the engine has reported the content. The containerd store reports none for an image
+    /// that it can run but not export.
     pub(super) fn is_known(&self) -> bool {
         !self.architecture.is_empty()
     }
 }
 
-/// The image that a name means on one engine.
+/// The image that a name refers to on one engine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LocalImage {
     pub(super) local_id: String,
@@ -72,21 +75,23 @@ pub(super) struct LocalImage {
     pub(super) id: String,
     /// The time of the [`Tagging`]. `None` if the name is an id or a digest.
     pub(super) tagged: Option<u64>,
-    /// The name is the image's id in another image store, so this engine does not know it.
+    /// Whether the name is the image's id in another image store. This engine then knows the image
+    /// only by `local_id`.
     pub(super) is_alias: bool,
     pub(super) tags: Vec<String>,
     pub(super) registry_digests: Vec<String>,
     pub(super) content: Content,
-    /// The inherited origin, or else the image's own identity. `None` from nodes of earlier versions.
+    /// The inherited origin, or else the image's own identity. Nodes of earlier versions do not
+    /// send this field.
     #[serde(default)]
     pub(super) origin: Option<Origin>,
-    /// Whether the origin is that of another node.
+    /// Whether the origin was inherited from another node.
     #[serde(default)]
     pub(super) is_inherited: bool,
     /// The architectures whose content the containerd store has.
     #[serde(default)]
     pub(super) variants: Vec<String>,
-    /// The further images of this engine that clients know by the same id.
+    /// The local ids of this engine's other images that clients know by the same id.
     #[serde(default)]
     pub(super) other_local_ids: Vec<String>,
     /// Whether the node has credentials for the image's registry.
@@ -98,7 +103,7 @@ pub(super) struct LocalImage {
 }
 
 impl LocalImage {
-    /// Returns `None` for a copy that has inherited only the id.
+    /// Returns the origin, or `None` for a copy that has inherited only the id.
     pub(super) fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref().filter(|origin| origin.id == self.id)
     }
@@ -107,7 +112,7 @@ impl LocalImage {
     pub(super) fn has(&self, architecture: &str) -> bool {
         !self.content.is_known()
             || self.content.architecture == architecture
-            || self.variants.iter().any(|it| it == architecture)
+            || self.variants.iter().any(|variant| variant == architecture)
     }
 
     pub(super) fn tagging(&self) -> Option<Tagging> {
@@ -126,7 +131,8 @@ pub(super) fn tags_of(image: &Value) -> Vec<String> {
     tags.map(|tag| normalize(&tag)).collect()
 }
 
-/// Calls the engine. The endpoint that has asked adds this node's name to an error.
+/// Calls the local engine. An error lacks this node's name, because the requesting endpoint adds
+/// it.
 async fn ask(context: &Context, request: ApiRequest) -> ApiResult<Value> {
     let response = check_status(context.local.send(request).await?).await?;
     context.local.read_json(response).await
@@ -153,7 +159,8 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
     };
     let is_tag = tags_of(&image).contains(&tag);
     if is_tag && table.get(&tag, image["Id"].text()).is_none() {
-        // The event has not arrived yet, or a copy has changed the tag before the lock was free.
+        // The table does not match the inspection. Either the tag's event has not arrived yet, or a
+        // copy changed the tag while this call waited for the lock.
         image = inspect_in_engine(context, name).await?;
         record(context, &mut table, &image, None).await;
     }
@@ -161,8 +168,9 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
     let tagging = table.get(&tag, local_id).filter(|_| is_tag);
     let (identity, own) = (table.identity(&tag, local_id), Origin::of(&image));
     let variants = own.variants().filter(|(_, is_available)| *is_available);
-    let others = table.local_ids(&identity.id).into_iter();
-    let credentials = &context.images.credentials;
+    let mut other_ids = table.local_ids(&identity.id);
+    other_ids.retain(|id| *id != local_id);
+    let has_credentials = |digest: &String| context.images.credentials.get(digest).is_some();
     Ok(LocalImage {
         local_id: local_id.to_owned(),
         tagged: tagging.map(|tag| tag.tagging.time),
@@ -170,15 +178,9 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
         tags: tags_of(&image),
         registry_digests: own.registry_digests.clone(),
         content: Content::of(&image),
-        variants: variants.map(|it| it.0.to_owned()).collect(),
-        other_local_ids: others
-            .filter(|it| *it != local_id)
-            .map(str::to_owned)
-            .collect(),
-        has_credentials: own
-            .registry_digests
-            .iter()
-            .any(|it| credentials.get(it).is_some()),
+        variants: variants.map(|(variant, _)| variant.to_owned()).collect(),
+        other_local_ids: other_ids.into_iter().map(str::to_owned).collect(),
+        has_credentials: own.registry_digests.iter().any(has_credentials),
         is_exported: (context.images.exports).contains(local_id, image["Architecture"].text()),
         is_inherited: identity.origin.is_some(),
         origin: identity.origin.or(Some(own)),
@@ -192,7 +194,10 @@ fn find_alias<'a>(table: &'a TagTable, name: &str) -> Option<&'a str> {
     table.local_ids(&prefix).first().copied()
 }
 
-/// Records the new tags of an image as set now. `repeated` names a tag that was set at that time, possibly to the same image as before.
+/// Records the new tags of an image with the current time.
+///
+/// A tag can be set again to the same image, which only its event reveals. `repeated` holds the tag
+/// and the time of such an event.
 async fn record(
     context: &Context,
     table: &mut TagTable,
@@ -201,14 +206,13 @@ async fn record(
 ) {
     let (tags, local_id) = (&context.images.tags, image["Id"].text());
     for name in tags_of(image) {
-        let is_repeated =
-            |tag: &Tag| repeated.is_some_and(|it| it.0 == name && it.1 > tag.recorded);
+        let is_repeated = |tag: &Tag| {
+            repeated.is_some_and(|(set_name, time)| set_name == name && time > tag.recorded)
+        };
         if table.get(&name, local_id).is_none_or(is_repeated) {
             let tagging = tags.new_tagging(table.reported_id(local_id));
-            if let Some(origins) = table
-                .origins
-                .get_mut(local_id)
-                .filter(|_| tagging.id == local_id)
+            if tagging.id == local_id
+                && let Some(origins) = table.origins.get_mut(local_id)
             {
                 origins.remove(&name);
             }
@@ -236,7 +240,7 @@ async fn list_images(context: &Context) -> ApiResult<Value> {
     ask(context, ApiRequest::get("/images/json")).await
 }
 
-/// Handles an image event of the local engine. `None` means that events can have been missed.
+/// Handles an image event of the local engine. `None` indicates that events may have been missed.
 pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
     let mut table = context.images.tags.lock().await;
     let Some(event) = event else {
@@ -307,7 +311,7 @@ pub(super) async fn set_tag_on(
     engine.json(request).await.map(drop)
 }
 
-/// Does nothing if the tag has a later tagging here.
+/// Sets a tag on the local engine, unless the tag has a later tagging on this node.
 pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
     let (tags, name) = (&context.images.tags, normalize(&new.name));
     let mut table = tags.lock().await;
@@ -326,10 +330,11 @@ pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
     Ok(())
 }
 
-/// How much of an image an engine has.
+/// The part of an image that an engine already has.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Overlap {
-    /// The number of its lowest layers. Engines share a layer only together with all below it.
+    /// The number of the image's lowest layers that the engine has. An engine can reuse a layer
+    /// only together with all layers below it.
     pub(super) layers: usize,
     /// The id of an image with the same content.
     pub(super) equal_id: Option<String>,
@@ -339,16 +344,16 @@ pub(super) async fn compare(context: &Context, wanted: &Content) -> ApiResult<Ov
     let list = list_images(context).await?.into_items();
     let inspect =
         |image: Value| async move { inspect_in_engine(context, image["Id"].text()).await };
-    let mut images = stream::iter(list)
-        .map(inspect)
-        .buffer_unordered(CONCURRENT_INSPECTIONS);
+    let inspections = stream::iter(list).map(inspect);
+    let mut images = inspections.buffer_unordered(CONCURRENT_INSPECTIONS);
     let mut overlap = Overlap::default();
     while let Some(image) = images.next().await {
-        // The image has been removed meanwhile.
+        // An inspection fails if the image was removed after the listing.
         let Ok(image) = image else { continue };
         let content = Content::of(&image);
         let pairs = content.layers.iter().zip(&wanted.layers);
-        overlap.layers = (overlap.layers).max(pairs.take_while(|it| it.0 == it.1).count());
+        let shared = pairs.take_while(|(layer, wanted)| layer == wanted).count();
+        overlap.layers = overlap.layers.max(shared);
         if content == *wanted && content.is_known() {
             overlap.equal_id = Some(image["Id"].text().to_owned());
             break;

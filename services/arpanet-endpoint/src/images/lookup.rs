@@ -1,4 +1,4 @@
-//! Decides which image a name means in the cluster.
+//! Decides which image a name refers to in the cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,16 +16,24 @@ use crate::error::{ApiError, ApiResult};
 use crate::json::Json;
 use crate::request::ApiRequest;
 
-/// The image that a name means in the cluster.
+/// An image on one engine. The original also counts as a copy.
+#[derive(Debug)]
+pub(super) struct ImageCopy {
+    pub(super) engine: Engine,
+    pub(super) local: LocalImage,
+}
+
+/// The image that a name refers to in the cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterImage {
     /// The normalized tag or digest, or else the id.
     pub(super) name: String,
     /// The image on a node with the latest tagging.
     pub(super) latest: LocalImage,
-    /// The engines on which the name means this image, the entry node's first. There is at least one.
-    pub(super) copies: Vec<(Engine, LocalImage)>,
-    /// The engines on which the tag means an earlier image.
+    /// The copies on the engines where the name refers to this image. The list is never empty, and
+    /// the entry node's copy comes first.
+    pub(super) copies: Vec<ImageCopy>,
+    /// The engines on which the tag refers to an earlier image.
     pub(super) outdated: Vec<Engine>,
     /// The nodes that have not responded.
     pub(crate) unreachable: BTreeSet<NodeAddr>,
@@ -34,7 +42,7 @@ pub(crate) struct ClusterImage {
 }
 
 impl ClusterImage {
-    /// The CPU architecture, in Go's spelling.
+    /// Returns the CPU architecture, in Go's spelling.
     pub(crate) fn architecture(&self) -> &str {
         &self.latest.content.architecture
     }
@@ -44,76 +52,78 @@ impl ClusterImage {
         &self.latest.content.settings["Volumes"]
     }
 
-    /// Whether it has a label, or can have it because no engine has reported its settings.
+    /// Whether the image has a label. If no engine has reported its settings, the image may have
+    /// any label, so the result is `true`.
     pub(crate) fn has_label(&self, name: &str) -> bool {
         !self.latest.content.is_known() || self.latest.content.settings["Labels"][name].is_string()
     }
 
-    /// Whether other nodes can get it by this name. An id would be another one on the target.
+    /// Whether other nodes can get the image by this name. That requires a tag or a digest, because
+    /// the image would have another id on the target.
     pub(crate) fn is_portable(&self) -> bool {
         self.latest.tagged.is_some() || is_digest(&self.name)
     }
 
-    /// The nodes that have the image, possibly with [another id](Self::rename_for).
+    /// Returns the nodes that have the image, possibly with [another id](Self::rename_for).
     pub(crate) fn holders(&self) -> BTreeSet<NodeAddr> {
-        self.copies.iter().map(|(engine, _)| engine.node).collect()
+        self.copies.iter().map(|copy| copy.engine.node).collect()
     }
 
-    /// Returns the body of a creation for a node. If it names the image by its id, the node can have another one.
+    /// Adapts the body of a request to create a container to a node. If the body names the image by
+    /// id, the node may know the image by another id.
     pub(crate) fn rename_for(&self, node: NodeAddr, body: &Value) -> Value {
-        let (mut body, mut copies) = (body.clone(), self.copies.iter());
-        if let Some((_, local)) = copies.find(|it| it.0.node == node && it.1.is_alias) {
+        let mut body = body.clone();
+        if let Some(local) = self.local_on(node).filter(|local| local.is_alias) {
             *body.field_mut("Image") = local.local_id.clone().into();
         }
         body
     }
 
-    /// Whether the engine of a node understands the name as this image.
+    /// Whether the engine of a node itself resolves the name to this image.
     pub(crate) fn is_on(&self, node: NodeAddr) -> bool {
-        (self.copies.iter()).any(|(engine, image)| engine.node == node && !image.is_alias)
+        self.local_on(node).is_some_and(|local| !local.is_alias)
     }
 
-    /// Returns the engine that answers questions about the image, or about its variant for an architecture.
+    /// Returns the image as the engine of a node has it.
+    pub(super) fn local_on(&self, node: NodeAddr) -> Option<&LocalImage> {
+        let copy = self.copies.iter().find(|copy| copy.engine.node == node)?;
+        Some(&copy.local)
+    }
+
+    /// Returns the copy that serves requests for the image, or for its variant for an architecture.
     ///
-    /// Only the original has its history and registry digests for certain.
-    pub(super) fn source(&self, architecture: &str) -> (&Engine, &LocalImage) {
-        let best = self.copies.iter().rev().max_by_key(|(_, image)| {
-            let has_variant = architecture.is_empty() || image.has(architecture);
-            (has_variant, image.local_id == self.latest.id)
+    /// The original is preferred, because a copy may lack the history and the registry digests.
+    pub(super) fn source(&self, architecture: &str) -> &ImageCopy {
+        let best = self.copies.iter().rev().max_by_key(|copy| {
+            let has_variant = architecture.is_empty() || copy.local.has(architecture);
+            (has_variant, copy.local.local_id == self.latest.id)
         });
-        let (engine, image) = best.unwrap_or(&self.copies[0]);
-        (engine, image)
+        best.unwrap_or(&self.copies[0])
     }
 }
 
-/// Returns `None` if no reachable engine has the image.
+/// Looks up a name on all engines. Returns `None` if no reachable engine has the image.
 pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<ClusterImage>> {
     let request = ApiRequest::get(INSPECT_PATH).param("name", name);
     let answers = context.nodes().ask_all(&request).await?;
-    let unreachable = answers.unreachable.iter().map(|it| it.address).collect();
-    let mut found = answers.typed::<LocalImage>();
-    found.sort_by_key(|(engine, _)| engine.node != context.local.node);
-    for (_, image) in found.iter_mut().filter(|_| is_digest(name)) {
+    let unreachable = BTreeSet::from_iter(answers.unreachable.iter().map(|node| node.address));
+    let found = answers.typed().into_iter();
+    let mut found = Vec::from_iter(found.map(|(engine, local)| ImageCopy { engine, local }));
+    found.sort_by_key(|copy| copy.engine.node != context.local.node);
+    for copy in found.iter_mut().filter(|_| is_digest(name)) {
         // Nodes of earlier versions report a digest in the containerd store as a tag.
-        image.tagged = None;
+        copy.local.tagged = None;
     }
-    // The result must not depend on the entry node.
-    let latest = found.iter().max_by_key(|(engine, image)| {
-        let (has_origin, has_digest) =
-            (image.origin().is_some(), !image.registry_digests.is_empty());
-        let is_original = (
-            has_origin && !image.is_inherited,
-            has_origin,
-            image.local_id == image.id,
-        );
-        (
-            image.tagging(),
-            is_original,
-            has_digest,
-            Reverse(engine.node),
-        )
+    // The result must not depend on the entry node, so the lowest address breaks ties.
+    let latest = found.iter().max_by_key(|ImageCopy { engine, local }| {
+        let has_origin = local.origin().is_some();
+        let has_own_origin = has_origin && !local.is_inherited;
+        let originality = (has_own_origin, has_origin, local.local_id == local.id);
+        let has_digest = !local.registry_digests.is_empty();
+        let tie_breaker = Reverse(engine.node);
+        (local.tagging(), originality, has_digest, tie_breaker)
     });
-    let Some((_, mut latest)) = latest.cloned() else {
+    let Some(mut latest) = latest.map(|copy| copy.local.clone()) else {
         return Ok(None);
     };
     let name = match latest.tagging() {
@@ -124,23 +134,26 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
         None if is_digest(name) => normalize(name),
         None => name.to_owned(),
     };
-    let (copies, others): (Vec<_>, _) = found.into_iter().partition(|it| is_same(&it.1, &latest));
-    let known = copies.iter().find(|it| it.1.content.is_known());
-    if let Some((_, copy)) = known.filter(|_| !latest.content.is_known()) {
-        latest.content.clone_from(&copy.content);
+    let is_latest = |copy: &ImageCopy| is_same(&copy.local, &latest);
+    let (copies, mut outdated): (Vec<_>, _) = found.into_iter().partition(is_latest);
+    let known = copies.iter().find(|copy| copy.local.content.is_known());
+    if let Some(copy) = known.filter(|_| !latest.content.is_known()) {
+        latest.content.clone_from(&copy.local.content);
     }
-    let outdated = others.into_iter().filter(|it| it.1.tagged.is_some());
+    outdated.retain(|copy| copy.local.tagged.is_some());
     Ok(Some(ClusterImage {
         name,
         unreachable,
         copies,
-        outdated: outdated.map(|(engine, _)| engine).collect(),
+        outdated: outdated.into_iter().map(|copy| copy.engine).collect(),
         latest,
         platform: None,
         attempts: Mutex::default(),
     }))
 }
 
+/// Looks up a name like [`resolve`], for an image that must exist.
+///
 /// # Errors
 /// 404 if no reachable engine has the image.
 pub(super) async fn require(context: &Context, name: &str) -> ApiResult<ClusterImage> {
@@ -148,7 +161,10 @@ pub(super) async fn require(context: &Context, name: &str) -> ApiResult<ClusterI
     resolve(context, name).await?.ok_or_else(missing)
 }
 
-/// The variants of one image in a registry count as the same, so that nodes of several architectures can each pull theirs.
+/// Whether two engines have the same image.
+///
+/// The variants of one image in a registry count as the same, so that nodes of different
+/// architectures can each pull their own variant.
 pub(super) fn is_same(image: &LocalImage, other: &LocalImage) -> bool {
     let mut digests = image.registry_digests.iter();
     image.id == other.id

@@ -1,9 +1,16 @@
-//! The images of all engines. A tag means the image of its latest tagging, and a node gets the image when it needs it.
+//! Presents the images of all engines as one image store.
 //!
-//! Each node answers for its own engine ([`local`], [`tags`]). The entry node combines the answers ([`lookup`]), and decides which nodes
-//! can get the image ([`targets`]). It asks a node with the image to send it ([`copy`], [`transfer`]), or makes the target pull it
-//! ([`registry`]). The sender composes an [`archive`] from the engine's [`store`] or an [`export`]. Clients see the identity of the original
-//! on all nodes ([`origin`], [`containers`]).
+//! A tag can refer to different images on different nodes. In the cluster, it refers to the image
+//! that was tagged last. A node receives that image when it needs it.
+//!
+//! - Each node reports the images of its own engine ([`local`], [`tags`]).
+//! - The entry node combines the reports ([`lookup`]) and decides which nodes can get the image
+//!   ([`targets`]).
+//! - The entry node requests the image from a node that has it ([`copy`], [`transfer`]), or makes
+//!   the target pull it ([`registry`]).
+//! - The sender composes an [`archive`] from the engine's [`store`] or from an [`export`].
+//! - A copy can have another id than the original. Clients see the identity of the original on all
+//!   nodes ([`origin`], [`containers`]).
 
 mod archive;
 mod containers;
@@ -31,6 +38,7 @@ pub(crate) use self::containers::{translate_container, translate_filter, transla
 pub(crate) use self::copy::{provide, replicate};
 use self::export::Exports;
 pub(crate) use self::local::on_event;
+use self::lookup::ImageCopy;
 pub(crate) use self::lookup::{ClusterImage, resolve};
 use self::registry::Credentials;
 use self::tags::Tags;
@@ -40,7 +48,7 @@ use crate::request::ApiRequest;
 use crate::response::{self, Response};
 use crate::{networks, proxy};
 
-/// The images' part of an endpoint.
+/// The state that an endpoint keeps for images.
 #[derive(Debug)]
 pub(crate) struct ImageState {
     tags: Tags,
@@ -81,8 +89,8 @@ pub(crate) async fn route(
         ("POST", _, Some((name, "push"))) => {
             let tagged = tags::with_tag(name, request.query.get("tag"));
             let image = resolve(context, &tagged).await?;
-            let engine = image.as_ref().map_or(&context.local, |it| it.source("").0);
-            registry::forward(context, engine, name, request).await
+            let engine = image.as_ref().map(|image| &image.source("").engine);
+            registry::forward(context, engine.unwrap_or(&context.local), name, request).await
         }
         (_, _, Some((name, action))) => call(context, name, action, request).await,
         _ => proxy::forward(context, &context.local, request).await,
@@ -101,7 +109,7 @@ pub(crate) async fn build(context: &Arc<Context>, mut request: ApiRequest) -> Ap
     proxy::forward(context, &context.local, request).await
 }
 
-/// Sends a call to a node with the image.
+/// Handles `/images/NAME/ACTION` on a node that has the image.
 async fn call(
     context: &Context,
     name: &str,
@@ -109,7 +117,7 @@ async fn call(
     mut request: ApiRequest,
 ) -> ApiResult<Response> {
     let image = lookup::require(context, name).await?;
-    let (engine, local) = image.source(&origin::requested_architecture(&request));
+    let ImageCopy { engine, local } = image.source(&origin::requested_architecture(&request));
     if local.is_alias {
         request.path = format!("/images/{}/{action}", local.local_id);
     }
@@ -130,26 +138,27 @@ async fn call(
 
 /// Sets a tag on all nodes that have the image.
 async fn tag(context: &Context, image: &ClusterImage, name: &str) -> ApiResult<Response> {
-    // This makes the new tagging later than the one that it replaces.
+    // The new tagging must be later than the tagging that it replaces, even if clocks differ. The
+    // lookup advances this node's time for taggings past the current tagging.
     let _ = resolve(context, name).await;
     let tagging = context.images.tags.new_tagging(&image.latest.id);
-    for (engine, local) in &image.copies {
+    for ImageCopy { engine, local } in &image.copies {
         local::set_tag_on(engine, name, &local.local_id, &tagging).await?;
     }
     Ok(response::empty(StatusCode::CREATED))
 }
 
-/// Uses a node that has all images. Without one, they are first copied to the entry node.
+/// Handles `docker save` on a node that has all named images. If there is no such node, copies the
+/// images to the entry node first.
 async fn save(context: &Context, names: &[String], request: ApiRequest) -> ApiResult<Response> {
     let mut images = Vec::new();
     for name in names {
         images.extend(resolve(context, name).await?);
     }
-    let engines = images.iter().flat_map(|image| &image.copies);
-    let mut engines = engines.map(|(engine, _)| engine);
-    let complete = engines.find(|it| images.iter().all(|image| image.is_on(it.node)));
-    if let Some(engine) = complete {
-        return proxy::forward(context, engine, request).await;
+    let mut copies = images.iter().flat_map(|image| &image.copies);
+    let has_all = |node| images.iter().all(|image| image.is_on(node));
+    if let Some(copy) = copies.find(|copy| has_all(copy.engine.node)) {
+        return proxy::forward(context, &copy.engine, request).await;
     }
     for image in &images {
         provide(context, image, &context.local).await?;

@@ -1,4 +1,7 @@
-//! Gives an image one identity on all nodes, although a copy, another variant or another image store has another id.
+//! Gives an image one identity on all nodes.
+//!
+//! Engines assign another id to a copy, to another variant, and to the same image in another image
+//! store.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::local::{LocalImage, tags_of, texts};
-use super::lookup::ClusterImage;
+use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{Tagging, normalize, repository};
 use crate::context::Context;
 use crate::engine::Engine;
@@ -25,13 +28,15 @@ const DESCRIPTOR_VERSION: ApiVersion = ApiVersion(1, 48);
 const PLATFORM_VERSION: ApiVersion = ApiVersion(1, 49);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The identity of an image on the node that has set its name. Other nodes store it, so that it stays the same while that node is away.
+/// The identity of an image on the node that set its name. Other nodes store the identity, so that
+/// it stays the same while that node is unreachable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Origin {
     pub(super) id: String,
     pub(super) registry_digests: Vec<String>,
-    /// `null` in the classic image store, which has no manifests either.
+    /// The image's descriptor. It is `null` in the classic image store, which has no manifests
+    /// either.
     descriptor: Value,
     manifests: Vec<Value>,
 }
@@ -56,23 +61,25 @@ impl Origin {
     /// Iterates over the architectures that the manifests name, and whether the engine has their content.
     pub(super) fn variants(&self) -> impl Iterator<Item = (&str, bool)> {
         let manifests = self.manifests.iter();
-        let variants = manifests.map(|it| (architecture_of(it), it["Available"] == true));
-        variants.filter(|it| !it.0.is_empty())
+        let variants = manifests.map(|entry| (architecture_of(entry), entry["Available"] == true));
+        variants.filter(|(architecture, _)| !architecture.is_empty())
     }
 
-    /// Returns the descriptor of the manifest that corresponds to one of a copy.
+    /// Returns the descriptor of the original's manifest that corresponds to the descriptor `copy`.
     pub(super) fn descriptor_for(&self, copy: &Value, architecture: &str) -> Option<Value> {
-        let images = self.manifests.iter().filter(|it| it["Kind"] == "image");
-        let fitting = images.filter(|it| [architecture, ""].contains(&architecture_of(it)));
-        let rank = |it: &&Value| (it["ID"] == copy["digest"], it["Available"] == true);
+        let manifests = self.manifests.iter();
+        let images = manifests.filter(|entry| entry["Kind"] == "image");
+        let fitting = images.filter(|image| [architecture, ""].contains(&architecture_of(image)));
+        let rank = |image: &&Value| (image["ID"] == copy["digest"], image["Available"] == true);
         Some(fitting.rev().max_by_key(rank)?["Descriptor"].clone())
     }
 
-    /// Makes a listed or inspected copy look like the original. `request` selects the fields.
+    /// Makes a listed or inspected copy look like the original. The version and the query of
+    /// `request` decide which fields are included.
     pub(super) fn describe(&self, image: &mut Value, request: &ApiRequest) {
         let (local_id, tags) = (image["Id"].text(), tags_of(image));
         let is_named =
-            |digest: &&String| tags.iter().any(|it| repository(it) == repository(digest));
+            |digest: &&String| tags.iter().any(|tag| repository(tag) == repository(digest));
         let mut digests = Vec::from_iter(self.registry_digests.iter().filter(is_named).cloned());
         // The containerd store lists the id of a copy as a digest, although no registry has it.
         let hides_id = local_id != self.id && !digests.is_empty();
@@ -87,13 +94,18 @@ impl Origin {
             fields.insert("RepoDigests".into(), digests.into());
         }
         fields.retain(|name, _| name != "Descriptor" && name != "Manifests");
-        if !self.descriptor.is_null() && request.version.is_none_or(|it| it >= DESCRIPTOR_VERSION) {
+        if !self.descriptor.is_null() && uses_at_least(request, DESCRIPTOR_VERSION) {
             fields.insert("Descriptor".into(), self.descriptor.clone());
         }
         if !self.manifests.is_empty() && request.query.is_true("manifests") {
             fields.insert("Manifests".into(), self.manifests.clone().into());
         }
     }
+}
+
+/// Whether a request has at least this API version. A request without a version uses the latest.
+fn uses_at_least(request: &ApiRequest, minimum: ApiVersion) -> bool {
+    request.version.is_none_or(|version| version >= minimum)
 }
 
 fn architecture_of(manifest: &Value) -> &str {
@@ -114,15 +126,18 @@ pub(super) fn translate_image(
     request: &ApiRequest,
 ) {
     let (origin, own) = (image.latest.origin(), inspected["Descriptor"].clone());
-    if let Some(origin) = origin.filter(|it| local.is_inherited || local.origin() != Some(it)) {
+    if let Some(origin) = origin
+        && (local.is_inherited || local.origin() != Some(origin))
+    {
         origin.describe(inspected, request);
     }
     *inspected.field_mut("Id") = image.latest.id.clone().into();
     // For a platform, the containerd store reports the manifest in place of the index.
     let architecture = requested_architecture(request);
     if !architecture.is_empty()
-        && request.version.is_none_or(|it| it >= PLATFORM_VERSION)
-        && let Some(descriptor) = origin.and_then(|it| it.descriptor_for(&own, &architecture))
+        && uses_at_least(request, PLATFORM_VERSION)
+        && let Some(origin) = origin
+        && let Some(descriptor) = origin.descriptor_for(&own, &architecture)
     {
         inspected["Id"] = descriptor["digest"].clone();
         inspected["Descriptor"] = descriptor;
@@ -133,18 +148,19 @@ pub(super) fn translate_image(
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) id: String,
-    /// `None` on the node of the original.
+    /// The inherited origin, or `None` on the node that has the original.
     pub(super) origin: Option<Origin>,
 }
 
 /// The request for identities.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct LocalNames {
-    /// A name, which can be empty, and the id on the engine.
+    /// Pairs of a name, which can be empty, and the image's id on the engine.
     images: Vec<(String, String)>,
 }
 
-/// Returns an identity for each name and local id, or none at all if the node's endpoint does not respond with them.
+/// Requests the identity for each pair of a name and a local id. Returns an empty list if the
+/// node's endpoint does not respond with identities.
 pub(super) async fn identify_on(engine: &Engine, images: Vec<(String, String)>) -> Vec<Identity> {
     if images.iter().all(|(_, local_id)| local_id.is_empty()) {
         return Vec::new();
@@ -154,7 +170,7 @@ pub(super) async fn identify_on(engine: &Engine, images: Vec<(String, String)>) 
     identities.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Does not wait for the engine.
+/// Returns the identities of local images from the stored table, without waiting for the engine.
 pub(super) fn identify(context: &Context, names: &LocalNames) -> Vec<Identity> {
     let table = context.images.tags.snapshot();
     let identify = |(name, local_id): &(String, String)| table.identity(&normalize(name), local_id);
@@ -170,7 +186,8 @@ pub(super) struct Inheritance {
     origin: Origin,
 }
 
-/// Gives an image of another node the identity of this one. Changes nothing in its engine.
+/// Makes another node store the identity of `image` for its copy `local_id`. Changes nothing in
+/// that node's engine.
 pub(super) async fn inherit_on(
     engine: &Engine,
     image: &ClusterImage,
@@ -192,12 +209,13 @@ pub(super) async fn inherit_on(
     }
 }
 
-/// Does nothing if the tag has a later tagging here.
+/// Stores the origin of a local copy, unless the tag has a later tagging on this node.
 pub(super) async fn inherit(context: &Context, new: Inheritance) {
     let tags = &context.images.tags;
     let mut table = tags.lock().await;
-    let tag = table.tags.get_mut(&new.name);
-    if let (Some(tag), Some(tagging)) = (tag.filter(|it| it.local_id == new.local_id), new.tagging)
+    if let Some(tag) = table.tags.get_mut(&new.name)
+        && tag.local_id == new.local_id
+        && let Some(tagging) = new.tagging
     {
         if tag.tagging > tagging {
             return;
@@ -210,7 +228,8 @@ pub(super) async fn inherit(context: &Context, new: Inheritance) {
     tags.store(&table).await;
 }
 
-/// Whether a node lacks the identity of the image. Nodes of earlier versions cannot store one.
+/// Whether a copy lacks the current identity of the image. The result is `false` for nodes of
+/// earlier versions, which cannot store an identity.
 pub(super) fn is_stale(local: &LocalImage, image: &ClusterImage) -> bool {
     let origins = local.origin.as_ref().zip(image.latest.origin());
     let is_different = |(own, latest)| own != latest || local.id != image.latest.id;
@@ -227,7 +246,7 @@ pub(super) fn share_later(context: &Context, name: &str) {
 /// Updates the identity on all nodes that have the image. A node that fails is updated by the next call.
 pub(super) async fn share(image: &ClusterImage) {
     let mut updates = Vec::new();
-    for (engine, local) in &image.copies {
+    for ImageCopy { engine, local } in &image.copies {
         if is_stale(local, image) {
             updates.push(inherit_on(engine, image, &local.local_id));
         }

@@ -1,7 +1,8 @@
 //! Makes a node pull an image by its digest, with the credentials of a client's earlier pull.
 //!
-//! The creation of a container has no credentials. So the entry node of a pull keeps them in its memory, and requests the pulls of other
-//! engines itself. No route returns them.
+//! A request to create a container carries no registry credentials. The entry node of a pull
+//! therefore keeps the credentials in memory, and itself requests the pulls of other engines. No
+//! route returns the credentials.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::lookup::ClusterImage;
+use super::copy::Delivered;
+use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{is_digest, normalize, repository};
 use super::transfer::wait_for_end;
 use crate::context::Context;
@@ -25,10 +27,11 @@ use crate::response::{Response, check_status};
 
 pub(super) const RELAY_PATH: &str = "/arpanet2/images/registry";
 const AUTH_HEADER: &str = "x-registry-auth";
-/// The time for a registry's first response. The download has no limit.
+/// The time limit for a registry's first response. The download has no limit.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The header of the latest accepted pull or push of each repository. The values are marked as sensitive, so `Debug` omits them.
+/// The authentication header of the latest accepted pull or push of each repository. The values are
+/// marked as sensitive, so `Debug` omits them.
 #[derive(Debug, Default)]
 pub(super) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
 
@@ -46,7 +49,8 @@ pub(super) async fn forward(
     request: ApiRequest,
 ) -> ApiResult<Response> {
     let credentials = &context.images.credentials;
-    // An engine accepts a push before the registry has checked the credentials.
+    // An engine accepts a push before the registry has checked the credentials. They may be wrong,
+    // so a push never replaces stored credentials.
     let is_kept = !request.path.ends_with("/push") || credentials.get(name).is_none();
     let header = request.headers.get(AUTH_HEADER).cloned();
     let response = proxy::forward(context, engine, request).await?;
@@ -86,9 +90,9 @@ pub(super) async fn pull(
     image: &ClusterImage,
     target: &Engine,
     architecture: &str,
-) -> ApiResult<Option<(String, u64)>> {
+) -> ApiResult<Option<Delivered>> {
     let mut relays = Vec::new();
-    for (engine, local) in &image.copies {
+    for ImageCopy { engine, local } in &image.copies {
         if local.has_credentials && engine.node != context.local.node {
             relays.push(engine);
         }
@@ -117,14 +121,19 @@ struct Registry<'a> {
 }
 
 impl Registry<'_> {
-    /// Returns the digests to try. One variant can be part of several indexes, and the classic store does not record that of a tag.
+    /// Returns the digests to try, in order.
+    ///
+    /// One variant can be part of several indexes, and the classic store does not record which
+    /// index a tag referred to. The index that the registry currently has for the tag then comes
+    /// first.
     async fn digests_of<'a>(&self, image: &'a ClusterImage) -> Vec<&'a str> {
         let mut digests = image.registry_digests();
         let is_own = |digest: &str| repository(digest) == repository(&image.name);
-        if digests.iter().filter(|it| is_own(it)).count() > 1
+        if digests.iter().filter(|digest| is_own(digest)).count() > 1
             && let Ok(current) = self.look_up(&image.name).await
         {
-            digests.sort_by_key(|it| !it.ends_with(current["Descriptor"]["digest"].text()));
+            let current = current["Descriptor"]["digest"].text();
+            digests.sort_by_key(|digest| !digest.ends_with(current));
         }
         digests
     }
@@ -134,8 +143,9 @@ impl Registry<'_> {
         image: &ClusterImage,
         digest: &str,
         architecture: &str,
-    ) -> ApiResult<Option<(String, u64)>> {
-        // An engine pulls an image with a single platform on any architecture.
+    ) -> ApiResult<Option<Delivered>> {
+        // An engine pulls a single-platform image even if the architecture does not match, so the
+        // platforms are checked first.
         if !image.is_built_for(architecture) {
             let listed = self.look_up(digest).await?;
             let fits = |platform: &Value| platform["architecture"] == architecture;
@@ -149,8 +159,9 @@ impl Registry<'_> {
         wait_for_end(self.target, self.send(request, digest).await?).await?;
         let inspection = ApiRequest::get(format!("/images/{digest}/json"));
         let pulled = self.target.json(inspection).await?;
-        let size = pulled["Size"].as_u64().unwrap_or_default();
-        Ok(Some((pulled["Id"].text().to_owned(), size)))
+        let local_id = pulled["Id"].text().to_owned();
+        let bytes = pulled["Size"].as_u64().unwrap_or_default();
+        Ok(Some(Delivered { local_id, bytes }))
     }
 
     async fn look_up(&self, name: &str) -> ApiResult<Value> {
@@ -165,20 +176,21 @@ impl Registry<'_> {
 }
 
 impl ClusterImage {
-    /// Returns the names by which a registry can have exactly this image, those of its own repository first.
+    /// Returns the names with digests under which a registry may have exactly this image. Names in
+    /// the image's own repository come first.
     pub(super) fn registry_digests(&self) -> Vec<&str> {
         if is_digest(&self.name) {
             return vec![&self.name];
         }
         let inherited = self.latest.origin().into_iter();
-        let mut all = Vec::from_iter(inherited.flat_map(|it| &it.registry_digests));
-        for (_, local) in &self.copies {
-            // The containerd store lists the id of a copy as a digest.
+        let mut all = Vec::from_iter(inherited.flat_map(|origin| &origin.registry_digests));
+        for ImageCopy { local, .. } in &self.copies {
+            // The containerd store lists the id of a copy as a digest, although no registry has it.
             let is_real =
-                |it: &&String| local.id == local.local_id || !it.ends_with(&local.local_id);
+                |digest: &&String| local.id == local.local_id || !digest.ends_with(&local.local_id);
             all.extend(local.registry_digests.iter().filter(is_real));
         }
-        all.sort_by_key(|it| repository(it) != repository(&self.name));
+        all.sort_by_key(|digest| repository(digest) != repository(&self.name));
         let mut digests = Vec::new();
         for digest in all.into_iter().map(String::as_str) {
             digests.extend((is_digest(digest) && !digests.contains(&digest)).then_some(digest));

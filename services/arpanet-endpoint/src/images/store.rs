@@ -1,7 +1,7 @@
 //! Reads an image from the files of the engine's image store, so that a copy needs no `docker save`.
 //!
-//! These files are no official interface. So all content is checked against the digests that lead from the image's id, and any failure
-//! makes the engine export the image.
+//! These files are not an official interface. All content is therefore checked against the chain of
+//! digests that starts at the image's id. After any failure, the engine exports the image instead.
 
 mod containerd;
 mod overlay2;
@@ -33,7 +33,8 @@ pub(super) async fn read(context: &Context, image: &Value, skipped: usize) -> Op
     found.inspect_err(log).ok()
 }
 
-/// `root` has the files that the engine has at `/`, and `info` is the engine's description.
+/// Reads an image and verifies its layers. `root` is the path at which this process sees the
+/// engine's `/`. `info` is the engine's response to `/info`.
 async fn read_below(
     root: PathBuf,
     info: &Value,
@@ -41,7 +42,7 @@ async fn read_below(
     skipped: usize,
 ) -> io::Result<Export> {
     let mut status = info["DriverStatus"].items().iter();
-    let is_containerd = status.any(|it| it[1] == CONTAINERD_DRIVER_TYPE);
+    let is_containerd = status.any(|pair| pair[1] == CONTAINERD_DRIVER_TYPE);
     let data_root = root.join(info["DockerRootDir"].text().trim_start_matches('/'));
     let image = image.clone();
     let find = move || match is_containerd {

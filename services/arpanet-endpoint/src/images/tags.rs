@@ -1,4 +1,5 @@
-//! When each tag of the local engine was set, and where its copies come from. Engines do not record that.
+//! Records when each tag of the local engine was set, and where its copied images come from.
+//! Engines record neither.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,12 +14,15 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::origin::{Identity, Origin};
 use crate::state_file;
 
-/// The act of setting a tag. A copy inherits it, and the greatest one in the cluster decides what the tag means.
+/// The event of setting a tag. A copy inherits the tagging of its original. The greatest tagging in
+/// the cluster decides which image the tag refers to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Tagging {
-    /// Nanoseconds since 1970, and later than all taggings that the node had seen.
+    /// The time in nanoseconds since 1970. It is later than all taggings that the tagging node had
+    /// seen.
     pub(super) time: u64,
-    /// The image's id on that node. Clients get it from all nodes, although another image store has another one.
+    /// The image's id on the node that set the tag. All nodes report this id to clients, even if
+    /// their image store assigns another id.
     pub(super) id: String,
 }
 
@@ -27,7 +31,8 @@ pub(super) struct Tag {
     pub(super) tagging: Tagging,
     /// The image's id on this engine.
     pub(super) local_id: String,
-    /// When this was recorded, in nanoseconds since 1970. Earlier events of the engine are no news.
+    /// The time at which this entry was recorded, in nanoseconds since 1970. Earlier events of the
+    /// engine are already reflected in it.
     pub(super) recorded: u64,
 }
 
@@ -35,9 +40,13 @@ pub(super) struct Tag {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct TagTable {
-    /// By [normalized](normalize) names.
+    /// The engine's tags, by [normalized](normalize) name.
     pub(super) tags: BTreeMap<String, Tag>,
-    /// By the id on this engine, and the name for which the node has got the image. They outlast the name, as containers do.
+    /// The origins of copies, by the id on this engine and then by the name under which the node
+    /// received the image.
+    ///
+    /// An entry outlasts its name, because containers keep using the image after the name has
+    /// moved.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) origins: BTreeMap<String, BTreeMap<String, Origin>>,
     /// Whether the table has been compared with the engine since the start.
@@ -56,43 +65,37 @@ impl TagTable {
     }
 
     fn origins_of(&self, local_id: &str) -> impl Iterator<Item = &Origin> {
-        self.origins
-            .get(local_id)
-            .into_iter()
-            .flat_map(BTreeMap::values)
+        let by_name = self.origins.get(local_id);
+        by_name.into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Returns the identity of an image under a name that it has or had. Images with the same content can share one copy.
+    /// Returns the identity of an image under a name that it has or had. The name matters because
+    /// several originals with the same content can share one copy.
     pub(super) fn identity(&self, name: &str, local_id: &str) -> Identity {
-        let named = self.origins.get(local_id).and_then(|it| it.get(name));
+        let by_name = self.origins.get(local_id);
+        let named = by_name.and_then(|origins| origins.get(name));
         let tagged = self.get(name, local_id).map(|tag| &tag.tagging.id);
         let id = tagged.or(named.map(|origin| &origin.id));
         let id = id.map_or_else(|| self.reported_id(local_id), String::as_str);
         let others = self.origins_of(local_id).filter(|_| id != local_id);
+        let mut origins = named.into_iter().chain(others);
         Identity {
             id: id.to_owned(),
-            origin: named
-                .into_iter()
-                .chain(others)
-                .find(|it| it.id == id)
-                .cloned(),
+            origin: origins.find(|origin| origin.id == id).cloned(),
         }
     }
 
-    /// Returns the ids on this engine of the images that clients know by an id with this start. Those with tags are first.
+    /// Returns the local ids of the images that clients know by an id with this prefix. Tagged
+    /// images come first.
     pub(super) fn local_ids(&self, prefix: &str) -> Vec<&str> {
-        let tags = self
-            .tags
-            .values()
-            .filter(|it| it.tagging.id.starts_with(prefix));
-        let has_tag = |local_id: &str| self.tags.values().any(|it| it.local_id == local_id);
+        let tags = || self.tags.values();
+        let tagged = tags().filter(|tag| tag.tagging.id.starts_with(prefix));
+        let has_tag = |local_id: &str| tags().any(|tag| tag.local_id == local_id);
         let untagged = self.origins.keys().filter(|local_id| {
-            !has_tag(local_id)
-                && self
-                    .origins_of(local_id)
-                    .any(|it| it.id.starts_with(prefix))
+            let mut origins = self.origins_of(local_id);
+            !has_tag(local_id) && origins.any(|origin| origin.id.starts_with(prefix))
         });
-        let ids = tags.map(|tag| &tag.local_id).chain(untagged);
+        let ids = tagged.map(|tag| &tag.local_id).chain(untagged);
         ids.map(String::as_str).collect()
     }
 
@@ -110,10 +113,12 @@ impl TagTable {
         self.tags.insert(name.to_owned(), tag);
     }
 
-    /// Replaces the names by those of the engine, with the ids and creation times of their images.
+    /// Updates the table to the engine's actual tags. `actual` maps each name to the id and the
+    /// creation time of its image.
     ///
-    /// Nobody has seen when the differences arose. An image's creation is the earliest possible time, so that an old image on a node that
-    /// joins or returns does not replace the current one.
+    /// The time at which a differing tag was set is unknown. The tag gets the earliest possible
+    /// time, which is the image's creation. Otherwise an old image on a node that joins or returns
+    /// would replace the current image.
     pub(super) fn reconcile(&mut self, actual: &BTreeMap<String, (&str, u64)>) {
         for (name, (local_id, created)) in actual {
             if self.get(name, local_id).is_none() {
@@ -132,7 +137,7 @@ impl TagTable {
 
 #[derive(Debug)]
 pub(super) struct Tags {
-    /// The same as in the file, unless the disk is full.
+    /// The current table. It equals the file, unless the disk is full.
     table: Mutex<TagTable>,
     stored: PersistedValue<TagTable>,
     latest_time: AtomicU64,
@@ -150,7 +155,8 @@ impl Tags {
         })
     }
 
-    /// The holder reads or changes the engine's tags together with the table, and then [stores](Self::store) it.
+    /// Locks the table. The caller reads or changes the engine's tags together with the table, and
+    /// then [stores](Self::store) the table.
     pub(super) async fn lock(&self) -> MutexGuard<'_, TagTable> {
         self.table.lock().await
     }
@@ -170,7 +176,8 @@ impl Tags {
         }
     }
 
-    /// Makes later taggings of this node greater than this one, whatever the clocks show.
+    /// Ensures that future taggings of this node are greater than `tagging`, even if the clocks of
+    /// the nodes differ.
     pub(super) fn witness(&self, tagging: &Tagging) {
         self.latest_time.fetch_max(tagging.time, Ordering::Relaxed);
     }
@@ -194,16 +201,15 @@ fn now() -> u64 {
 /// Returns a name as engines list it: without the default registry, and with the default tag. A digest replaces the tag.
 pub(super) fn normalize(name: &str) -> String {
     let registries = ["docker.io/", "index.docker.io/"];
-    let short = registries.iter().find_map(|it| name.strip_prefix(it));
+    let short = registries.iter().find_map(|host| name.strip_prefix(host));
     let short = short.unwrap_or(name);
-    let official = short
-        .strip_prefix("library/")
-        .filter(|it| !it.contains('/'));
-    let short = official.unwrap_or(short);
+    let official = short.strip_prefix("library/");
+    let short = official.filter(|path| !path.contains('/')).unwrap_or(short);
     if let Some((_, digest)) = short.split_once('@') {
         return format!("{}@{digest}", repository(short));
     }
-    match short.rsplit('/').next().is_some_and(|it| it.contains(':')) {
+    let last_segment = short.rsplit('/').next().unwrap_or(short);
+    match last_segment.contains(':') {
         true => short.to_owned(),
         false => format!("{short}:latest"),
     }
@@ -215,12 +221,13 @@ pub(super) fn is_digest(name: &str) -> bool {
 
 /// Returns a name without its tag and digest.
 pub(super) fn repository(name: &str) -> &str {
-    let name = name.split_once('@').map_or(name, |it| it.0);
-    let tagged = name.rsplit_once(':').filter(|it| !it.1.contains('/'));
-    tagged.map_or(name, |it| it.0)
+    let name = name.split_once('@').map_or(name, |(name, _digest)| name);
+    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    tagged.map_or(name, |(repository, _tag)| repository)
 }
 
-/// Joins the two parameters by which clients name a tag. Like an engine, a tag replaces the one in the name.
+/// Joins the two parameters by which clients name a tag. As in an engine, `tag` replaces a tag that
+/// is part of `name`.
 pub(super) fn with_tag(name: &str, tag: &str) -> String {
     match tag {
         "" => name.to_owned(),

@@ -1,5 +1,6 @@
 //! Decides which nodes can get an image for a container, and in which variant.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
@@ -7,13 +8,15 @@ use tokio::time::Instant;
 
 use super::local::LocalImage;
 use super::lookup::ClusterImage;
+use super::origin::Origin;
 use crate::error::{ApiError, ApiResult};
 use crate::nodes::Node;
 
-/// After failures that have taken this long, the nodes that have the image are tried first.
+/// The time limit for failed attempts on nodes that lack the image. Afterwards, the nodes that have
+/// the image are tried first.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The parameter `platform` of a creation.
+/// The parameter `platform` of a request to create a container.
 #[derive(Debug)]
 pub(super) struct Platform {
     text: String,
@@ -43,12 +46,15 @@ impl Platform {
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     /// The nodes that could not get the image.
-    failures: Vec<(NodeAddr, ApiError)>,
+    failed_nodes: BTreeSet<NodeAddr>,
+    /// The error of the first node that could not get the image.
+    first_error: Option<ApiError>,
     /// Whether the current attempt has chosen a node.
     is_placed: bool,
     /// Whether the failures have exceeded [`RETRY_TIMEOUT`].
     is_slow: bool,
-    /// Whether no node has fitted, so that those count that need emulation or further time.
+    /// Whether no node was suitable so far. Nodes that need emulation, or more time to get the
+    /// image, are then accepted too.
     is_last_resort: bool,
 }
 
@@ -58,18 +64,13 @@ impl Attempts {
     }
 
     pub(super) fn fail(&mut self, node: NodeAddr, error: &ApiError) {
-        if !self.has_failed(node) {
-            self.failures.push((node, error.clone()));
-        }
-    }
-
-    fn has_failed(&self, node: NodeAddr) -> bool {
-        self.failures.iter().any(|it| it.0 == node)
+        self.failed_nodes.insert(node);
+        self.first_error.get_or_insert_with(|| error.clone());
     }
 }
 
 impl ClusterImage {
-    /// Applies the parameter `platform` of a creation, which can be empty.
+    /// Applies the parameter `platform` of a request to create a container. The text can be empty.
     ///
     /// # Errors
     /// 404 if no node has that variant. Clients then pull it.
@@ -92,7 +93,7 @@ impl ClusterImage {
         let (attempts, native) = (self.attempts.lock(), &node.info()?.architecture);
         let wanted = self.variant_for(native);
         let can_emulate = attempts.is_last_resort && self.platform.is_some();
-        if attempts.has_failed(node.address) {
+        if attempts.failed_nodes.contains(&node.address) {
             Some("could not get the image".to_owned())
         } else if self.copy_on(node.address, wanted).is_some() {
             None
@@ -108,7 +109,7 @@ impl ClusterImage {
     /// [obstacle](Self::obstacle).
     ///
     /// # Errors
-    /// If no node is left, the error of the first one.
+    /// Returns the error of the first failed node if no node is left.
     pub(crate) async fn try_nodes<T, F>(&self, attempt: impl Fn() -> F) -> ApiResult<T>
     where
         F: Future<Output = ApiResult<T>>,
@@ -121,27 +122,28 @@ impl ClusterImage {
             };
             let mut attempts = self.attempts.lock();
             let is_placed = std::mem::take(&mut attempts.is_placed);
-            if attempts.failures.len() > failures {
+            if attempts.failed_nodes.len() > failures {
                 tracing::warn!(%error, "a node could not get an image");
-                failures = attempts.failures.len();
+                failures = attempts.failed_nodes.len();
                 attempts.is_slow = started.elapsed() > RETRY_TIMEOUT;
             } else if is_placed {
                 return Err(error);
             } else if !attempts.is_last_resort && (attempts.is_slow || self.platform.is_some()) {
                 attempts.is_last_resort = true;
             } else {
-                return Err(attempts.failures.first().map_or(error, |it| it.1.clone()));
+                return Err(attempts.first_error.clone().unwrap_or(error));
             }
         }
     }
 
-    /// Returns the architecture of the variant that a node with this one gets.
+    /// Returns the architecture of the variant that a node with the architecture `native` gets.
     pub(super) fn variant_for<'a>(&'a self, native: &'a str) -> &'a str {
         let is_listed = self.latest.origin().and_then(|origin| {
             origin.variants().next()?;
-            Some(origin.variants().any(|it| it.0 == native))
+            Some(origin.variants().any(|(variant, _)| variant == native))
         });
-        // The classic store does not list the other variants.
+        // The classic store does not list an image's variants. Without a list, the registry may
+        // have any variant.
         let can_pull = is_listed != Some(false) && !self.registry_digests().is_empty();
         match &self.platform {
             Some(platform) => &platform.architecture,
@@ -152,29 +154,29 @@ impl ClusterImage {
 
     /// Returns the parameter `platform` for a pull. Without one, an engine selects its own variant.
     pub(super) fn platform_text(&self) -> &str {
-        self.platform.as_ref().map_or("", |it| &it.text)
+        self.platform.as_ref().map_or("", |platform| &platform.text)
     }
 
-    /// Returns the image of a node, if it fits. As on one engine, a variant that a user has pulled there fits unless another one is requested.
+    /// Returns the copy on a node if it is usable for an architecture.
+    ///
+    /// As on a single engine, any variant that a user has pulled on that node is usable, unless the
+    /// client requests another platform.
     pub(super) fn copy_on(&self, node: NodeAddr, architecture: &str) -> Option<&LocalImage> {
-        let (_, local) = self.copies.iter().find(|it| it.0.node == node)?;
+        let local = self.local_on(node)?;
         let fits = local.has(architecture) || self.platform.is_none() && !local.is_inherited;
         fits.then_some(local)
     }
 
     fn is_present_for(&self, architecture: &str) -> bool {
-        self.copies.iter().any(|it| it.1.has(architecture))
+        self.copies.iter().any(|copy| copy.local.has(architecture))
     }
 
     /// Whether the image is known to have a variant for an architecture.
     pub(super) fn is_built_for(&self, architecture: &str) -> bool {
-        let mut listed = self
-            .latest
-            .origin()
-            .into_iter()
-            .flat_map(|it| it.variants());
-        listed.any(|it| it.0 == architecture)
-            || (self.copies.iter()).any(|it| it.1.content.architecture == architecture)
+        let mut listed = self.latest.origin().into_iter().flat_map(Origin::variants);
+        let mut contents = self.copies.iter().map(|copy| &copy.local.content);
+        listed.any(|(variant, _)| variant == architecture)
+            || contents.any(|content| content.architecture == architecture)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Sends an image of the local engine to another one. Memory use does not depend on its size.
+//! Sends an image of the local engine to another engine. Memory use does not depend on the image's
+//! size.
 
 use std::io;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ impl Order {
     }
 }
 
-/// A line of the response. The last one is no progress.
+/// A line of the response. The last line is `Loaded` or `Failed`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     Progress {
@@ -75,11 +76,12 @@ impl Report {
     }
 }
 
-/// Responds at once. The transfer ends when the client disconnects.
+/// Starts a transfer and returns the stream of its [reports](Report) immediately. The transfer ends
+/// when the client disconnects.
 pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
     let (shared, (reports, response)) = (Arc::clone(context), response::json_stream());
     context.spawn(async move {
-        // The export reports why an inspection fails.
+        // A failed inspection is ignored, because the export then fails too and reports the reason.
         let image = shared.local.json(order.request("json")).await;
         let mut image = image.unwrap_or_default();
         if let Some(architecture) = &order.architecture {
@@ -95,9 +97,9 @@ pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
         }
         drop(reports);
         let other_nodes = || {
-            let nodes = shared.nodes();
+            let (nodes, local) = (shared.nodes(), shared.local.node);
             let addresses = nodes.engines().map(|engine| engine.node);
-            addresses.filter(|it| *it != shared.local.node).collect()
+            addresses.filter(|node| *node != local).collect()
         };
         saved.keep(other_nodes).await;
     });
@@ -117,7 +119,8 @@ fn explain(error: ApiError, engine: &Engine) -> ApiError {
     }
 }
 
-/// Sends the missing layers of an inspected image. If the target cannot use its own ones, sends all.
+/// Sends the layers of an inspected image that the target lacks. If the target cannot reuse its own
+/// layers, retries with all layers.
 async fn deliver(
     context: &Context,
     order: &Order,
@@ -194,7 +197,7 @@ pub(super) async fn wait_for_end(target: &Engine, response: Response) -> ApiResu
     let mut lines = JsonLines::new(response);
     while let Some(line) = (lines.next().await).map_err(|error| target.unreachable(&error))? {
         // The containerd store reports this failure as ordinary output.
-        let output = Some(line["stream"].text()).filter(|it| it.starts_with("Error unpacking"));
+        let output = Some(line["stream"].text()).filter(|text| text.starts_with("Error unpacking"));
         if let Some(message) = line["errorDetail"]["message"].as_str().or(output) {
             return Err(ApiError::internal(message).on_node(&target.name));
         }
@@ -228,7 +231,7 @@ async fn feed(
     Ok(())
 }
 
-/// Returns the id of the loaded image.
+/// Checks that the target has the complete image, and returns the image's id there.
 async fn verify(archive: &Archive, target: &Engine) -> ApiResult<String> {
     for id in archive.ids() {
         let request = ApiRequest::get(format!("/images/{id}/json")).param("manifests", true);
@@ -246,7 +249,8 @@ async fn verify(archive: &Archive, target: &Engine) -> ApiResult<String> {
     Err(ApiError::internal("the loaded image is incomplete").on_node(&target.name))
 }
 
-/// The containerd store keeps an image that it could not unpack.
+/// Removes the untagged image after a failed load, because the containerd store keeps an image that
+/// it could not unpack.
 async fn remove_remains(archive: &Archive, target: &Engine) {
     for id in archive.ids() {
         let image = target.json(ApiRequest::get(format!("/images/{id}/json")));

@@ -18,7 +18,10 @@ pub(super) const BLOBS: &str = "io.containerd.content.v1.content/blobs/sha256";
 pub(super) const SYSTEM_CONFIG: &str = "etc/containerd/config.toml";
 const SYSTEM_ROOT: &str = "/var/lib/containerd";
 
-/// No API reports containerd's directory. So this tries that of a process that the engine has started, and that of the system's service.
+/// Opens an image in containerd's content store.
+///
+/// No API reports containerd's directory, so two candidates are tried. The first belongs to a
+/// containerd that the engine has started, and the second to the system's service.
 pub(super) fn find(root: &Path, data_root: &Path, image: &Value, skipped: usize) -> Option<Export> {
     let config = fs::read_to_string(root.join(SYSTEM_CONFIG)).unwrap_or_default();
     let lines = config.lines().map(str::trim_start);
@@ -44,12 +47,13 @@ fn find_variant(blobs: &Path, image: &Value, skipped: usize) -> Option<Export> {
             return Some(export);
         }
         let manifests = document["manifests"].items().iter().rev();
-        digests.extend(manifests.map(|it| it["digest"].clone()));
+        digests.extend(manifests.map(|manifest| manifest["digest"].clone()));
     }
     None
 }
 
-/// Returns `None` unless the manifest is that of the inspected variant, and the store has all its layers.
+/// Opens the layers of a manifest. Returns `None` unless the manifest describes the inspected
+/// variant and the store has all its layers.
 fn open_variant(blobs: &Path, manifest: &Value, image: &Value, skipped: usize) -> Option<Export> {
     let (config, settings) = read_json(blobs, &manifest["config"]["digest"])?;
     let ids = settings["rootfs"]["diff_ids"].items();

@@ -1,6 +1,7 @@
 //! The classic image store with its default driver, which has only the unpacked files of each layer.
 //!
-//! The engine also stores the rest of the layer's archive, in the format of tar-split. `docker save` joins both in the same way.
+//! The engine stores the remaining bytes of a layer's archive, such as the headers, in the format
+//! of tar-split. This module rebuilds the archive from both parts, as `docker save` does.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,9 +21,11 @@ use crate::images::export::{Export, LayerSource};
 use crate::json::Json;
 
 pub(super) const CONFIGS: &str = "image/overlay2/imagedb/content/sha256";
-/// Has a directory for each layer, which is named by the digest of the chain up to that layer.
+/// The directory with one subdirectory per layer. Each is named by the digest of the chain up to
+/// that layer.
 pub(super) const LAYERS: &str = "image/overlay2/layerdb/sha256";
-/// The type of an [`Entry`] that has bytes of the archive. The other type names a file.
+/// The type of an [`Entry`] that contains raw bytes of the archive. Entries of the other type name
+/// a file.
 const SEGMENT: u8 = 2;
 
 pub(super) fn find(data_root: &Path, image: &Value) -> Option<Export> {
@@ -54,7 +57,7 @@ struct Entry {
     r#type: u8,
     payload: Option<String>,
     name: String,
-    /// Replaces a name that is not UTF-8.
+    /// The replacement for `name` if the name is not UTF-8.
     name_raw: Option<String>,
     size: u64,
 }
@@ -104,7 +107,8 @@ fn decode(text: Option<String>) -> io::Result<Vec<u8>> {
     bytes.map_err(io::Error::other)
 }
 
-/// Opens only regular files inside the directory, because the image's author has chosen the name.
+/// Opens a file of a layer. The image's author chose the name, so only regular files inside the
+/// directory are accepted.
 fn open_file(directory: &File, name: &[u8]) -> io::Result<File> {
     let name = name.strip_prefix(b"/").unwrap_or(name);
     let mode = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode;

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::engine::Engine;
+use crate::images::lookup::ImageCopy;
 use crate::inventory::Inventory;
 use crate::pool::Route;
 use crate::version::{ApiVersion, ApiVersions};
@@ -33,7 +34,7 @@ fn nodes() -> [Node; 3] {
 }
 
 fn image(architecture: &str, digests: &[&str], listed: &[&str]) -> ClusterImage {
-    let manifest = |it| json!({"ImageData": {"Platform": {"architecture": it}}});
+    let manifest = |variant| json!({"ImageData": {"Platform": {"architecture": variant}}});
     let local = json!({
         "local_id": "a", "id": "a", "tagged": 1, "is_alias": false, "tags": ["web:1"], "registry_digests": digests,
         "content": {"architecture": architecture, "layers": [], "settings": {}},
@@ -49,7 +50,10 @@ fn image(architecture: &str, digests: &[&str], listed: &[&str]) -> ClusterImage 
     );
     ClusterImage {
         name: "web:1".to_owned(),
-        copies: vec![(engine, latest.clone())],
+        copies: vec![ImageCopy {
+            engine,
+            local: latest.clone(),
+        }],
         latest,
         outdated: Vec::new(),
         unreachable: [].into(),
@@ -101,7 +105,7 @@ async fn create(
     let (nodes, tried) = (nodes(), Mutex::new(Vec::new()));
     let attempt = || async {
         let mut candidates = permitted.iter().rev().map(|index| &nodes[*index]);
-        let node = candidates.find(|it| image.obstacle(it).is_none());
+        let node = candidates.find(|node| image.obstacle(node).is_none());
         let node = node.ok_or_else(|| ApiError::conflict("no node fits"))?;
         image.attempts.lock().start();
         tried.lock().push(node.name.clone());
@@ -137,6 +141,7 @@ async fn emulation_is_the_last_resort_and_needs_a_requested_platform() {
     for (platform, expected) in [("", 0), ("linux/arm64", 1)] {
         let mut image = image("arm64", &[], &[]);
         image.request_platform(platform).unwrap();
-        assert_eq!(create(&image, &[1], Duration::ZERO).await.1.len(), expected);
+        let (_, tried) = create(&image, &[1], Duration::ZERO).await;
+        assert_eq!(tried.len(), expected);
     }
 }

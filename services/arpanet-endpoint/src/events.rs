@@ -26,7 +26,7 @@ use crate::request::ApiRequest;
 use crate::response::{self, BodySender, JsonLines, Response, json_line};
 use crate::{containers, labels};
 
-/// The containers of an engine that is unreachable for longer count as ended.
+/// If an engine is unreachable for longer than this, its containers are reported as ended.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -54,9 +54,9 @@ pub(crate) async fn stream(context: &Arc<Context>, mut request: ApiRequest) -> A
         let merge = async {
             subscription.send_history(&mut streams).await;
             let (mut followers, mut followed) = (JoinSet::new(), BTreeSet::new());
-            for opened in streams {
-                let node = opened.0.node;
-                followers.spawn_boxed(Arc::clone(&subscription).follow(node, Some(opened)));
+            for (engine, events) in streams {
+                let (node, opened) = (engine.node, Some((engine, events)));
+                followers.spawn_boxed(Arc::clone(&subscription).follow(node, opened));
                 followed.insert(node);
             }
             if subscription.has_end() {
@@ -136,7 +136,8 @@ impl Subscription {
         }
     }
 
-    /// Returns `None` while the node is down.
+    /// Subscribes to the events of a node again, and retries until its engine responds. Returns
+    /// `None` while the node is down.
     async fn reopen(&self, node: NodeAddr, since: &str) -> Option<(Engine, JsonLines)> {
         loop {
             let engine = self.context.nodes().engine(node)?.clone();
@@ -197,10 +198,8 @@ impl Subscription {
         let fields = attributes.object_mut();
         fields.extend([("name".into(), name.into()), ("image".into(), image.into())]);
         if action == "die" {
-            fields.insert(
-                "exitCode".into(),
-                containers::LOST_EXIT_CODE.to_string().into(),
-            );
+            let exit_code = containers::LOST_EXIT_CODE.to_string();
+            fields.insert("exitCode".into(), exit_code.into());
         }
         let event = json!({
             "status": action, "id": id, "from": image,
@@ -214,8 +213,8 @@ impl Subscription {
         let handover = handover_event(&event);
         for event in [event].into_iter().chain(handover) {
             if let Some(mut event) = self.view.present(&self.context, node, event).await {
-                *(event.field_mut("Actor").field_mut("Attributes")).field_mut(labels::NODE) =
-                    node_name.into();
+                let attributes = event.field_mut("Actor").field_mut("Attributes");
+                *attributes.field_mut(labels::NODE) = node_name.into();
                 let _ = self.sender.send(Ok(json_line(&event))).await;
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! 1. A node is excluded by its own [obstacle](Candidate::obstacle), by a [`Constraint`], or by a [`Tie`] to other nodes.
 //! 2. The first [`Preference`] for a remaining node decides.
-//! 3. Otherwise, a node with enough free memory wins, or else the one with the most.
+//! 3. Otherwise, the nodes with enough free memory remain. If no node has enough, the node with the
+//! most free memory wins.
 //! 4. Among those, the fewest containers of the service decide, then the fewest containers, the most free memory, and the lowest address.
 //!
 //! ```
@@ -93,9 +94,9 @@ pub struct Preference {
 pub struct Needs {
     /// The value of its label `arpanet.node`.
     pub constraint: Constraint,
-    /// All of these must be on its node.
+    /// The objects that must all be on the container's node.
     pub ties: Vec<Tie>,
-    /// The most important one is first.
+    /// The preferred nodes, the most important one first.
     pub preferences: Vec<Preference>,
     /// The free memory that its node should have, in bytes.
     pub memory: u64,
@@ -135,8 +136,9 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
         (load, Reverse(node.free_memory), node.address)
     });
     let preferred = needs.preferences.iter().find_map(|preference| {
-        let node = remaining.iter().find(|it| it.address == preference.node)?;
-        Some((*node, preference.reason.clone()))
+        let Preference { node, reason } = preference;
+        let candidate = remaining.iter().find(|other| other.address == *node)?;
+        Some((*candidate, reason.clone()))
     });
     let (node, reason) = match (remaining.as_slice(), needs.ties.first(), preferred) {
         ([], ..) => return Err(refusal(needs, &excluded)),
@@ -167,10 +169,8 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
 }
 
 fn exclusion(needs: &Needs, node: &Candidate) -> Option<String> {
-    let missing = needs
-        .ties
-        .iter()
-        .find(|tie| !tie.nodes.contains(&node.address));
+    let mut ties = needs.ties.iter();
+    let missing = ties.find(|tie| !tie.nodes.contains(&node.address));
     (node.obstacle.clone())
         .or_else(|| needs.constraint.violation(node))
         .or_else(|| missing.map(|tie| format!("does not have {}", tie.object)))

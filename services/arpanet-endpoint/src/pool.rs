@@ -1,4 +1,4 @@
-//! HTTP connections to one server, which are used for further requests.
+//! A pool of HTTP connections to one server, which are reused for further requests.
 
 use std::io;
 use std::sync::Arc;
@@ -58,12 +58,14 @@ impl Route {
     }
 }
 
-/// Returns the sender of requests, and the future that transfers them.
+/// Performs the HTTP handshake. Returns the sender of requests, and the future that drives the
+/// connection.
 fn start_http(
     stream: impl CallStream,
 ) -> BoxFuture<'static, io::Result<(SendRequest<Body>, BoxFuture<'static, ()>)>> {
     let handshake = handshake(TokioIo::new(stream)).map_err(io::Error::other);
-    let started = handshake.map_ok(|(sender, it)| (sender, it.with_upgrades().map(drop).boxed()));
+    let started = handshake
+        .map_ok(|(sender, connection)| (sender, connection.with_upgrades().map(drop).boxed()));
     started.boxed()
 }
 
@@ -107,7 +109,8 @@ impl Pool {
     pub(crate) async fn send(&self, mut request: hyper::Request<Body>) -> io::Result<Response> {
         let idle = self.idle.lock().pop();
         if let Some(mut sender) = idle {
-            // The server can have restarted since. Only requests that change nothing are sent twice.
+            // An idle connection is broken if the server has restarted since its last use. A
+            // request that may have arrived is repeated only if it changes nothing.
             let is_safe = [Method::GET, Method::HEAD].contains(request.method());
             let (head, body) = request.into_parts();
             let copy = is_safe.then(|| hyper::Request::from_parts(head.clone(), full_body("")));
@@ -126,10 +129,8 @@ impl Pool {
         let (mut sender, connection) = start_http(stream).await?;
         spawn_boxed(self.closed.clone().run_until_cancelled_owned(connection));
         let response = sender.send_request(request).await;
-        Ok(self.keep(
-            sender,
-            response.map_err(io::Error::other)?.map(incoming_body),
-        ))
+        let response = response.map_err(io::Error::other)?.map(incoming_body);
+        Ok(self.keep(sender, response))
     }
 
     pub(crate) fn close_idle(&self) {

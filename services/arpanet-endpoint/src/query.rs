@@ -12,11 +12,8 @@ pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
     pub(crate) fn parse(text: &str) -> Self {
-        Self(
-            form_urlencoded::parse(text.as_bytes())
-                .into_owned()
-                .collect(),
-        )
+        let pairs = form_urlencoded::parse(text.as_bytes());
+        Self(pairs.into_owned().collect())
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -55,7 +52,8 @@ impl Query {
         let text = self.get("filters");
         let filters = serde_json::from_str::<Option<BTreeMap<String, Value>>>(text);
         let is_list = |values: &Value| values.is_array() || values.is_object() || values.is_null();
-        text.is_empty() || filters.is_ok_and(|it| it.iter().flatten().all(|it| is_list(it.1)))
+        let is_valid = |filters: BTreeMap<_, _>| filters.values().all(is_list);
+        text.is_empty() || filters.is_ok_and(|filters| filters.is_none_or(is_valid))
     }
 
     /// Returns the filters. Invalid ones count as none, and are left to the engines to reject.
@@ -67,13 +65,13 @@ impl Query {
             list.chain(values.entries().map(|(key, _)| key.clone()))
                 .collect()
         };
-        let filters = filters
-            .entries()
-            .map(|(name, it)| (name.clone(), values(it)));
+        let filters = filters.entries();
+        let filters = filters.map(|(name, list)| (name.clone(), values(list)));
         Filters(filters.collect())
     }
 
-    /// Removes filters that engines cannot apply. Returns all filters.
+    /// Removes the filters with these names from the query, because engines cannot apply them.
+    /// Returns all filters, including the removed ones.
     pub(crate) fn take_filters(&mut self, names: &[&str]) -> Filters {
         let (all, mut remaining) = (self.filters(), self.filters());
         remaining
@@ -86,7 +84,7 @@ impl Query {
     }
 
     pub(crate) fn set_filters(&mut self, filters: &Filters) {
-        let set = |values: &Vec<String>| Value::from_iter(values.iter().map(|it| (it, true)));
+        let set = |values: &Vec<String>| Value::from_iter(values.iter().map(|value| (value, true)));
         let filters = filters.0.iter().map(|(name, values)| (name, set(values)));
         self.set("filters", Value::from_iter(filters));
     }
@@ -113,13 +111,15 @@ impl Filters {
         values.is_empty() || values.iter().any(|value| matches(value))
     }
 
-    /// Whether the filter `dangling` is true. Each engine knows only its own containers.
+    /// Whether the filter `dangling` is true. One engine cannot decide that an object is unused,
+    /// because it sees only its own containers.
     pub(crate) fn selects_unused(&self) -> bool {
         let values = self.get("dangling");
         values.iter().any(|value| value == "true" || value == "1")
     }
 
-    /// Whether an object of labels has those of all `label` filters, and not those of all `label!` filters.
+    /// Whether `labels` passes the label filters: it must match every `label` filter, and must not
+    /// match all `label!` filters together.
     pub(crate) fn allows_labels(&self, labels: &Value) -> bool {
         let has_label = |filter: &String| match filter.split_once('=') {
             Some((key, value)) => labels[key] == value,
@@ -130,7 +130,8 @@ impl Filters {
             && (excluded.is_empty() || !excluded.iter().all(has_label))
     }
 
-    /// Whether a name matches the `name` filter. Of regular expressions, this supports the anchors and the optional slash.
+    /// Whether a name matches the `name` filter. The filter is a regular expression, but only
+    /// anchors and the optional leading slash are supported.
     pub(crate) fn allows_name(&self, name: &str) -> bool {
         self.allows("name", |pattern| {
             let text = pattern

@@ -72,7 +72,7 @@ impl ApiRequest {
             Some((Some(version.parse().ok()?), path))
         });
         let (version, path) = versioned.unwrap_or((None, &path));
-        // hyper confirms it to the client.
+        // hyper itself responds to `Expect: 100-continue`, so the header is not passed on.
         head.headers.remove(EXPECT);
         Self {
             version,
@@ -90,7 +90,7 @@ impl ApiRequest {
         self
     }
 
-    /// Replaces the filters by one with these values.
+    /// Replaces all filters by a single filter with these values.
     pub(crate) fn filter(
         mut self,
         name: &str,
@@ -128,7 +128,8 @@ impl ApiRequest {
         }
     }
 
-    /// Returns a copy with the body, unless that exceeds a limit or fails. This request keeps its whole body in any case.
+    /// Returns a copy with the body, or `None` if the body exceeds `max_bytes` or cannot be read.
+    /// This request keeps its whole body in any case.
     pub(crate) async fn try_clone(&mut self, max_bytes: usize) -> Option<Self> {
         let (mut bytes, mut failure) = (Vec::new(), None);
         while bytes.len() <= max_bytes && failure.is_none() {
@@ -177,9 +178,8 @@ impl ApiRequest {
             .map_err(|error| ApiError::invalid(format!("invalid request: {error}")))?;
         *request.method_mut() = self.method;
         *request.headers_mut() = self.headers;
-        request
-            .headers_mut()
-            .insert(HOST, HeaderValue::from_static("docker"));
+        let host = HeaderValue::from_static("docker");
+        request.headers_mut().insert(HOST, host);
         Ok(request)
     }
 }

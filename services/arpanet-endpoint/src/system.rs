@@ -22,7 +22,8 @@ const SUMMED_FIELDS: [&str; 6] = [
     "MemTotal",
 ];
 
-/// Returns the versions that all engines accept. An engine that is down counts, so that its return does not affect running clients.
+/// Returns the API versions that all engines accept. An engine that is down counts, too, so that
+/// its return does not break running clients.
 fn common_versions(context: &Context, local: ApiVersions) -> ApiVersions {
     let nodes = context.nodes();
     let engines = nodes.iter().filter_map(|node| node.info());
@@ -40,10 +41,8 @@ pub(crate) async fn ping(context: &Context, request: ApiRequest) -> ApiResult<Re
         && let Some(max) = header.to_str().ok().and_then(|text| text.parse().ok())
     {
         let nodes = context.nodes();
-        let info = nodes
-            .0
-            .get(&context.local.node)
-            .and_then(|node| node.info());
+        let local = nodes.0.get(&context.local.node);
+        let info = local.and_then(|node| node.info());
         let min = info.map_or(ApiVersion(0, 0), |info| info.api.min);
         let common = common_versions(context, ApiVersions { min, max }).max;
         *header = HeaderValue::try_from(common.to_string()).unwrap_or_else(|_| header.clone());
@@ -64,18 +63,18 @@ pub(crate) async fn version(context: &Context, request: ApiRequest) -> ApiResult
 
 /// Returns the entry node's information, with the sums of all engines and a label for each node.
 ///
-/// Clients disagree about the type of `SystemStatus`, which engines no longer send.
+/// The nodes are not reported in `SystemStatus`, because clients disagree about its type, and
+/// engines no longer send it.
 pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Response> {
     let nodes = context.nodes();
     let list = keepers::list_request();
     let (infos, lists) = tokio::try_join!(nodes.ask_all(&request), nodes.ask_all(&list))?;
     let mut found = infos.found;
     for (engine, info) in &mut found {
-        let lists = lists.found.iter().filter(|it| it.0.node == engine.node);
-        for keeper in lists
-            .flat_map(|it| it.1.items())
-            .filter(|it| is_listed_keeper(it))
-        {
+        let own_lists = lists.found.iter();
+        let own_lists = own_lists.filter(|(other, _)| other.node == engine.node);
+        let containers = own_lists.flat_map(|(_, list)| list.items());
+        for keeper in containers.filter(|listed| is_listed_keeper(listed)) {
             let state = match is_running(keeper) {
                 true => "ContainersRunning",
                 false => "ContainersStopped",
@@ -86,7 +85,10 @@ pub(crate) async fn info(context: &Context, request: ApiRequest) -> ApiResult<Re
             }
         }
     }
-    let info_of = |address| found.iter().find(|it| it.0.node == address).map(|it| &it.1);
+    let info_of = |address| {
+        let (_, info) = found.iter().find(|(engine, _)| engine.node == address)?;
+        Some(info)
+    };
     let mut info = match info_of(context.local.node) {
         Some(info) => info.clone(),
         None => context.local.json(request).await?,

@@ -29,7 +29,8 @@ use crate::{images, labels, networks};
 
 const NANOSECONDS: i128 = 1_000_000_000;
 
-/// The filters that no engine can apply, because they concern other engines, or what the endpoint has changed.
+/// The filters that the endpoint applies itself. An engine cannot apply them, because they refer to
+/// other engines or to values that the endpoint changes.
 #[derive(Debug)]
 struct ClusterFilters {
     /// The creation times of the containers in `since` and `before`, in nanoseconds since 1970.
@@ -41,7 +42,7 @@ struct ClusterFilters {
 }
 
 impl ClusterFilters {
-    /// Removes them from the filters.
+    /// Removes the cluster filters from `filters`, so that the engines do not receive them.
     async fn take(context: &Context, filters: &mut Filters) -> ApiResult<Self> {
         let mut times = [None; 2];
         for (name, time) in ["since", "before"].iter().zip(&mut times) {
@@ -52,7 +53,8 @@ impl ClusterFilters {
                 };
             }
         }
-        let has_path = filters.get("volume").iter().any(|it| it.starts_with('/'));
+        let is_path = |volume: &String| volume.starts_with('/');
+        let has_path = filters.get("volume").iter().any(is_path);
         let volumes = has_path.then(|| filters.0.remove("volume")).flatten();
         Ok(Self {
             since: times[0],
@@ -62,12 +64,14 @@ impl ClusterFilters {
         })
     }
 
-    /// `engine` is `None` for a lost container.
+    /// Whether a listed container passes these filters. `engine` is `None` for a lost container.
     async fn allow(&self, engine: Option<&Engine>, listed: &Value) -> bool {
         let seconds = i128::from(listed["Created"].as_i64().unwrap_or_default());
         let mut created = seconds * NANOSECONDS;
+        // A list has only whole seconds, so a container from the same second as a limit is
+        // inspected for its exact time.
         let mut limits = self.since.iter().chain(&self.before);
-        if let Some(engine) = engine.filter(|_| limits.any(|it| it / NANOSECONDS == seconds)) {
+        if let Some(engine) = engine.filter(|_| limits.any(|time| time / NANOSECONDS == seconds)) {
             let request = ApiRequest::get(format!("/containers/{}/json", listed["Id"].text()));
             let inspected = engine.json(request).await.unwrap_or_default();
             created = creation_time(&inspected).unwrap_or(created);
@@ -80,7 +84,7 @@ impl ClusterFilters {
         };
         self.since.is_none_or(|since| created > since)
             && self.before.is_none_or(|before| created < before)
-            && self.ports.as_ref().is_none_or(|it| it.allows(listed))
+            && self.ports.as_ref().is_none_or(|ports| ports.allows(listed))
             && (self.volumes.is_empty() || self.volumes.iter().any(is_mounted))
     }
 }
@@ -90,19 +94,22 @@ fn creation_time(inspected: &Value) -> Option<i128> {
     time.ok().map(OffsetDateTime::unix_timestamp_nanos)
 }
 
-/// Engines list whole seconds. Within one, the time of the placement decides.
+/// Returns the sort key of a container. Engines list creation times in whole seconds, so the time
+/// of the placement orders the containers within one second.
 fn rank(listed: &Value) -> (Option<i64>, Option<u64>) {
     let placed = labels::time_of_id(listed["Labels"][labels::ID].text());
     (listed["Created"].as_i64(), placed)
 }
 
-/// A successor has passed its health check before the engine has run it.
+/// Returns the status text of a listed container.
+///
+/// A successor passes its health check before the engine has run that check. The engine then still
+/// reports `starting`, which is shown as `healthy`.
 fn status_of(nodes: &Nodes, node: NodeAddr, listed: &Value) -> String {
-    let known = nodes
-        .0
-        .get(&node)
-        .and_then(|it| it.inventory.as_ref()?.containers.get(listed["Id"].text()));
-    let state = known.and_then(|it| Some(it.details.as_ref()?.state));
+    let node = nodes.0.get(&node);
+    let inventory = node.and_then(|node| node.inventory.as_ref());
+    let known = inventory.and_then(|inventory| inventory.containers.get(listed["Id"].text()));
+    let state = known.and_then(|summary| Some(summary.details.as_ref()?.state));
     let status = listed["Status"].text();
     match state == Some(ServingState::Running) && Generation::of(&listed["Labels"]).is_some() {
         true => status.replace("(health: starting)", "(healthy)"),
@@ -110,16 +117,17 @@ fn status_of(nodes: &Nodes, node: NodeAddr, listed: &Value) -> String {
     }
 }
 
-/// Waits for the containers that a prune has just removed, and their nodes restore. Compose would not start them. Returns whether there were any.
+/// Waits for the containers that a prune has just removed, until their nodes have restored them.
+/// Returns whether there were any.
+///
+/// Compose would not start a container that is missing from the list.
 async fn restore_pruned(nodes: &Nodes, lists: &[(Engine, Value)], filters: &Filters) -> bool {
     let mut has_restored = false;
     for (engine, list) in lists.iter().filter(|_| filters.has_only(&["label"])) {
-        let inventory = nodes
-            .0
-            .get(&engine.node)
-            .and_then(|it| it.inventory.clone());
-        let listed = BTreeSet::from_iter(list.items().iter().map(|it| it["Id"].text()));
-        for known in inventory.iter().flat_map(|it| it.containers.values()) {
+        let node = nodes.0.get(&engine.node);
+        let inventory = node.and_then(|node| node.inventory.as_ref());
+        let listed = BTreeSet::from_iter(list.items().iter().map(|listed| listed["Id"].text()));
+        for known in inventory.iter().flat_map(|known| known.containers.values()) {
             if filters.allows_labels(&known.labels) && !listed.contains(known.id.as_str()) {
                 has_restored |= spares::find_on(engine, known.key()).await.is_some();
             }
@@ -131,11 +139,13 @@ async fn restore_pruned(nodes: &Nodes, lists: &[(Engine, Value)], filters: &Filt
 pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     networks::translate_filter(context, &mut request.query, "network");
     images::translate_filter(context, &mut request.query).await;
-    let limit = request.query.get("limit").parse().ok().filter(|it| *it > 0);
+    let limit = request.query.get("limit").parse().ok();
+    let limit = limit.filter(|limit| *limit > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
     let cluster_filters = ClusterFilters::take(context, &mut filters).await?;
-    // Keepers must not count towards the limit.
+    // An engine would count hidden keepers towards the limit, so the endpoint applies the limit
+    // itself.
     if filters.0.len() < count || limit.is_some() {
         request.query.set_filters(&filters);
         request.query.set("all", has_all || limit.is_some());
@@ -151,7 +161,8 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
     let mut containers = Vec::new();
     for (engine, list) in answers.found {
         let (mut latest, first) = ((None, None), containers.len());
-        // The ranks of an engine's containers keep its order.
+        // The sort below must keep each engine's own order, so no container gets a lower rank than
+        // an older container of its engine.
         for mut container in list.into_items().into_iter().rev() {
             latest = rank(&container).max(latest);
             if removed.covers_live(&container) || is_listed_keeper(&container) {
@@ -161,12 +172,8 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
             ports.add_to_listed(engine.node, &mut container);
             original::restore_listed(&mut container);
             *container.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
-            let status = format!(
-                "{} on {}",
-                status_of(&nodes, engine.node, &container),
-                engine.name
-            );
-            container["Status"] = status.into();
+            let status = status_of(&nodes, engine.node, &container);
+            container["Status"] = format!("{status} on {}", engine.name).into();
             if cluster_filters.allow(Some(&engine), &container).await {
                 containers.push((latest, container));
             }
@@ -174,12 +181,10 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         containers[first..].reverse();
     }
     if has_all || limit.is_some() || !filters.get("status").is_empty() {
-        let lost = answers
-            .unreachable
-            .iter()
-            .flat_map(|it| lost_on(context, it));
-        let lost = lost.filter(|it| it.is_listed(&filters));
-        for container in Vec::from_iter(lost.map(|it| it.listed())) {
+        let unreachable = answers.unreachable.iter();
+        let lost = unreachable.flat_map(|node| lost_on(context, node));
+        let lost = lost.filter(|lost| lost.is_listed(&filters));
+        for container in Vec::from_iter(lost.map(|lost| lost.listed())) {
             if cluster_filters.allow(None, &container).await {
                 containers.push((rank(&container), container));
             }
@@ -192,10 +197,10 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
             }
         }
     }
-    containers.sort_by_key(|it| Reverse(it.0));
-    let mut containers = Vec::from_iter(containers.into_iter().map(|it| it.1));
+    containers.sort_by_key(|(rank, _)| Reverse(*rank));
+    let mut containers = Vec::from_iter(containers.into_iter().map(|(_, container)| container));
     if viewer == Viewer::Compose {
-        let ids = containers.iter().map(|it| it["Id"].text());
+        let ids = containers.iter().map(|container| container["Id"].text());
         context.recreations.expire(&Vec::from_iter(ids)).await;
     }
     viewer.apply(&mut containers);

@@ -1,6 +1,7 @@
 //! Reads the past events of an engine, so that those of all engines can be sorted.
 //!
-//! A stream does not mark the end of its past events. A second request that ends now reveals the last one.
+//! An event stream does not mark where the past events end and the live events begin. A second
+//! request with `until` set to now therefore finds the last past event.
 
 use std::time::Duration;
 
@@ -12,13 +13,15 @@ use crate::engine::Engine;
 use crate::request::ApiRequest;
 use crate::response::JsonLines;
 
-/// Limits each step. An engine whose clock is behind sends its past events at once, and then waits for the requested end.
+/// The time limit of each read. An engine whose clock is behind sends its past events at once, but
+/// keeps the stream open until its clock reaches `until`.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far back [`recent`] looks. Docker keeps only its last 256 events, but Podman keeps all.
 const RECENT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the events with these actions that this node's engine still has. After a failure, some or all are missing.
+/// Returns the events with these actions that this node's engine still stores. If the request
+/// fails, some or all events are missing.
 pub(crate) async fn recent(engine: &Engine, actions: [&str; 2]) -> Vec<Value> {
     let (end, mut history) = (now(), Vec::new());
     let request = ApiRequest::get("/events")
@@ -46,10 +49,7 @@ pub(super) async fn read(
     events: &mut JsonLines,
 ) -> Vec<Value> {
     let (mut end, mut history) = (None, Vec::new());
-    if ["since", "until"]
-        .iter()
-        .all(|it| request.query.get(it).is_empty())
-    {
+    if request.query.get("since").is_empty() && request.query.get("until").is_empty() {
         return history;
     }
     let find_end = async {

@@ -19,7 +19,8 @@ use crate::replacement::view::{HEALTHY, Viewer, replaced_containers};
 use crate::volumes::PENDING_SUFFIX;
 use crate::{containers, networks};
 
-/// Time after an engine's event in which the cluster is expected to get the new network.
+/// The time within which the cluster is expected to have a new network, counted from the engine's
+/// event.
 const SYNC_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The actions that begin and end an object.
@@ -32,27 +33,30 @@ const RENAME: &str = "rename";
 pub(super) struct EventView {
     /// The client's filters.
     pub(super) filters: Filters,
-    /// The predecessors that Compose has already removed, as far as it knows. Their end must not abort an attached `up`.
+    /// The ids of the predecessors that Compose regards as already removed. Their events are
+    /// hidden, because their end would abort an attached `up`.
     replaced: BTreeSet<String>,
-    /// The id and the shown driver of cluster networks, by name. The cluster no longer has them when an engine reports the removal.
+    /// The id and the shown driver of each cluster network, by name. They are cached, because the
+    /// cluster no longer has a network when an engine reports its removal.
     networks: Mutex<BTreeMap<String, (String, String)>>,
     /// The copies and pending requests of volumes, by name. Each has its node and its name on that engine.
     volumes: Mutex<BTreeMap<String, BTreeSet<(NodeAddr, String)>>>,
 }
 
 impl EventView {
-    /// Changes the filters of a query to those for the engines.
+    /// Stores the client's filters, and replaces them in `query` by the filters for the engines.
     pub(super) fn new(context: &Context, query: &mut Query) -> Self {
         let filters = query.take_filters(&["network"]);
         let mut widened = query.filters();
+        let is_lifecycle = |action: &String| LIFECYCLE.contains(&action.as_str());
         if let Some(actions) = widened.0.get_mut("event")
-            && actions.iter().any(|it| LIFECYCLE.contains(&it.as_str()))
+            && actions.iter().any(is_lifecycle)
         {
             actions.extend(LIFECYCLE.map(str::to_owned));
             query.set_filters(&widened);
         }
         if let Some(actions) = widened.0.get_mut("event")
-            && actions.iter().any(|it| HEALTHY.starts_with(it))
+            && actions.iter().any(|action| HEALTHY.starts_with(action))
         {
             actions.push(RENAME.to_owned());
             query.set_filters(&widened);
@@ -72,7 +76,8 @@ impl EventView {
         view
     }
 
-    /// Returns an event of a node as the client gets it, if at all.
+    /// Converts an event of a node to the form that the client receives. Returns `None` if the
+    /// event is hidden from the client.
     pub(super) async fn present(
         &self,
         context: &Context,
@@ -84,14 +89,12 @@ impl EventView {
         containers::take_labels(event.field_mut("Actor").field_mut("Attributes"));
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
-        let is_replaced = Suffix::split(&name).1 == Some(Suffix::Old)
-            && self.replaced.contains(event["Actor"]["ID"].text());
+        let (replica, suffix) = Suffix::split(&name);
+        let is_replaced =
+            suffix == Some(Suffix::Old) && self.replaced.contains(event["Actor"]["ID"].text());
         if is_replaced || is_keeper(&name, attributes) {
             return None;
-        } else if let (replica, Some(Suffix::Next)) = Suffix::split(&name)
-            && event["Type"] == "container"
-            && action != RENAME
-        {
+        } else if suffix == Some(Suffix::Next) && event["Type"] == "container" && action != RENAME {
             event["Actor"]["Attributes"]["name"] = replica.into();
         } else if event["Type"] == "volume" && is_lifecycle {
             let stored_name = event["Actor"]["ID"].text();
@@ -99,7 +102,8 @@ impl EventView {
                 .count_volume(node, stored_name, action == "create")?
                 .into();
         } else if event["Type"] == "network" && attributes["type"] == networks::DRIVER {
-            // Each engine creates and removes its own copy.
+            // Each engine creates and removes its own copy of a network. The client must see that
+            // only once, so only the local engine's event passes.
             if !action.ends_with("connect") && node != context.local.node {
                 return None;
             }
@@ -111,13 +115,14 @@ impl EventView {
                 event["Actor"]["Attributes"]["type"] = driver.into();
             }
         }
-        // Engines apply the filter `network` to the actors of all types.
+        // Engines apply the filter `network` to the actors of all types, so the endpoint does the
+        // same.
         let is_widened = is_lifecycle || [RENAME, HEALTHY].contains(&action.as_str());
         let id = event["Actor"]["ID"].text();
-        let is_selected = self
-            .filters
-            .allows("network", |it| id.starts_with(it) || name.starts_with(it))
-            && (!is_widened || self.filters.allows("event", |it| action.starts_with(it)));
+        let has_prefix = |prefix: &str| id.starts_with(prefix) || name.starts_with(prefix);
+        let is_action = |prefix: &str| action.starts_with(prefix);
+        let is_selected = self.filters.allows("network", has_prefix)
+            && (!is_widened || self.filters.allows("event", is_action));
         is_selected.then_some(event)
     }
 
@@ -131,7 +136,8 @@ impl EventView {
         known.get(name).cloned().or_else(retained)
     }
 
-    /// Returns the name of a volume if this is its first creation or its last removal.
+    /// Records that a node has created or removed a copy of a volume. Returns the volume's name if
+    /// this is the first creation or the last removal.
     fn count_volume(&self, node: NodeAddr, stored_name: &str, is_created: bool) -> Option<String> {
         let name = stored_name
             .strip_suffix(PENDING_SUFFIX)

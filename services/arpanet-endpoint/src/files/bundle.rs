@@ -1,4 +1,5 @@
-//! The mounted files of a container with their content, so that another node can create it without the node of the originals.
+//! The files that a container mounts, with their content. Another node can create the container
+//! from them while the node of the originals is unreachable.
 
 use std::path::{Path, PathBuf};
 
@@ -36,21 +37,18 @@ impl FileBundle {
             trees: Vec::new(),
         };
         if let Some(files) = CopiedFiles::of(inspected, all_labels, &directory) {
-            let paths = (0..files.originals.len()).map(|it| files.path(&directory, it));
+            let paths = (0..files.originals.len()).map(|index| files.path(&directory, index));
             (bundle.source, bundle.mounted) = (files.source, paths.collect());
             bundle.originals = files.originals;
         }
         let mut paths = mounts::listed(inspected);
-        paths.retain(|it| {
-            it.is_bind()
-                && !mounts::is_on_every_host(&it.source)
-                && !bundle
-                    .mounted
-                    .iter()
-                    .any(|path| *path == Path::new(&it.source))
+        paths.retain(|mount| {
+            let source = Path::new(&mount.source);
+            let is_copy = bundle.mounted.iter().any(|path| path == source);
+            mount.is_bind() && !mounts::is_on_every_host(&mount.source) && !is_copy
         });
         let survey = ProjectFiles::survey(context, all_labels, paths.clone(), false).await;
-        for path in paths.into_iter().map(|it| it.source) {
+        for path in paths.into_iter().map(|mount| mount.source) {
             match survey.mounts.get(&path) {
                 Some(Readiness::Copyable(original)) if bundle.source == context.local.node => {
                     bundle.originals.push(original.clone());

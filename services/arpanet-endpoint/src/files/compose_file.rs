@@ -1,6 +1,7 @@
 //! Looks ahead in the compose files of a project, because Compose requests one container at a time.
 //!
-//! The requests alone define the containers. The files only decide whether volumes and paths stay on the entry node, which is the default.
+//! Only the requests define the containers. The files decide only whether volumes and paths stay on
+//! the entry node, which is the default.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,13 +21,14 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 const JOINING_KEYS: [&str; 5] = ["extends", "volumes_from", "network_mode", "pid", "ipc"];
 /// Settings with which a service expects the entry node.
 const HOST_KEYS: [&str; 3] = ["devices", "gpus", "uts"];
-/// The same for a part of any other setting.
+/// Texts that make a service expect the entry node, in whichever setting they appear.
 const HOST_WORDS: [&str; 3] = ["host-gateway", "arpanet.node", "\"devices\""];
 
-/// What the services of a project will request.
+/// A summary of the mounts that the services of a project will request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outline {
-    /// Whether a service with a volume can need the entry node, for another reason than `read_beside_volumes`.
+    /// Whether a service with a volume can need the entry node. The mounts in `read_beside_volumes`
+    /// are not considered here.
     pub(super) ties_volumes: bool,
     /// The sources of writable bind mounts.
     pub(super) written: Vec<PathBuf>,
@@ -47,7 +49,8 @@ struct Service {
 }
 
 impl Outline {
-    /// Blocks. `directory` is the base of relative paths.
+    /// Reads the compose files in `names`, with blocking I/O. Relative paths in the files start at
+    /// `directory`.
     pub(super) fn read(
         root: &Path,
         directory: &Path,
@@ -58,7 +61,7 @@ impl Outline {
             let file = open_in_root(root, name, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
             let (file, mut text) = (File::from(file), String::new());
             let metadata = file.metadata().ok();
-            metadata.filter(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)?;
+            metadata.filter(|metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES)?;
             (&file).read_to_string(&mut text).ok().map(|_| text)
         };
         let texts = Option::<Vec<String>>::from_iter(names.iter().map(read));
@@ -73,25 +76,29 @@ impl Outline {
         let load = |text: &String| YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
         let documents = Result::<Vec<_>, _>::from_iter(texts.iter().map(load)).unwrap_or_default();
         let documents = Vec::from_iter(documents.iter().flatten().map(to_json));
-        let all = |key| documents.iter().flat_map(move |it| it.field(key).entries());
+        let all = |key| {
+            documents
+                .iter()
+                .flat_map(move |document| document.field(key).entries())
+        };
+        let has_include = |document: &Value| !document["include"].is_null();
+        let has_bridge =
+            all("networks").any(|(name, network)| can_be_bridge(name, network, is_cluster_network));
         let mut outline = Self {
-            ties_volumes: documents.is_empty()
-                || documents.iter().any(|it| !it["include"].is_null())
-                || all("networks").any(|(name, it)| can_be_bridge(name, it, is_cluster_network)),
+            ties_volumes: documents.is_empty() || documents.iter().any(has_include) || has_bridge,
             ..Self::default()
         };
         let files = all("configs").chain(all("secrets"));
-        let files = files.filter_map(|(_, it)| it["file"].as_str());
-        // Skips paths with variables. Such a file can almost always be copied.
-        outline
-            .files
-            .extend(files.filter_map(|it| resolve(directory, it)));
+        let files = files.filter_map(|(_, definition)| definition["file"].as_str());
+        // A path with a variable cannot be resolved. It is skipped, because such a file can almost
+        // always be copied.
+        outline.files = files.filter_map(|file| resolve(directory, file)).collect();
         let mut services = BTreeMap::<_, Service>::new();
         for (name, settings) in all("services") {
             let service = services.entry(name).or_default();
             outline.add_mounts(service, settings, directory);
             let mut links = settings["links"].items().iter();
-            outline.ties_volumes |= links.any(|it| it.text().contains(':'))
+            outline.ties_volumes |= links.any(|link| link.text().contains(':'))
                 || JOINING_KEYS.iter().any(|key| !settings[key].is_null());
             let text = settings.to_string();
             service.is_tied |= HOST_KEYS.iter().any(|key| !settings[key].is_null())
@@ -99,11 +106,11 @@ impl Outline {
                 || settings["ports"].items().iter().any(can_need_engine);
             service.has_ports |= !settings["ports"].is_null();
             let networks = settings["networks"].to_string();
-            service.is_internal |= all("networks").any(|(name, it)| {
-                !it["internal"].is_null() && (name == "default" || networks.contains(name))
+            service.is_internal |= all("networks").any(|(name, network)| {
+                !network["internal"].is_null() && (name == "default" || networks.contains(name))
             });
         }
-        for service in services.into_values().filter(|it| it.has_volume) {
+        for service in services.into_values().filter(|service| service.has_volume) {
             outline.ties_volumes |= service.is_tied || (service.has_ports && service.is_internal);
             outline.read_beside_volumes.extend(service.read);
         }
@@ -115,7 +122,7 @@ impl Outline {
             let short = without_variables(mount.text(), false);
             let (source, is_read_only) = match Vec::from_iter(short.split(':'))[..] {
                 [source, _] => (source, false),
-                [source, _, options] => (source, options.split(',').any(|it| it == "ro")),
+                [source, _, options] => (source, options.split(',').any(|flag| flag == "ro")),
                 _ => (mount["source"].text(), mount["read_only"] == true),
             };
             let is_path = source.starts_with(['.', '/', '~']) || mount["type"] == "bind";
@@ -139,22 +146,24 @@ fn resolve(directory: &Path, path: &str) -> Option<PathBuf> {
     is_known.then(|| mounts::clean(&directory.join(path).to_string_lossy()).into())
 }
 
-/// Replaces each `${NAME}` by a dollar sign, or else by its default.
+/// Replaces each `${NAME}` by a dollar sign. With `uses_defaults`, a variable that has a default is
+/// replaced by that default.
 fn without_variables(text: &str, uses_defaults: bool) -> String {
     let mut parts = text.split("${");
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for (variable, rest) in parts.map(|part| part.split_once('}').unwrap_or((part, ""))) {
         let default = variable.split_once('-').filter(|_| uses_defaults);
-        plain.extend([default.map_or("$", |it| it.1), rest]);
+        plain.extend([default.map_or("$", |(_, value)| value), rest]);
     }
     plain
 }
 
-/// Whether an entry of `ports` can be one that the home node does not forward.
+/// Whether an entry of `ports` may need the engine to publish it, because the home node does not
+/// forward such a port.
 fn can_need_engine(port: &Value) -> bool {
     let text = match port {
         Value::Object(_) => ["host_ip", "published", "protocol"]
-            .map(|it| port[it].text())
+            .map(|field| port[field].text())
             .join(":"),
         _ => port.text().to_owned(),
     };
@@ -166,16 +175,17 @@ fn can_need_engine(port: &Value) -> bool {
 fn can_be_bridge(key: &str, network: &Value, is_cluster_network: &dyn Fn(&str) -> bool) -> bool {
     match network["external"] {
         Value::Null | Value::Bool(false) => {
+            let has_setting = |key: &&str| !network[key].is_null();
             !["", "bridge", "arpanet"].contains(&network["driver"].text())
                 || ["ipam", "driver_opts", "enable_ipv6"]
                     .iter()
-                    .any(|it| !network[it].is_null())
+                    .any(has_setting)
         }
         _ => !is_cluster_network(network["name"].as_str().unwrap_or(key)),
     }
 }
 
-/// Applies the merge keys.
+/// Converts YAML to JSON, and applies the merge keys (`<<`).
 fn to_json(yaml: &Yaml) -> Value {
     match yaml {
         Yaml::String(text) | Yaml::Real(text) => text.as_str().into(),
@@ -188,12 +198,8 @@ fn to_json(yaml: &Yaml) -> Value {
                 entries.map(|(key, value)| (to_json(key).text().to_owned(), to_json(value)));
             let mut object = Map::from_iter(entries);
             let merged = object.remove("<<").unwrap_or_default();
-            for (key, value) in merged
-                .items()
-                .iter()
-                .chain([&merged])
-                .flat_map(Json::entries)
-            {
+            let sources = merged.items().iter().chain([&merged]);
+            for (key, value) in sources.flat_map(Json::entries) {
                 object.entry(key).or_insert_with(|| value.clone());
             }
             object.into()

@@ -1,4 +1,5 @@
-//! The copies that the containers of this node mount. Their labels name the originals, so the node stores nothing else.
+//! The copies of files that the containers of this node mount. The labels of the containers name
+//! the originals, so the node stores no other state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,7 +35,8 @@ pub(crate) const COPY_PATH: &str = "/arpanet2/files/copy";
 pub(crate) const DIRECTORY: &str = "files";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long copies wait for their container, if its entry node fails meanwhile.
+/// How long copies are kept for a container that does not exist yet. Its entry node can fail before
+/// creating it.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The value of the label [`labels::FILES`].
@@ -53,12 +55,16 @@ impl CopiedFiles {
         directory.join(&self.id).join(index.to_string())
     }
 
-    /// Reads the label of a listed or inspected container. An image can have it, too, but cannot mount the copies.
+    /// Reads the label of a listed or inspected container.
+    ///
+    /// A container can also inherit the label from its image. The label therefore counts only if
+    /// the container mounts the first copy, which an image cannot cause.
     pub(super) fn of(container: &Value, all_labels: &Value, directory: &Path) -> Option<Self> {
         let files: Self = serde_json::from_str(all_labels[labels::FILES].as_str()?).ok()?;
         let first = files.path(directory, 0);
         let mut mounts = mounts::listed(container).into_iter();
-        (files.has_valid_id() && mounts.any(|it| Path::new(&it.source) == first)).then_some(files)
+        let is_mounted = mounts.any(|mount| Path::new(&mount.source) == first);
+        (files.has_valid_id() && is_mounted).then_some(files)
     }
 
     fn has_valid_id(&self) -> bool {
@@ -66,10 +72,10 @@ impl CopiedFiles {
     }
 }
 
-/// The copies' part of an endpoint.
+/// The state of all copies on this node.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
-    /// By the ids of their containers.
+    /// The state of each container's copies, by [`CopiedFiles::id`].
     states: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CopyState>>>>,
     /// The containers that are being created, and since when.
     pending: Mutex<BTreeMap<String, Instant>>,
@@ -98,23 +104,23 @@ pub(super) fn directory(context: &Context) -> PathBuf {
 pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> ApiResult<()> {
     let request = ApiRequest::post(COPY_PATH).param("pending", true);
     let copied = target.json(request.json(&json!(files))).await;
-    // Clients would take the status 404 for a missing image.
+    // Clients would read the status 404 as a missing image, so each error becomes an internal one.
     copied
         .map(drop)
         .map_err(|error| ApiError::internal(error.message))
 }
 
-/// Lets the node remove the copies unless a container has them.
+/// Ends the pending state that [`provide`] has begun. The node then removes the copies unless a
+/// container mounts them.
 pub(crate) async fn settle(target: &Engine, files: &CopiedFiles) {
-    let _ = target
-        .json(ApiRequest::post(COPY_PATH).json(&json!(files)))
-        .await;
+    let request = ApiRequest::post(COPY_PATH).json(&json!(files));
+    let _ = target.json(request).await;
 }
 
 /// Updates the copies of an inspected container, before an action that can read them. They stay as they are if an original is unreachable.
 ///
 /// # Errors
-/// For a start, if an original can no longer be copied.
+/// Fails only for a start, and only if an original can no longer be copied.
 pub(crate) async fn refresh_before(
     context: &Context,
     action: &str,
@@ -122,15 +128,15 @@ pub(crate) async fn refresh_before(
     inspected: &Value,
 ) -> ApiResult<()> {
     let nodes = context.nodes();
-    let directory = nodes
-        .0
-        .get(&engine.node)
-        .and_then(|it| it.info()?.files.as_ref());
+    let node = nodes.0.get(&engine.node);
+    let directory = node.and_then(|node| node.info()?.files.as_ref());
     let all_labels = &inspected["Config"]["Labels"];
-    let Some(files) = directory.and_then(|it| CopiedFiles::of(inspected, all_labels, it)) else {
+    let Some(files) = directory.and_then(|path| CopiedFiles::of(inspected, all_labels, path))
+    else {
         return Ok(());
     };
-    // The error names the node of the original.
+    // The error already names the node of the original, so it is passed on without the name of this
+    // engine's node.
     let request = ApiRequest::post(COPY_PATH).json(&json!(files));
     match async { check_status(engine.send(request).await?).await }.await {
         Err(error) if error.status == StatusCode::CONFLICT && action.ends_with("start") => {
@@ -159,16 +165,10 @@ pub(crate) async fn respond_with_copy(
     refreshed.map(|()| response::empty(StatusCode::NO_CONTENT))
 }
 
-/// Updates all copies of a container that it can, and returns the first error.
+/// Updates the copies of a container. Continues after a failure, and returns the first error.
 async fn refresh(context: &Context, files: &CopiedFiles) -> ApiResult<()> {
-    let state = Arc::clone(
-        context
-            .copies
-            .states
-            .lock()
-            .entry(files.id.clone())
-            .or_default(),
-    );
+    let states = &context.copies.states;
+    let state = Arc::clone(states.lock().entry(files.id.clone()).or_default());
     let (mut state, nodes) = (state.lock().await, context.nodes());
     let is_down = || ApiError::unavailable(format!("{} is down", nodes.name(files.source)));
     let (source, mut result) = (nodes.engine(files.source).ok_or_else(is_down)?, Ok(()));
@@ -178,7 +178,9 @@ async fn refresh(context: &Context, files: &CopiedFiles) -> ApiResult<()> {
         result = result.and(update(source, original, copy, version).await);
     }
     let error = result.clone().err();
-    if let Some(error) = error.as_ref().filter(|it| state.error.as_ref() != Some(it)) {
+    if let Some(error) = &error
+        && state.error.as_ref() != Some(error)
+    {
         tracing::warn!(%error, "a container keeps its last copy of a file");
     }
     state.error = error;
@@ -204,7 +206,7 @@ async fn update(
     Ok(())
 }
 
-/// Returns the version of the copy.
+/// Writes a tree to the path `copy`, and returns the version of the tree.
 pub(super) async fn write(tree: Tree, copy: PathBuf, original: &Original) -> ApiResult<String> {
     let write = move || {
         create_dir_durably(copy.parent().unwrap_or(&copy), 0o700)?;
@@ -222,9 +224,8 @@ pub(crate) async fn follow(context: Arc<Context>) {
         let all = directory(&context);
         let list = move || {
             let entries = std::fs::read_dir(all).into_iter().flatten().flatten();
-            Ok(BTreeSet::from_iter(
-                entries.filter_map(|it| it.file_name().into_string().ok()),
-            ))
+            let ids = entries.filter_map(|entry| entry.file_name().into_string().ok());
+            Ok(BTreeSet::from_iter(ids))
         };
         let ids = run_blocking(list).await.unwrap_or_default();
         if ids.is_empty() {
@@ -237,39 +238,34 @@ pub(crate) async fn follow(context: Arc<Context>) {
 }
 
 async fn maintain(context: &Arc<Context>, mut unused: BTreeSet<String>) -> ApiResult<()> {
-    // The list must be later than this, so that it has the containers that are no longer pending.
+    // A container stops being pending once it exists. The engine's list is therefore requested
+    // after this step; an earlier list could lack the container.
     context.copies.pending.lock().retain(|id, since| {
         unused.remove(id);
         since.elapsed() < PENDING_TIMEOUT
     });
     unused.retain(|id| !spares::exists(context, id));
     let request = ApiRequest::get("/containers/json").param("all", true);
-    let list = context
-        .local
-        .json(request.filter("label", [labels::FILES]))
-        .await?;
+    let request = request.filter("label", [labels::FILES]);
+    let list = context.local.json(request).await?;
     let all = directory(context);
     for container in list.items() {
         let Some(files) = CopiedFiles::of(container, &container["Labels"], &all) else {
             continue;
         };
         unused.remove(&files.id);
-        // One source that does not respond must not delay the others.
+        // A source that does not respond must not delay the other containers, so each refresh runs
+        // in its own task.
         let states = context.copies.states.lock();
-        let is_busy = states
-            .get(&files.id)
-            .is_some_and(|it| it.try_lock().is_err());
+        let state = states.get(&files.id);
+        let is_busy = state.is_some_and(|state| state.try_lock().is_err());
         if is_running(container) && !is_busy {
             let shared = Arc::clone(context);
             context.spawn(async move { refresh(&shared, &files).await });
         }
     }
     (context.copies.states.lock()).retain(|id, _| !unused.contains(id));
-    join_all(
-        unused
-            .iter()
-            .map(|id| tokio::fs::remove_dir_all(all.join(id))),
-    )
-    .await;
+    let directories = unused.iter().map(|id| all.join(id));
+    join_all(directories.map(tokio::fs::remove_dir_all)).await;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Configuration files follow their containers.
 //!
-//! The entry node decides which read-only mounts can be copied ([`survey`]). The container's node requests them from it, and keeps its
-//! [`copies`] current.
+//! The entry node decides which read-only mounts can be copied ([`survey`]). The container's node
+//! requests these files from the entry node, and keeps its [`copies`] current.
 
 mod bundle;
 mod compose_file;
@@ -28,7 +28,8 @@ use crate::error::{ApiError, ApiResult};
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 
-/// The route that returns an original, or `null` if it still has a version.
+/// The route that returns an original, or `null` if the original still has the version in the
+/// request.
 pub(crate) const READ_PATH: &str = "/arpanet2/files/read";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +57,7 @@ pub(crate) async fn respond_with_original(
         Err(error) => {
             let message = format!("could not copy {path}, because {error}");
             Err(match error {
-                ReadError::Io(it) if it.kind() == io::ErrorKind::NotFound => {
+                ReadError::Io(cause) if cause.kind() == io::ErrorKind::NotFound => {
                     ApiError::not_found(message)
                 }
                 _ => ApiError::conflict(message),

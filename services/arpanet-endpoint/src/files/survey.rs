@@ -15,7 +15,8 @@ use crate::json::Json;
 use crate::labels;
 use crate::mounts::Mount;
 
-/// A file server that does not respond must not block requests.
+/// The time limit for reading a project's files, because a file server that does not respond must
+/// not block requests.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory in which Compose mounts secrets.
 const SECRETS: &str = "/run/secrets";
@@ -32,14 +33,14 @@ pub(crate) enum Readiness {
 /// The files of the entry node, as far as they affect a new container.
 #[derive(Debug, Default)]
 pub(crate) struct ProjectFiles {
-    /// By their sources, the read-only mounts that are missing, or belong to the project.
+    /// The read-only mounts that are missing or belong to the project, by source path.
     pub(crate) mounts: BTreeMap<String, Readiness>,
     /// Whether a container with a volume of the project can need the entry node.
     pub(crate) ties_volumes: bool,
 }
 
 impl ProjectFiles {
-    /// `paths` are the container's bind mounts.
+    /// Examines the files that a new container mounts. `paths` are the container's bind mounts.
     pub(crate) async fn survey(
         context: &Context,
         all_labels: &Value,
@@ -47,17 +48,16 @@ impl ProjectFiles {
         has_new_volume: bool,
     ) -> Self {
         let mut files = Self::default();
-        for mount in paths.iter().filter(|it| !is_written(it, &paths)) {
+        for mount in paths.iter().filter(|mount| !is_written(mount, &paths)) {
             if context.host.has_path(&mount.source).await == Some(false) {
-                files
-                    .mounts
-                    .insert(mount.source.clone(), Readiness::Missing);
+                let source = mount.source.clone();
+                files.mounts.insert(source, Readiness::Missing);
             }
         }
         let directory = all_labels[labels::WORKING_DIR].text();
-        // With a client on another computer, the host has no such directory.
+        // If the client runs on another computer, this host does not have the project's directory.
         if !Path::new(directory).is_absolute()
-            || !(has_new_volume || paths.iter().any(|it| !it.is_writable))
+            || !(has_new_volume || paths.iter().any(|mount| !mount.is_writable))
             || context.host.has_path(directory).await == Some(false)
         {
             return files;
@@ -73,10 +73,8 @@ impl ProjectFiles {
             let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
             Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))
         });
-        let files = timeout(SURVEY_TIMEOUT, read)
-            .await
-            .ok()
-            .and_then(Result::ok);
+        let files = timeout(SURVEY_TIMEOUT, read).await;
+        let files = files.ok().and_then(Result::ok);
         let mut files = files.flatten().unwrap_or_else(|| Self {
             ties_volumes: true,
             ..Self::default()
@@ -93,7 +91,8 @@ impl ProjectFiles {
 
 /// Whether the container itself writes to the source of a mount.
 fn is_written(mount: &Mount, all: &[Mount]) -> bool {
-    (all.iter()).any(|it| it.is_writable && Path::new(&it.source).starts_with(&mount.source))
+    let mut writable = all.iter().filter(|other| other.is_writable);
+    writable.any(|other| Path::new(&other.source).starts_with(&mount.source))
 }
 
 /// A project of Compose on this host.
@@ -107,7 +106,8 @@ struct Project {
 }
 
 impl Project {
-    /// Blocks.
+    /// Adds the findings from the compose files to `files`, with blocking I/O. Returns `None` if
+    /// the host's root directory is unknown.
     fn complete(
         &self,
         mut files: ProjectFiles,
@@ -118,11 +118,12 @@ impl Project {
         let root = self.root.as_ref()?;
         let outline = Outline::read(root, &self.directory, &self.names, is_cluster_network);
         let readiness = |path: &Path, is_secret: bool| {
-            if outline.written.iter().any(|it| it.starts_with(path)) {
+            let is_below = |written: &PathBuf| written.starts_with(path);
+            if outline.written.iter().any(is_below) {
                 return Some(Readiness::Uncopyable("a service writes to it".to_owned()));
             }
             let is_inside = path.starts_with(&self.directory) && self.directory.parent().is_some();
-            let is_listed = is_secret || outline.files.iter().any(|it| it == path);
+            let is_listed = is_secret || outline.files.iter().any(|file| file == path);
             let original = Original {
                 directory: match is_inside {
                     true => self.directory.clone(),
@@ -135,16 +136,16 @@ impl Project {
                 Err(error) => Readiness::Uncopyable(error.to_string()),
             })
         };
-        for mount in paths.iter().filter(|it| !is_written(it, paths)) {
+        for mount in paths.iter().filter(|mount| !is_written(mount, paths)) {
             let path = Path::new(&mount.source);
-            // The engine creates a missing directory that another service mounts as writable.
-            let is_created = |it: &PathBuf| it.starts_with(path) || path.starts_with(it);
+            // A missing path will not stay missing if another service mounts it as writable,
+            // because the engine then creates the directory.
+            let is_created = |other: &PathBuf| other.starts_with(path) || path.starts_with(other);
             if !files.mounts.contains_key(&mount.source) || outline.written.iter().any(is_created) {
                 let found = readiness(path, Path::new(&mount.target).starts_with(SECRETS));
                 files.mounts.remove(&mount.source);
-                files
-                    .mounts
-                    .extend(found.map(|it| (mount.source.clone(), it)));
+                let entry = found.map(|readiness| (mount.source.clone(), readiness));
+                files.mounts.extend(entry);
             }
         }
         let is_tied =

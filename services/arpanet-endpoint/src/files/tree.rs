@@ -20,7 +20,8 @@ use crate::inventory::stable_hash;
 /// The limits of one mount. Directories and links count as files.
 const MAX_FILES: usize = 1_000;
 const MAX_BYTES: u64 = 10 << 20;
-/// A file can change twice within the resolution of its times, so a recent change gives no version.
+/// A file can change twice within the resolution of its timestamps, which would hide the second
+/// change. A tree that has changed within this time therefore gets no version.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// A path of a host, which must not lead out of a directory.
@@ -61,9 +62,11 @@ impl From<Errno> for ReadError {
 /// A file, or a directory with everything in it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Tree {
-    /// Changes with each change of the files. Empty if that is not certain.
+    /// A text that changes with each change of the files. It is empty if a further change could go
+    /// unnoticed.
     pub(super) version: String,
-    /// Each directory is before its content. The first path is empty.
+    /// The files, each directory before its content. The first entry is the root, whose path is
+    /// empty.
     entries: Vec<Entry>,
 }
 
@@ -89,13 +92,8 @@ enum Content {
 /// Opens an absolute path as a program would whose root directory is `root`.
 pub(super) fn open_in_root(root: &Path, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let (flags, resolve) = (flags | OFlags::CLOEXEC, ResolveFlags::IN_ROOT);
-    Ok(openat2(
-        File::open(root)?,
-        path,
-        flags,
-        Mode::empty(),
-        resolve,
-    )?)
+    let root = File::open(root)?;
+    Ok(openat2(root, path, flags, Mode::empty(), resolve)?)
 }
 
 impl Original {
@@ -136,14 +134,18 @@ struct Walk {
 }
 
 impl Walk {
-    /// The owner of the files can replace them meanwhile, so each one is opened relative to its directory.
+    /// Adds a file, or a directory with its content.
+    ///
+    /// The owner of the files can replace them during the walk, so each file is opened relative to
+    /// its open directory.
     fn visit(
         &mut self,
         parent: BorrowedFd<'_>,
         name: &Path,
         path: PathBuf,
     ) -> Result<(), ReadError> {
-        // An engine follows a link that is the mount's source. Links inside of it belong to the container.
+        // If the mount's source is a link, an engine follows it, and so does the walk. Links below
+        // the source are copied as links, because the container resolves them.
         let mut common = OFlags::CLOEXEC;
         common.set(OFlags::NOFOLLOW, !self.entries.is_empty());
         let open = |flags| {
@@ -151,7 +153,8 @@ impl Walk {
             openat2(parent, name, common | flags, mode, resolve).map(File::from)
         };
         let mut file = open(OFlags::PATH)?;
-        if file.metadata().is_ok_and(|it| it.is_file() || it.is_dir()) {
+        let is_readable = |metadata: fs::Metadata| metadata.is_file() || metadata.is_dir();
+        if file.metadata().is_ok_and(is_readable) {
             file = open(OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
             if fgetxattr(&file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok() {
                 return Err(ReadError::Unsupported("an access control list"));
@@ -174,14 +177,12 @@ impl Walk {
         } else {
             return Err(ReadError::Unsupported("a socket, a pipe or a device"));
         };
+        let modified = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
         self.entries.push(Entry {
             path: path.clone(),
             mode: metadata.mode() & 0o7777,
             owner: (metadata.uid(), metadata.gid()),
-            modified: metadata
-                .modified()?
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .ok(),
+            modified: modified.ok(),
             content,
         });
         if metadata.is_dir() {
@@ -196,11 +197,9 @@ impl Walk {
     }
 
     fn count(&mut self, metadata: &fs::Metadata) -> Result<(), ReadError> {
-        self.bytes += if metadata.is_file() {
-            metadata.len()
-        } else {
-            0
-        };
+        if metadata.is_file() {
+            self.bytes += metadata.len();
+        }
         if self.entries.len() > MAX_FILES || self.bytes > MAX_BYTES {
             return Err(ReadError::TooLarge);
         }
@@ -213,7 +212,8 @@ impl Walk {
 }
 
 impl Tree {
-    /// Makes `copy` equal to the tree, and syncs it. `copy` keeps its inode, because containers have mounted that.
+    /// Makes `copy` equal to the tree, and syncs it. `copy` keeps its inode, because a bind mount
+    /// would go on showing a replaced inode.
     pub(super) fn write(&self, copy: &Path) -> io::Result<()> {
         let mut expected = BTreeSet::new();
         for entry in &self.entries {
@@ -226,7 +226,7 @@ impl Tree {
             expected.insert(path);
         }
         let directories = self.entries.iter();
-        for entry in directories.filter(|it| matches!(it.content, Content::Directory)) {
+        for entry in directories.filter(|entry| matches!(entry.content, Content::Directory)) {
             let directory = copy.join(&entry.path);
             for child in fs::read_dir(&directory)? {
                 let child = child?.path();
@@ -243,11 +243,14 @@ impl Tree {
 impl Entry {
     fn write(&self, path: &Path, copy: &Path) -> io::Result<()> {
         let existing = path.symlink_metadata().ok();
-        let is_usable = existing.as_ref().is_some_and(|it| match &self.content {
-            Content::Directory => it.is_dir(),
-            Content::File(_) => it.is_file(),
-            Content::Link(target) => fs::read_link(path).is_ok_and(|it| it == Path::new(target)),
-        });
+        let is_usable = match (&existing, &self.content) {
+            (None, _) => false,
+            (Some(metadata), Content::Directory) => metadata.is_dir(),
+            (Some(metadata), Content::File(_)) => metadata.is_file(),
+            (Some(_), Content::Link(target)) => {
+                fs::read_link(path).is_ok_and(|current| current == Path::new(target))
+            }
+        };
         if existing.is_some() && !is_usable {
             remove(path)?;
         }
@@ -269,17 +272,16 @@ impl Entry {
                     let file = File::open(path)?;
                     return self.protect(&file).and_then(|()| self.set_time(&file));
                 }
-                // Inside of a directory, readers never see half of a file.
+                // Readers must not see half of a file, so a file inside of a directory is written
+                // elsewhere and renamed. A file that is mounted itself must keep its inode, and is
+                // written in place.
                 let written = match path == copy {
                     true => copy.to_owned(),
                     false => copy.with_extension("new"),
                 };
                 let mut options = File::options();
-                let file = options
-                    .write(true)
-                    .create(true)
-                    .mode(0o600)
-                    .open(&written)?;
+                options.write(true).create(true).mode(0o600);
+                let file = options.open(&written)?;
                 self.protect(&file)?;
                 file.write_all_at(&bytes, 0)?;
                 file.set_len(bytes.len() as u64)?;
@@ -290,7 +292,8 @@ impl Entry {
         }
     }
 
-    /// Changes only what differs, because programs watch their files.
+    /// Sets the owner and the mode. Changes only what differs, because programs that watch their
+    /// files would react to each change.
     fn protect(&self, file: &File) -> io::Result<()> {
         let current = file.metadata()?;
         let is_other_owner = (current.uid(), current.gid()) != self.owner;
@@ -305,10 +308,8 @@ impl Entry {
     }
 
     fn set_time(&self, file: &File) -> io::Result<()> {
-        match self
-            .modified
-            .and_then(|it| SystemTime::UNIX_EPOCH.checked_add(it))
-        {
+        let to_time = |since_epoch| SystemTime::UNIX_EPOCH.checked_add(since_epoch);
+        match self.modified.and_then(to_time) {
             Some(time) if file.metadata()?.modified()? != time => file.set_modified(time),
             _ => Ok(()),
         }

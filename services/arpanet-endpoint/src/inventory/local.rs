@@ -21,24 +21,27 @@ use crate::pruning::{cause, spares};
 use crate::request::ApiRequest;
 use crate::{labels, mounts, networks, paths, volumes};
 
-/// After more changes at once, all containers are listed.
+/// If more containers than this change at once, all containers are listed instead of filtering by
+/// id.
 const MAX_LISTED_IDS: usize = 50;
 /// Limits the records of a host whose jobs each mount a new directory.
 const MAX_PATHS: usize = 1_000;
-/// A container of a service counts as crashed if nothing has started it by then.
+/// A container of a service counts as crashed if nothing has started it within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parts of the inventory that are outdated.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// Only after a new connection to the engine.
+    /// The engine's description. It is set only after a new connection to the engine.
     pub(super) info: Option<EngineInfo>,
     pub(super) all_containers: bool,
     pub(super) container_ids: BTreeSet<String>,
     pub(super) container_names: BTreeSet<String>,
-    /// The containers whose event can have arrived before the engine's list has the change. An inspection waits for that.
+    /// The containers whose event can arrive before the engine's list shows the change. They are
+    /// inspected first, because an inspection waits for the change.
     pub(super) unsettled: BTreeSet<String>,
-    /// The containers that have joined or left a network. Only running ones count as `unsettled`, because inspecting one that starts would block.
+    /// The containers that have joined or left a network. Only the running ones are treated as
+    /// `unsettled`, because the inspection of a starting container would block.
     pub(super) network_events: BTreeSet<String>,
     /// See [`Observation::is_dismissed`], which applies to all `container_ids`.
     pub(super) are_dismissed: bool,
@@ -68,7 +71,8 @@ pub(super) struct LocalInventory {
     pub(super) published: Records,
     /// The disappearances that have not been stored yet.
     pub(super) newly_vanished: Vec<Vanished>,
-    /// A container can end long after its stop command.
+    /// The times of stop commands by container. They are stored, because a container can end long
+    /// after its stop command.
     stops: BTreeMap<String, i64>,
     unstarted: BTreeMap<String, Unstarted>,
     /// The volumes of the containers that have nothing to do with the cluster, by container.
@@ -85,21 +89,15 @@ impl LocalInventory {
 
     /// Whether something can change without an event: a first start can fail, and an unused path can be deleted.
     pub(super) fn needs_polling(&self) -> bool {
-        !self.unstarted.is_empty()
-            || !self
-                .inventory
-                .paths
-                .keys()
-                .all(|it| self.inventory.is_mounted(it))
+        let mut paths = self.inventory.paths.keys();
+        !self.unstarted.is_empty() || !paths.all(|path| self.inventory.is_mounted(path))
     }
 
     /// Returns the containers that wait for their first start, and have not been checked for this time.
     pub(super) fn due_for_start(&self, interval: Duration) -> Vec<String> {
-        let due = self
-            .unstarted
-            .iter()
-            .filter(|it| it.1.checked.elapsed() >= interval);
-        due.map(|it| it.0.clone()).collect()
+        let all = self.unstarted.iter();
+        let due = all.filter(|(_, unstarted)| unstarted.checked.elapsed() >= interval);
+        due.map(|(id, _)| id.clone()).collect()
     }
 
     pub(super) async fn update(
@@ -110,11 +108,13 @@ impl LocalInventory {
         if changes.volumes {
             let list = context.local.json(ApiRequest::get("/volumes")).await?;
             let volumes = list["Volumes"].items().iter().filter_map(volume_summary);
-            self.inventory.volumes = volumes.map(|it| (it.name.clone(), it)).collect();
+            let by_name = volumes.map(|volume| (volume.name.clone(), volume));
+            self.inventory.volumes = by_name.collect();
         }
         let known = self.inventory.containers.values();
-        let named = known.filter(|it| changes.container_names.contains(&it.name));
-        changes.container_ids.extend(named.map(|it| it.id.clone()));
+        let named = known.filter(|container| changes.container_names.contains(&container.name));
+        let named_ids = named.map(|container| container.id.clone());
+        changes.container_ids.extend(named_ids);
         changes.all_containers |= changes.container_ids.len() > MAX_LISTED_IDS;
         if changes.all_containers || !changes.container_ids.is_empty() {
             self.update_containers(context, &changes).await?;
@@ -132,10 +132,8 @@ impl LocalInventory {
 
     async fn update_containers(&mut self, context: &Context, changes: &Changes) -> ApiResult<()> {
         let is_running = |id: &&String| {
-            self.inventory
-                .containers
-                .get(*id)
-                .is_some_and(|it| it.is_running)
+            let container = self.inventory.containers.get(*id);
+            container.is_some_and(|container| container.is_running)
         };
         let running = changes.network_events.iter().filter(is_running);
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
@@ -147,10 +145,8 @@ impl LocalInventory {
         }
         let mut list = context.local.json(request).await?.into_items();
         list.retain(|listed| !is_listed_keeper(listed));
-        let data = list
-            .iter()
-            .map(|it| data_of(&mounts::listed(it), &it["Labels"]));
-        let data = Vec::from_iter(data);
+        let data_of_listed = |listed: &Value| data_of(&mounts::listed(listed), &listed["Labels"]);
+        let data = Vec::from_iter(list.iter().map(data_of_listed));
         let networks = match data.iter().all(Vec::is_empty) {
             true => BTreeSet::new(),
             false => cluster_networks(context).await?,
@@ -170,14 +166,14 @@ impl LocalInventory {
         self.private_volumes.retain(|id, _| !changes.concerns(id));
         for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
             let (id, name) = (listed["Id"].text(), labels::container_name(listed));
-            let unstarted = self.unstarted.remove(id).map_or(now, |it| it.since);
+            let since = self.unstarted.remove(id).map_or(now, |wait| wait.since);
             let observation = Observation {
                 listed,
                 inspected,
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,
-                is_overdue: now - unstarted >= START_TIMEOUT,
+                is_overdue: now - since >= START_TIMEOUT,
                 previous: self.inventory.containers.get(id),
                 is_first_list: changes.info.is_some(),
             };
@@ -185,22 +181,20 @@ impl LocalInventory {
             if summary.data.is_some() {
                 summary.set_rank(ranking.rank(&summary, &self.inventory));
             }
-            if (summary.details.iter()).any(|it| it.state == ServingState::Created) {
-                let (since, checked) = (unstarted, now);
+            if (summary.details.iter()).any(|details| details.state == ServingState::Created) {
+                let checked = now;
                 self.unstarted
                     .insert(id.to_owned(), Unstarted { since, checked });
             }
-            for path in data
-                .iter()
-                .filter(|it| it.kind == DataKind::Path && summary.is_in_cluster())
-            {
-                let owner = paths::owner(name, &listed["Labels"]);
-                paths::record_use(&mut self.inventory.paths, &path.name, owner);
-            }
-            if !summary.is_in_cluster() {
-                let volumes = data.into_iter().filter(|it| it.kind == DataKind::Volume);
-                self.private_volumes
-                    .insert(id.to_owned(), volumes.map(|it| it.name).collect());
+            if summary.is_in_cluster() {
+                for path in data.iter().filter(|data| data.kind == DataKind::Path) {
+                    let owner = paths::owner(name, &listed["Labels"]);
+                    paths::record_use(&mut self.inventory.paths, &path.name, owner);
+                }
+            } else {
+                let volumes = data.iter().filter(|data| data.kind == DataKind::Volume);
+                let names = volumes.map(|volume| volume.name.clone()).collect();
+                self.private_volumes.insert(id.to_owned(), names);
             }
             current.extend(summary.is_published().then(|| (id.to_owned(), summary)));
         }
@@ -215,23 +209,24 @@ impl LocalInventory {
         mut current: BTreeMap<String, ContainerSummary>,
     ) {
         let known = self.inventory.containers.values();
-        let missing = known.filter(|it| changes.concerns(&it.id) && !current.contains_key(&it.id));
+        let missing =
+            known.filter(|old| changes.concerns(&old.id) && !current.contains_key(&old.id));
         let mut has_freed_path = false;
         for container in Vec::from_iter(missing.cloned()) {
             let mut known = current.values().chain(self.inventory.containers.values());
-            let is_restored = known.any(|it| it.key() == container.key() && it.id != container.id);
+            let is_restored =
+                known.any(|other| other.key() == container.key() && other.id != container.id);
             if !is_restored && spares::exists(context, container.key()) {
-                // It stays known until it has been restored, so that requests for it can wait for that.
+                // The container stays in the inventory until it has been restored from its spare,
+                // so that requests for it can wait for the restoration.
                 context.spares_changed.notify_one();
                 continue;
             }
             if !is_restored && self.has_vanished(context, &container).await {
                 (self.newly_vanished).push(Vanished::from_local_engine(context, &container));
             }
-            has_freed_path |= container
-                .all_data()
-                .iter()
-                .any(|it| it.kind == DataKind::Path);
+            let all_data = container.all_data();
+            has_freed_path |= all_data.iter().any(|data| data.kind == DataKind::Path);
             self.inventory.containers.remove(&container.id);
         }
         let containers = &mut self.inventory.containers;
@@ -245,7 +240,8 @@ impl LocalInventory {
 
     /// Whether a container that the engine no longer has should still run, with its data.
     async fn has_vanished(&self, context: &Context, container: &ContainerSummary) -> bool {
-        // Its summary can be older than the stop.
+        // The summary can be older than the stop command, and then still shows the container as
+        // running.
         let was_stopped = container.is_running && self.stops.contains_key(&container.id);
         vanished::matters(container)
             && container.is_expected()
@@ -255,13 +251,11 @@ impl LocalInventory {
                 .is_by_command
     }
 
-    /// Removes the paths that were deleted. Beyond the limit, it also removes those that no Compose project has used.
+    /// Removes the deleted paths from the inventory. Beyond [`MAX_PATHS`], also removes the
+    /// unmounted paths that no Compose project has used.
     async fn release_paths(&mut self, context: &Context) {
-        let unused = self
-            .inventory
-            .paths
-            .values()
-            .filter(|it| !self.inventory.is_mounted(&it.path));
+        let all = self.inventory.paths.values();
+        let unused = all.filter(|used| !self.inventory.is_mounted(&used.path));
         for used in Vec::from_iter(unused.cloned()) {
             let is_surplus =
                 self.inventory.paths.len() > MAX_PATHS && used.services().next().is_none();
@@ -284,8 +278,8 @@ async fn inspect(context: &Context, id: &str) -> ApiResult<Value> {
 async fn cluster_networks(context: &Context) -> ApiResult<BTreeSet<String>> {
     let request = ApiRequest::get("/networks").filter("driver", [networks::DRIVER]);
     let list = context.local.json(request).await?;
-    let names = list.items().iter().map(|it| it["Name"].text().to_owned());
-    Ok(names.collect())
+    let name = |network: &Value| network["Name"].text().to_owned();
+    Ok(list.items().iter().map(name).collect())
 }
 
 fn volume_summary(volume: &Value) -> Option<VolumeSummary> {

@@ -30,12 +30,16 @@ use crate::response::{self, JsonLines, Response};
 use crate::version::{ApiVersion, ApiVersions};
 use crate::{files, images, labels};
 
-/// The route that makes an endpoint publish its volumes at once, and the `container` with this id, which a client can have `stopped`.
+/// The route that makes an endpoint publish its volumes at once.
+///
+/// The parameter `container` adds the container with this id. The parameter `stopped` states that a
+/// client has stopped that container.
 pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
-/// Interval for changes without an event. Docker 28 sends none if a first start fails.
+/// The polling interval for changes that cause no event. For example, Docker 28 sends no event if a
+/// first start fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
@@ -51,11 +55,13 @@ pub(super) async fn run(context: Arc<Context>) {
             if let Err(error) = follow(&context).await {
                 tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
             }
-            // The end of this endpoint also closes its connections.
+            // A stopping endpoint closes its own connections to the engine, which does not mean
+            // that the engine has stopped.
             if context.stopped.is_cancelled() {
                 return;
             }
-            // Without an engine, other nodes need the last inventory.
+            // Other nodes still need the last inventory while the engine is down, so it is only
+            // marked as stopped.
             let _ = change_info(&context, |info| info.is_stopped = true).await;
             sleep(RETRY_INTERVAL).await;
         }
@@ -83,7 +89,11 @@ impl Queue {
     }
 }
 
-/// An engine that shuts down also reports stop commands. The end of its events discards these, because it accepts no new connection before.
+/// Follows the engine until its event stream ends.
+///
+/// An engine that shuts down reports stop commands that no client has sent. It accepts no new
+/// connection by then, so these commands stay in the queue. The end of the stream discards the
+/// queue.
 async fn follow(context: &Context) -> ApiResult<()> {
     let request = ApiRequest::get("/events").filter("event", ACTIONS);
     let events = JsonLines::new(context.local.call(request).await?);
@@ -126,18 +136,19 @@ async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) ->
 fn stop_command(event: &Value) -> Option<(String, i64)> {
     let (action, actor) = (event["Action"].text(), &event["Actor"]);
     let signal = actor["Attributes"]["signal"].as_str();
-    let is_kill = action == "kill" && signal.is_none_or(|it| STOP_SIGNALS.contains(&it));
+    let is_kill = action == "kill" && signal.is_none_or(|signal| STOP_SIGNALS.contains(&signal));
     let time = event["timeNano"].as_i64()?;
     (is_kill || action == "stop").then(|| (actor["ID"].text().to_owned(), time))
 }
 
-/// Returns the stop commands that the engine still knows.
+/// Returns the stop commands that are still in the engine's event history.
 async fn earlier_stops(context: &Context) -> BTreeMap<String, i64> {
     let events = history::recent(&context.local, ["kill", "stop"]).await;
     events.iter().filter_map(stop_command).collect()
 }
 
-/// Follows the checks of the label `arpanet.check`, which the engine does not know.
+/// Follows the health checks of the label `arpanet.check`. The engine does not run them, so it
+/// sends no events for them.
 async fn follow_health(context: &Context, queue: &Queue) {
     let mut events = context.cluster.events();
     loop {
@@ -169,16 +180,14 @@ async fn apply_changes(context: &Context, queue: &Queue) -> ApiResult<()> {
                 false => queue.added.notified().await,
             }
             sleep(BATCH_TIME).await;
-            let unstarted = context
-                .inventory
-                .local
-                .lock()
-                .await
-                .due_for_start(POLL_INTERVAL);
+            let local = &context.inventory.local;
+            let unstarted = local.lock().await.due_for_start(POLL_INTERVAL);
             let mut changes = std::mem::take(&mut *queue.changes.lock());
             changes.container_ids.extend(unstarted);
             let duplicates = &context.cluster.applications().duplicates;
-            changes.paths = duplicates.iter().any(|it| it.kind == DuplicateKind::Path);
+            changes.paths = duplicates
+                .iter()
+                .any(|found| found.kind == DuplicateKind::Path);
             if changes != Changes::default() {
                 break changes;
             }
@@ -210,19 +219,17 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
     })
 }
 
-/// Returns [`LocalInventory::needs_polling`].
+/// Applies changes to the local inventory, and publishes it. Returns
+/// [`LocalInventory::needs_polling`].
 async fn refresh(context: &Context, changes: Changes) -> ApiResult<bool> {
     let local = &mut *context.inventory.local.lock().await;
     local.update(context, changes).await?;
     if !local.newly_vanished.is_empty() {
         let reports = local.newly_vanished.iter();
         let reports = reports.map(|vanished| (vanished.id.clone(), vanished.clone()));
-        let stored = context
-            .inventory
-            .stored
-            .change(|state| state.vanished.extend(reports));
-        // After a failure, the next change stores them.
-        if stored.await.is_ok() {
+        let store = |state: &mut StoredState| state.vanished.extend(reports);
+        // If storing fails, the reports stay in the list, and the next refresh stores them.
+        if context.inventory.stored.change(store).await.is_ok() {
             local.newly_vanished.clear();
         }
     }
@@ -230,7 +237,7 @@ async fn refresh(context: &Context, changes: Changes) -> ApiResult<bool> {
     Ok(local.needs_polling())
 }
 
-/// Returns when the other nodes have received the changes.
+/// Handles [`REFRESH_PATH`]. Returns when the other nodes have received the changes.
 pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let changes = Changes {
         volumes: true,
@@ -277,7 +284,7 @@ pub(crate) async fn set_protection(
 ) -> ApiResult<()> {
     let local = &mut *context.inventory.local.lock().await;
     let container = local.inventory.containers.get_mut(id);
-    if let Some(details) = container.and_then(|it| it.details.as_mut()) {
+    if let Some(details) = container.and_then(|container| container.details.as_mut()) {
         details.protection = protection;
     }
     publish(context, local).await
@@ -313,36 +320,30 @@ pub(super) async fn change_stored(
     publish(context, local).await
 }
 
-/// After a failure or a cancellation, the next call repeats the writes.
+/// Publishes the records that have changed. After a failure or a cancellation, the next call
+/// repeats the writes.
 async fn publish(context: &Context, local: &mut LocalInventory) -> ApiResult<()> {
     if let Some(info) = &mut local.inventory.info {
         info.is_hidden = context.is_hidden();
     }
-    context
-        .inventory
-        .stored
-        .get()
-        .apply_to(&mut local.inventory);
+    let stored = &context.inventory.stored;
+    stored.get().apply_to(&mut local.inventory);
     local.inventory.kept_networks = context.keepers.networks();
-    let (discovery, records) = (
-        context.cluster.discovery(),
-        records::encode(&local.inventory),
-    );
+    let discovery = context.cluster.discovery();
+    let records = records::encode(&local.inventory);
     let published = &mut local.published;
-    // The index is last, so that the records that it names have arrived.
+    // The index names the other records, so it is published last, when they have arrived.
     for is_index in [false, true] {
         let changed = Vec::from_iter(records.iter().filter(|(key, value)| {
             (*key == INDEX_KEY) == is_index && published.get(*key) != Some(value)
         }));
-        published.extend(changed.iter().map(|it| (it.0.clone(), String::new())));
+        published.extend(changed.iter().map(|&(key, _)| (key.clone(), String::new())));
         let writes = changed.into_iter();
         let writes = writes.map(|(key, value)| discovery.publish(key, Bytes::from(value.clone())));
         try_join_all(Vec::from_iter(writes)).await?;
     }
-    for (key, value) in published
-        .iter_mut()
-        .filter(|it| !records.contains_key(it.0))
-    {
+    let all = published.iter_mut();
+    for (key, value) in all.filter(|(key, _)| !records.contains_key(*key)) {
         value.clear();
         discovery.retract(key).await?;
     }

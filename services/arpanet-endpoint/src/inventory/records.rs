@@ -1,6 +1,7 @@
 //! The records of discovery that carry an inventory.
 //!
-//! Items are spread over a few lists, so that a change publishes little, and a node uses few of its 4,096 records.
+//! A node can publish only 4,096 records, and a change should publish little data. The items are
+//! therefore spread over a few lists, each of which is one record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,10 @@ const BUCKETS: u64 = 16;
 /// JSON texts by their keys.
 pub(super) type Records = BTreeMap<String, String>;
 
-/// Names the other records. Discovery deletes all records of a node that stops, so a missing record does not mean a removed item.
+/// The record that names the other records of a node.
+///
+/// Discovery deletes all records of a node that stops, so a missing record does not prove that its
+/// items were removed. Only the index shows that.
 #[derive(Debug, Serialize, Deserialize)]
 struct Index {
     info: EngineInfo,
@@ -43,20 +47,20 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     let Some(info) = inventory.info.clone() else {
         return records;
     };
-    // Version 0.1.2 expects the label of a placement on all `containers`.
-    let (placed, others): (Vec<_>, _) =
-        inventory.containers.iter().partition(|it| it.1.is_placed());
+    // Version 0.1.2 expects the label of a placement on each item of `containers`, so containers
+    // without that label have their own lists.
+    let containers = inventory.containers.iter();
+    let (placed, others): (Vec<_>, _) = containers.partition(|(_, summary)| summary.is_placed());
     add_lists(&mut records, "containers", placed);
     add_lists(&mut records, "other-containers", others);
     add_lists(&mut records, "paths", &inventory.paths);
     add_lists(&mut records, "volumes", &inventory.volumes);
-    let removals = inventory.removals.iter().map(|it| (&it.placement, it));
+    let removals = inventory.removals.iter();
+    let removals = removals.map(|removal| (&removal.placement, removal));
     add_lists(&mut records, "removals", removals);
-    add_lists(
-        &mut records,
-        "transfers",
-        inventory.transfers.iter().map(|it| (&it.id, it)),
-    );
+    let transfers = inventory.transfers.iter();
+    let transfers = transfers.map(|transfer| (&transfer.id, transfer));
+    add_lists(&mut records, "transfers", transfers);
     add_lists(&mut records, "vanished", &inventory.vanished);
     for (kind, names) in [
         ("kept-networks", &inventory.kept_networks),
@@ -65,10 +69,8 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
         add_lists(&mut records, kind, names.iter().map(|name| (name, name)));
     }
     let keys = records.keys().cloned().collect();
-    records.insert(
-        INDEX_KEY.to_owned(),
-        json!(Index { info, keys }).to_string(),
-    );
+    let index = json!(Index { info, keys }).to_string();
+    records.insert(INDEX_KEY.to_owned(), index);
     records
 }
 
@@ -91,7 +93,8 @@ fn add_lists<'a>(
     }
 }
 
-/// Returns the records of a node after some of them have arrived, or `None` while its index is missing.
+/// Returns the records that a node's published index names, or `None` while the index is missing. A
+/// record that has not arrived yet is taken from `stored`.
 pub(super) fn merge(stored: &Records, published: &Records) -> Option<Records> {
     let index: Index = serde_json::from_str(published.get(INDEX_KEY)?).ok()?;
     let keys = index.keys.into_iter().chain([INDEX_KEY.to_owned()]);
@@ -104,12 +107,11 @@ pub(super) fn merge(stored: &Records, published: &Records) -> Option<Records> {
 
 /// Selects the records of one node.
 pub(super) fn of_node(node: NodeAddr, all: &BTreeMap<(NodeAddr, RecordKey), Record>) -> Records {
-    let records = all
-        .range((node, String::new())..)
-        .take_while(|it| it.0.0 == node);
-    let records =
-        records.map(|((_, key), it)| (key.clone(), String::from_utf8_lossy(&it.value).into()));
-    records.collect()
+    let text = |record: &Record| String::from_utf8_lossy(&record.value).into();
+    all.range((node, String::new())..)
+        .take_while(|((publisher, _), _)| *publisher == node)
+        .map(|((_, key), record)| (key.clone(), text(record)))
+        .collect()
 }
 
 /// Returns the inventory that a node has published, without stored records.
@@ -120,7 +122,7 @@ pub(crate) fn published_by(
     decode(&merge(&Records::new(), &of_node(node, all)).unwrap_or_default())
 }
 
-/// Ignores invalid records.
+/// Builds an inventory from its records, and ignores invalid records.
 pub(super) fn decode(records: &Records) -> Inventory {
     let index = records.get(INDEX_KEY);
     let index = index.and_then(|index| serde_json::from_str::<Index>(index).ok());
@@ -131,15 +133,18 @@ pub(super) fn decode(records: &Records) -> Inventory {
     let vanished = items::<Vanished>(records, "vanished");
     Inventory {
         info: index.map(|index| index.info),
-        containers: containers.map(|it| (it.id.clone(), it)).collect(),
-        volumes: volumes.map(|it| (it.name.clone(), it)).collect(),
-        paths: paths.map(|it| (it.path.clone(), it)).collect(),
+        containers: by_key(containers, |container| &container.id),
+        volumes: by_key(volumes, |volume| &volume.name),
+        paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
-        vanished: vanished.map(|it| (it.id.clone(), it)).collect(),
+        vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
     }
+}
+fn by_key<T>(items: impl Iterator<Item = T>, key: fn(&T) -> &String) -> BTreeMap<String, T> {
+    items.map(|item| (key(&item).clone(), item)).collect()
 }
 
 fn items<T: DeserializeOwned>(records: &Records, kind: &str) -> impl Iterator<Item = T> {
@@ -178,10 +183,7 @@ mod tests {
                 files: None,
                 keeps_objects: true,
             }),
-            volumes: (0..volumes)
-                .map(volume)
-                .map(|it| (it.name.clone(), it))
-                .collect(),
+            volumes: by_key((0..volumes).map(volume), |volume| &volume.name),
             ..Inventory::default()
         }
     }
@@ -190,7 +192,7 @@ mod tests {
     fn fits_many_volumes_into_few_records() {
         let records = encode(&inventory(5_000));
         assert!(records.len() < 50, "{}", records.len());
-        assert!(records.values().all(|it| it.len() <= MAX_RECORD_BYTES));
+        assert!(records.values().all(|list| list.len() <= MAX_RECORD_BYTES));
         assert_eq!(decode(&records), inventory(5_000));
     }
 

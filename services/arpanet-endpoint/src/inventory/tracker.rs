@@ -30,12 +30,25 @@ pub(super) struct Tracker {
     record_changes: Watch<(NodeAddr, RecordKey), Record>,
     members: BTreeMap<NodeAddr, Member>,
     records: BTreeMap<(NodeAddr, RecordKey), Record>,
-    /// The same as in the file, unless the disk is full.
+    /// The last inventory of each node. The state file has the same content, unless the disk is
+    /// full.
     seen: BTreeMap<NodeAddr, SeenNode>,
     former: BTreeMap<NodeAddr, SeenNode>,
 }
 
-type SeenNode = (StoredNode, Arc<Inventory>);
+/// The stored records of a node, and the inventory that they encode.
+#[derive(Debug)]
+struct SeenNode {
+    stored: StoredNode,
+    inventory: Arc<Inventory>,
+}
+
+impl SeenNode {
+    fn new(stored: StoredNode) -> Self {
+        let inventory = Arc::new(records::decode(&stored.records));
+        Self { stored, inventory }
+    }
+}
 
 impl Tracker {
     pub(super) async fn start(
@@ -43,10 +56,7 @@ impl Tracker {
         peers: Arc<dyn CallTransport>,
     ) -> Result<Self> {
         let (discovery, stored) = (context.cluster.discovery(), context.inventory.stored.get());
-        let decode = |node: &StoredNode| {
-            let inventory = Arc::new(records::decode(&node.records));
-            (node.address, (node.clone(), inventory))
-        };
+        let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone()));
         let mut tracker = Self {
             member_changes: discovery.watch_members().await?,
             record_changes: discovery.watch_records(PREFIX).await?,
@@ -67,13 +77,11 @@ impl Tracker {
 
     pub(super) async fn run(mut self) {
         while let Some(is_node_away) = self.update().await {
-            let [nodes, former] =
-                [&self.seen, &self.former].map(|all| all.values().map(|it| it.0.clone()).collect());
+            let [nodes, former] = [&self.seen, &self.former]
+                .map(|all| all.values().map(|node| node.stored.clone()).collect());
             let stored = &self.context.inventory.stored;
-            if let Err(error) = stored
-                .change(|state| (state.nodes, state.former) = (nodes, former))
-                .await
-            {
+            let change = stored.change(|state| (state.nodes, state.former) = (nodes, former));
+            if let Err(error) = change.await {
                 tracing::warn!(%error, "could not store the volumes and containers of other nodes");
             }
             tokio::select! {
@@ -94,13 +102,12 @@ impl Tracker {
         }
         let roster = self.context.cluster.discovery().roster().await;
         let roster = roster.unwrap_or_default();
-        let members = self
-            .members
-            .values()
-            .map(|it| (it.node, it.name.to_string()));
-        let holders = roster.holders().map(|it| (it.node, it.name.to_string()));
+        let members = self.members.values();
+        let members = members.map(|member| (member.node, member.name.to_string()));
+        let holders = roster.holders();
+        let holders = holders.map(|holder| (holder.node, holder.name.to_string()));
         let names: BTreeMap<NodeAddr, String> = holders.chain(members).collect();
-        // The roster is empty only while discovery stops.
+        // An empty roster means that discovery is stopping, and not that all nodes were removed.
         if roster.holders().next().is_some() {
             let removed = self
                 .seen
@@ -109,8 +116,8 @@ impl Tracker {
                 self.retire(node);
             }
         }
-        let (earlier, mut nodes, mut is_node_away) =
-            (self.context.nodes(), Nodes::default(), false);
+        let earlier = self.context.nodes();
+        let (mut nodes, mut is_node_away) = (Nodes::default(), false);
         for (address, name) in names {
             let member = self.members.get(&address);
             let is_up = member.is_some_and(|member| member.state != MemberState::Down);
@@ -120,7 +127,7 @@ impl Tracker {
                 false => roster.holder(address).map(|holder| holder.public_key),
             };
             let inventory = self.update_inventory(address, key, is_up);
-            let info = inventory.as_ref().and_then(|it| it.info.as_ref());
+            let info = inventory.as_ref().and_then(|known| known.info.as_ref());
             let engine = match info {
                 _ if address == self.context.local.node => Some(self.context.local.clone()),
                 Some(info) if is_up => {
@@ -141,10 +148,8 @@ impl Tracker {
             nodes.0.insert(address, node);
         }
         let nodes = Arc::new(nodes);
-        let former = self
-            .former
-            .iter()
-            .map(|(address, it)| (*address, Arc::clone(&it.1)));
+        let former = self.former.iter();
+        let former = former.map(|(address, node)| (*address, Arc::clone(&node.inventory)));
         *self.context.inventory.former.lock() = former.collect();
         self.context.nodes.send_replace(Arc::clone(&nodes));
         for engine in earlier.engines() {
@@ -163,43 +168,42 @@ impl Tracker {
     ) -> Option<Arc<Inventory>> {
         let published = records::of_node(address, &self.records);
         let mut seen = self.seen.remove(&address);
-        if let Some(earlier) = seen.take_if(|(node, _)| key.is_some() && node.key != key) {
+        if let Some(earlier) = seen.take_if(|node| key.is_some() && node.stored.key != key) {
             self.retire(earlier);
         }
-        let stored = seen.as_ref().map(|(node, _)| node.records.clone());
+        let stored = seen.as_ref().map(|node| node.stored.records.clone());
         let merged = records::merge(stored.as_ref().unwrap_or(&Records::new()), &published);
         let records = merged.or(stored).or_else(|| is_up.then(Records::new))?;
-        let entry = seen
-            .take_if(|(node, _)| node.records == records)
-            .unwrap_or_else(|| {
-                let inventory = Arc::new(records::decode(&records));
-                let node = StoredNode {
-                    address,
-                    key,
-                    records,
-                };
-                (node, inventory)
-            });
-        let joined = |node: &SeenNode| node.1.info.as_ref().map(|info| info.joined);
+        let unchanged = seen.take_if(|node| node.stored.records == records);
+        let stored = StoredNode {
+            address,
+            key,
+            records,
+        };
+        let entry = unchanged.unwrap_or_else(|| SeenNode::new(stored));
+        let joined = |node: &SeenNode| node.inventory.info.as_ref().map(|info| info.joined);
         if let Some(earlier) = seen.filter(|earlier| joined(earlier) != joined(&entry)) {
             self.retire(earlier);
         }
-        Some(Arc::clone(&self.seen.entry(address).or_insert(entry).1))
+        let node = self.seen.entry(address).or_insert(entry);
+        Some(Arc::clone(&node.inventory))
     }
 
     /// Keeps the last inventory of a node that was removed, or has lost its state.
     fn retire(&mut self, node: SeenNode) {
-        let (address, shared) = (node.0.address, Arc::clone(&self.context));
-        let given_up = Vanished::with_node(address, &shared.nodes().name(address), &node.1);
+        let (address, inventory) = (node.stored.address, &node.inventory);
+        let shared = Arc::clone(&self.context);
+        let given_up = Vanished::with_node(address, &shared.nodes().name(address), inventory);
         if address != shared.local.node && !given_up.is_empty() {
-            // A report waits for the local engine's inventory, which must not delay this task.
+            // A report waits for the lock of the local inventory. That must not delay the tracker,
+            // so the report runs in its own task.
             (self.context).spawn(async move { vanished::report(&shared, given_up).await });
         }
-        if node.1.containers.values().any(|it| it.data.is_some()) || !node.1.local_data().is_empty()
-        {
-            self.former.insert(node.0.address, node);
-        } else if node.1.info.is_some() {
-            self.former.remove(&node.0.address);
+        let mut containers = inventory.containers.values();
+        if containers.any(|summary| summary.data.is_some()) || !inventory.local_data().is_empty() {
+            self.former.insert(address, node);
+        } else if inventory.info.is_some() {
+            self.former.remove(&address);
         }
     }
 

@@ -16,10 +16,12 @@ use crate::locks;
 use crate::request::ApiRequest;
 use crate::response::{self, Response};
 
-/// Time in which the cluster gets a network of an engine, or an engine one of the cluster.
+/// The time limit for a new network to spread from an engine to the cluster, or from the cluster to
+/// an engine.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Options of a bridge that are true of every cluster network.
+/// Options of a bridge whose value `true` describes every cluster network, so that this value needs
+/// no bridge.
 const TRUE_OPTIONS: [&str; 2] = [
     "com.docker.network.bridge.enable_icc",
     "com.docker.network.bridge.enable_ip_masquerade",
@@ -32,14 +34,13 @@ pub(super) async fn create(context: &Context, mut request: ApiRequest) -> ApiRes
     let existing = ApiRequest::get(format!("/networks/{name}"));
     let existing = nodes.ask_all(&existing).await?.found;
     let is_predefined = ["bridge", "host", "none"].contains(&name.as_str());
-    if !is_predefined && existing.iter().any(|(_, it)| it["Name"] == name.as_str()) {
+    let has_name = |(_, network): &(Engine, Value)| network["Name"] == name.as_str();
+    if !is_predefined && existing.iter().any(has_name) {
         let message = format!("network with name {name} already exists");
         return Err(ApiError::conflict(message));
     }
-    let local = nodes
-        .0
-        .get(&context.local.node)
-        .and_then(|node| node.info());
+    let local = nodes.0.get(&context.local.node);
+    let local = local.and_then(|node| node.info());
     let mut warning = None;
     if ["", "bridge"].contains(&body.field("Driver").text()) {
         let is_podman = local.is_some_and(|info| info.is_podman);
@@ -66,22 +67,21 @@ pub(super) async fn create(context: &Context, mut request: ApiRequest) -> ApiRes
     Ok(response::json(StatusCode::CREATED, &created))
 }
 
-/// Returns a removed network to all engines, if some of them retain it for their containers. Failures leave it on those.
+/// Creates a removed network again on all engines, if some engines still retain it for their
+/// containers. After a failure, only those engines have the network.
 pub(crate) async fn revive(context: &Context, name: &str) -> ApiResult<()> {
     let (cluster, nodes) = (&context.cluster, context.nodes());
     if cluster.engine_network(name).is_some() || cluster.retained_subnet(name).is_none() {
         return Ok(());
     }
     let _lock = locks::lock(context, [format!("network {name}")].into()).await;
-    let copies = nodes
-        .ask_all(&ApiRequest::get(format!("/networks/{name}")))
-        .await?
-        .found;
+    let inspection = ApiRequest::get(format!("/networks/{name}"));
+    let copies = nodes.ask_all(&inspection).await?.found;
     let mut lacking = nodes.iter().filter(|node| {
         node.info().is_some_and(|info| !info.is_podman)
-            && copies.iter().all(|it| it.0.node != node.address)
+            && copies.iter().all(|(engine, _)| engine.node != node.address)
     });
-    let retained = copies.iter().find(|it| it.1["Driver"] == DRIVER);
+    let retained = copies.iter().find(|(_, copy)| copy["Driver"] == DRIVER);
     let target = lacking.find_map(|node| node.engine.as_ref());
     if let Some(((_, retained), target)) = retained.zip(target)
         && cluster.engine_network(name).is_none()
@@ -96,9 +96,8 @@ pub(crate) async fn revive(context: &Context, name: &str) -> ApiResult<()> {
             "Options",
         ];
         let body = Value::from_iter(fields.map(|field| (field, retained[field].clone())));
-        target
-            .json(ApiRequest::post("/networks/create").json(&body))
-            .await?;
+        let creation = ApiRequest::post("/networks/create").json(&body);
+        target.json(creation).await?;
         wait_for_id(context, name).await?;
     }
     Ok(())
@@ -108,11 +107,8 @@ pub(crate) async fn revive(context: &Context, name: &str) -> ApiResult<()> {
 async fn wait_for_id(context: &Context, name: &str) -> ApiResult<String> {
     let added = async {
         loop {
-            match context
-                .cluster
-                .engine_network(name)
-                .and(cluster_id(context, name))
-            {
+            let network = context.cluster.engine_network(name);
+            match network.and(cluster_id(context, name)) {
                 Some(id) => return id,
                 None => sleep(POLL_INTERVAL).await,
             }
@@ -130,7 +126,7 @@ fn has_default_ipam(body: &Value) -> bool {
 pub(crate) fn bridge_feature(body: &Value) -> Option<String> {
     let ipam = body.field("IPAM");
     let subnets = ipam.field("Config").items().iter();
-    let subnets: Vec<&str> = subnets.map(|it| it.field("Subnet").text()).collect();
+    let subnets: Vec<&str> = subnets.map(|pool| pool.field("Subnet").text()).collect();
     let is_foreign = |subnet: &&&str| match subnet.parse::<Ipv4Net>() {
         Ok(net) => !arpanet_core::addr::OVERLAY.contains(&net),
         Err(_) => subnet.contains(':'),
@@ -138,7 +134,8 @@ pub(crate) fn bridge_feature(body: &Value) -> Option<String> {
     let is_true = |(name, value): &(&String, &Value)| {
         TRUE_OPTIONS.contains(&name.as_str()) && *value == "true"
     };
-    let options = body.field("Options").entries().filter(|it| !is_true(it));
+    let options = body.field("Options").entries();
+    let options = options.filter(|option| !is_true(option));
     let mut options = options.chain(ipam.field("Options").entries());
     if let Some(subnet) = subnets.iter().find(is_foreign) {
         Some(format!(
@@ -161,10 +158,8 @@ pub(crate) fn bridge_feature(body: &Value) -> Option<String> {
 pub(crate) async fn wait_on(context: &Context, engine: &Engine, name: &str) -> ApiResult<()> {
     let copied = async {
         while let Some(network) = context.cluster.engine_network(name) {
-            match engine
-                .json(ApiRequest::get(format!("/networks/{name}")))
-                .await
-            {
+            let inspection = ApiRequest::get(format!("/networks/{name}"));
+            match engine.json(inspection).await {
                 Ok(copy) if copy["IPAM"]["Config"][0]["Subnet"] == network.net.to_string() => break,
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => sleep(POLL_INTERVAL).await,

@@ -1,4 +1,4 @@
-//! Replaces the drivers of a new network, and shows clients those that they have requested.
+//! Replaces the drivers of a new network, but shows clients the drivers that they have requested.
 //!
 //! Labels store the requested drivers, so all nodes have them. A network without these labels shows its real drivers.
 
@@ -14,23 +14,22 @@ const IPAM_DRIVER_LABEL: &str = "arpanet.requested.ipam-driver";
 /// Turns the request for a bridge into one for a cluster network.
 pub(super) fn replace_driver(body: &mut Value) {
     *body.field_mut("Driver") = DRIVER.into();
-    body.field_mut("Labels")
-        .object_mut()
-        .insert(DRIVER_LABEL.into(), "bridge".into());
+    let labels = body.field_mut("Labels").object_mut();
+    labels.insert(DRIVER_LABEL.into(), "bridge".into());
 }
 
 /// Replaces the default IPAM driver, with which all hosts would assign the same addresses.
 pub(super) fn replace_ipam_driver(body: &mut Value) {
     *body.field_mut("IPAM").field_mut("Driver") = DRIVER.into();
-    body.field_mut("Labels")
-        .object_mut()
-        .insert(IPAM_DRIVER_LABEL.into(), "default".into());
+    let labels = body.field_mut("Labels").object_mut();
+    labels.insert(IPAM_DRIVER_LABEL.into(), "default".into());
 }
 
 /// Reverts both replacements in an engine's copy of a cluster network.
 pub(super) fn restore(network: &mut Value) {
     let labels = network.field_mut("Labels").object_mut();
-    let [driver, ipam_driver] = [DRIVER_LABEL, IPAM_DRIVER_LABEL].map(|it| labels.shift_remove(it));
+    let driver = labels.shift_remove(DRIVER_LABEL);
+    let ipam_driver = labels.shift_remove(IPAM_DRIVER_LABEL);
     if let Some(driver) = driver {
         *network.field_mut("Driver") = driver;
     }

@@ -1,6 +1,6 @@
 //! Translates between the one id of a cluster network and the different ids that the engines have for it.
 //!
-//! Engines get the network's name, and clients its id in the cluster.
+//! Requests to engines use the network's name, and responses to clients use its id in the cluster.
 
 use serde_json::Value;
 
@@ -11,7 +11,8 @@ use crate::query::Query;
 
 /// Returns the id that `arpanet2 networks` shows, repeated to the length of Docker's ids.
 ///
-/// A removed network that engines retain also has one id. Otherwise, Compose would recreate the containers on all other engines.
+/// A removed network that engines still retain also gets one id for all engines. With different
+/// ids, Compose would recreate the containers on all other engines.
 pub(crate) fn cluster_id(context: &Context, name: &str) -> Option<String> {
     let cluster = &context.cluster;
     let id = match cluster.engine_network(name) {
@@ -28,7 +29,8 @@ pub(crate) fn cluster_id(context: &Context, name: &str) -> Option<String> {
 pub(crate) fn name_of(context: &Context, reference: &str) -> String {
     let is_id = !reference.is_empty() && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id && cluster_id(context, reference).is_none() {
-        let mut names = context.cluster.network_list().into_iter().map(|it| it.name);
+        let networks = context.cluster.network_list();
+        let mut names = networks.into_iter().map(|network| network.name);
         let has_id =
             |name: &String| cluster_id(context, name).is_some_and(|id| id.starts_with(reference));
         if let (Some(name), None) = (names.find(has_id), names.find(has_id)) {
@@ -42,7 +44,7 @@ pub(crate) fn name_of(context: &Context, reference: &str) -> String {
 pub(crate) fn translate_filter(context: &Context, query: &mut Query, filter: &str) {
     let mut filters = query.filters();
     if let Some(values) = filters.0.get_mut(filter) {
-        *values = values.iter().map(|it| name_of(context, it)).collect();
+        *values = values.iter().map(|value| name_of(context, value)).collect();
         query.set_filters(&filters);
     }
 }
@@ -52,11 +54,8 @@ pub(crate) fn translate_creation(context: &Context, body: &mut Value) {
     if let Some(mode) = body.field("HostConfig").field("NetworkMode").as_str() {
         *body.field_mut("HostConfig").field_mut("NetworkMode") = name_of(context, mode).into();
     }
-    if body
-        .field("NetworkingConfig")
-        .field("EndpointsConfig")
-        .is_object()
-    {
+    let config = body.field("NetworkingConfig");
+    if config.field("EndpointsConfig").is_object() {
         let endpoints = body
             .field_mut("NetworkingConfig")
             .field_mut("EndpointsConfig");
@@ -68,7 +67,8 @@ pub(crate) fn translate_creation(context: &Context, body: &mut Value) {
     }
 }
 
-/// Removes the id from the settings of a container in a network. Clients copy it from inspections.
+/// Removes the network's id from a container's settings for that network. Clients copy the id from
+/// inspections, but no engine has the cluster's id.
 pub(super) fn forget_id(context: &Context, network: &str, settings: &mut Value) {
     if settings.field("NetworkID").is_string() && cluster_id(context, network).is_some() {
         *settings.field_mut("NetworkID") = "".into();
@@ -78,11 +78,8 @@ pub(super) fn forget_id(context: &Context, network: &str, settings: &mut Value) 
 /// Replaces the ids in a listed or inspected container.
 pub(crate) fn translate_container(context: &Context, container: &mut Value) {
     let networks = container.pointer_mut("/NetworkSettings/Networks");
-    for (name, settings) in networks
-        .and_then(Value::as_object_mut)
-        .into_iter()
-        .flatten()
-    {
+    let networks = networks.and_then(Value::as_object_mut);
+    for (name, settings) in networks.into_iter().flatten() {
         if !settings["NetworkID"].text().is_empty()
             && let Some(id) = cluster_id(context, name)
         {

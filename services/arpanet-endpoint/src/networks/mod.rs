@@ -59,7 +59,8 @@ fn present(context: &Context, mut network: Value) -> Value {
     network
 }
 
-/// Lists each name once, because Compose refuses duplicates. A cluster network has precedence, then that of the entry node.
+/// Lists each name once, because Compose rejects duplicates. Among equal names, a cluster network
+/// has precedence, and then the network of the entry node.
 async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value>> {
     let filters = request.query.take_filters(&["id", "driver"]);
     let nodes = context.nodes();
@@ -69,24 +70,22 @@ async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Vec<Value
     if filters.selects_unused() {
         let used = ApiRequest::get("/networks").filter("dangling", ["false"]);
         for used in nodes.ask_all(&used).await?.total().items() {
-            networks.retain(|it| it["Driver"] != DRIVER || it["Name"] != used["Name"]);
+            networks.retain(|copy| copy["Driver"] != DRIVER || copy["Name"] != used["Name"]);
         }
     }
-    networks.sort_by_cached_key(|it| (it["Name"].text().to_owned(), it["Driver"] != DRIVER));
+    networks.sort_by_cached_key(|copy| (copy["Name"].text().to_owned(), copy["Driver"] != DRIVER));
     networks.dedup_by(|later, first| later["Name"] == first["Name"]);
-    Ok(networks
-        .into_iter()
-        .map(|network| present(context, network))
-        .filter(|it| {
-            filters.allows("id", |id| {
-                it["Id"].text().contains(id.trim_matches(['^', '$']))
-            })
-        })
-        .filter(|it| filters.allows("driver", |driver| it["Driver"] == driver))
-        .collect())
+    let is_selected = |network: &Value| {
+        let has_id = |id: &str| network["Id"].text().contains(id.trim_matches(['^', '$']));
+        filters.allows("id", has_id)
+            && filters.allows("driver", |driver| network["Driver"] == driver)
+    };
+    let networks = networks.into_iter().map(|copy| present(context, copy));
+    Ok(networks.filter(is_selected).collect())
 }
 
-/// Returns all copies of a cluster network, or the one engine's network. The first one is that of the entry node, if it has one.
+/// Returns all copies of a cluster network, or else the network of a single engine. The entry
+/// node's copy is first, if that node has one.
 async fn find(
     context: &Context,
     reference: &str,
@@ -94,12 +93,12 @@ async fn find(
 ) -> ApiResult<Vec<(Engine, Value)>> {
     request.path = format!("/networks/{}", name_of(context, reference));
     let mut found = context.nodes().ask_all(&request).await?.found;
-    found.sort_by_key(|(engine, it)| (it["Driver"] != DRIVER, engine.node != context.local.node));
+    let local = context.local.node;
+    found.sort_by_key(|(engine, copy)| (copy["Driver"] != DRIVER, engine.node != local));
     match found.first() {
         None => {
-            return Err(ApiError::not_found(format!(
-                "network {reference} not found"
-            )));
+            let message = format!("network {reference} not found");
+            return Err(ApiError::not_found(message));
         }
         Some((_, first)) if first["Driver"] != DRIVER => found.truncate(1),
         Some(_) => found.retain(|(_, copy)| copy["Driver"] == DRIVER),
@@ -109,16 +108,12 @@ async fn find(
 
 async fn inspect(context: &Context, reference: &str, request: ApiRequest) -> ApiResult<Response> {
     let copies = find(context, reference, request).await?.into_iter();
-    let network = copies
-        .map(|(_, copy)| copy)
-        .reduce(|mut network, mut copy| {
-            let containers = copy.field_mut("Containers").object_mut();
-            network
-                .field_mut("Containers")
-                .object_mut()
-                .append(containers);
-            network
-        });
+    let copies = copies.map(|(_, copy)| copy);
+    let network = copies.reduce(|mut network, mut copy| {
+        let containers = network.field_mut("Containers").object_mut();
+        containers.append(copy.field_mut("Containers").object_mut());
+        network
+    });
     let network = present(context, network.unwrap_or_default());
     Ok(response::ok(&network))
 }
@@ -133,18 +128,18 @@ async fn remove(context: &Context, reference: &str) -> ApiResult<Response> {
         }
     }
     let removals = copies.iter().map(|(engine, copy)| {
-        engine.json(ApiRequest::delete(format!(
-            "/networks/{}",
-            copy["Id"].text()
-        )))
+        let path = format!("/networks/{}", copy["Id"].text());
+        engine.json(ApiRequest::delete(path))
     });
-    // One removal reaches the cluster. The agents of the other engines can be faster than these requests.
+    // The first removal spreads through the cluster, so the agents of the other engines can remove
+    // their copies before these requests arrive. One success is therefore enough.
     let results = join_all(Vec::from_iter(removals)).await;
     results.into_iter().reduce(Result::or).transpose()?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-/// Removes the networks that no engine uses. An engine's own prune would remove those that only others use.
+/// Removes the networks that no engine uses. An engine's own prune would also remove the networks
+/// that only other engines use.
 async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
     let (filters, mut deleted) = (PruneFilters::parse(&request.query)?, Vec::new());
     pruning::release_unneeded(context).await;
@@ -156,7 +151,7 @@ async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
         let in_cluster = context.cluster.engine_network(name);
         if !ON_EVERY_ENGINE.contains(&name)
             && network["ConfigOnly"] != true
-            && in_cluster.is_none_or(|it| is_complete && !it.settings.permanent)
+            && in_cluster.is_none_or(|network| is_complete && !network.settings.permanent)
             && !context.cluster.is_network_used_elsewhere(name)
             && filters.allow(&network["Labels"], created)
             && remove(context, name).await.is_ok()
@@ -197,9 +192,11 @@ pub(crate) fn requested_endpoint(endpoint: &Value, container_id: &str) -> Value 
     Value::from_iter(fields.chain([("Aliases", aliases.collect())]))
 }
 
-/// Connects an inspected, stopped container to its cluster networks again. Returns false if it has none.
+/// Connects an inspected, stopped container to its cluster networks again. Returns false if the
+/// container has no cluster network.
 ///
-/// After a prune, the engine gets a new copy of a network that is still in use. The container has the id of the earlier copy.
+/// After a prune, the engine gets a new copy of a network that is still in use. The container still
+/// refers to the id of the earlier copy, so it must be connected again.
 pub(crate) async fn reconnect(
     context: &Context,
     engine: &Engine,
@@ -211,7 +208,8 @@ pub(crate) async fn reconnect(
             wait_on(context, engine, name).await?;
             let body = json!({"Container": id, "EndpointConfig": requested_endpoint(endpoint, id)});
             let request = ApiRequest::post(format!("/networks/{name}/connect"));
-            // The engine can refuse a network that the container still has.
+            // The engine can reject the request if the container is still connected to the network,
+            // so errors are ignored.
             let _ = engine.json(request.json(&body)).await;
             has_network = true;
         }

@@ -15,7 +15,7 @@ const SYNTAX_HINT: &str =
 /// | --- | --- |
 /// | `node3`, `0.3` | This node, or another one that the list names |
 /// | `disk=ssd` | A node with this label |
-/// | `gpu` | The same for the nodes with a label of this key |
+/// | `gpu` | A node that has a label with this key, or another one that the list names |
 /// | `!node3`, `!gpu`, `!disk=ssd`, `disk!=ssd` | The opposite |
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Constraint(Vec<Term>);
@@ -77,7 +77,8 @@ impl Term {
 }
 
 impl Constraint {
-    /// Rejects a misspelt name. A negated one would otherwise allow the very node that it should exclude.
+    /// Rejects a name that matches no node and no label. A misspelt negated name would otherwise
+    /// allow the very node that it should exclude.
     pub(super) fn check_names(&self, nodes: &[Candidate]) -> Result<()> {
         let is_known = |term: &&Term| {
             (nodes.iter()).any(|node| term.matches(node) || node.labels.contains_key(&term.name))

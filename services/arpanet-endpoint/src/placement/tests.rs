@@ -27,11 +27,8 @@ fn spreads_by_service_and_then_by_free_memory() {
     let mut order = Vec::new();
     for _ in 0..6 {
         let chosen = place(&Needs::default(), &nodes).unwrap().node;
-        nodes
-            .iter_mut()
-            .find(|it| it.address == chosen)
-            .unwrap()
-            .instances += 1;
+        let node = nodes.iter_mut().find(|node| node.address == chosen);
+        node.unwrap().instances += 1;
         nodes.reverse();
         order.push(chosen);
     }

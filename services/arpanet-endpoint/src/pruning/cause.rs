@@ -8,22 +8,25 @@ use crate::events::history::recent;
 use crate::json::Json;
 use crate::request::ApiRequest;
 
-/// What is known about the removal of a container.
+/// The engine's record of the removal of a container.
 #[derive(Debug)]
 pub(crate) struct Destruction {
-    /// False for a prune, and if the engine has no event for the removal, as after its restart.
+    /// Whether a command has removed the container. It is false for a prune, and also if the engine
+    /// has no event for the removal, as after its restart.
     pub(crate) is_by_command: bool,
     /// The container's last name, if there is an event.
     pub(crate) name: Option<String>,
 }
 
-/// A command that is followed by a prune counts as a prune.
+/// Finds the cause of a container's removal. A removal by a command counts as a prune if a prune
+/// has followed it.
 pub(crate) async fn of_removal(engine: &Engine, id: &str) -> Destruction {
     let destruction = in_history(engine, id).await;
     if !destruction.is_by_command {
         return destruction;
     }
-    // The event of a prune follows its last removal. So the prune is still running, or has ended since the first look.
+    // The engine sends the event of a prune only after the last removal. A prune can therefore
+    // still be running, or can have ended since the history was read.
     match is_pruning(engine).await {
         true => Destruction {
             is_by_command: false,
@@ -45,7 +48,10 @@ async fn in_history(engine: &Engine, id: &str) -> Destruction {
     }
 }
 
-/// Docker refuses a second prune while one runs. This one matches nothing, and causes no event of a container.
+/// Whether a prune is running on the engine.
+///
+/// Docker rejects a second prune while one is running, so this sends a prune as a probe. The probe
+/// matches nothing, and causes no container event.
 async fn is_pruning(engine: &Engine) -> bool {
     let probe = ApiRequest::post("/networks/prune").filter("label", ["arpanet.prune-probe=none"]);
     let result = engine.json(probe).await;

@@ -9,7 +9,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::error::{ApiError, ApiResult};
 use crate::query::{Filters, Query};
 
-/// Engines also accept a time without its last parts. It then counts as UTC here.
+/// The endings that complete a partial time. Engines also accept a time without its last parts,
+/// which counts as UTC here.
 const TIME_ENDINGS: [&str; 5] = ["", "Z", ":00Z", ":00:00Z", "T00:00:00Z"];
 
 #[derive(Debug)]
@@ -44,13 +45,12 @@ impl PruneFilters {
 fn parse_time(text: &str) -> ApiResult<SystemTime> {
     let seconds = text.parse().ok();
     let seconds = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let mut completions = TIME_ENDINGS.iter().map(|ending| format!("{text}{ending}"));
+    let completions = TIME_ENDINGS.iter().map(|ending| format!("{text}{ending}"));
+    let mut dates = completions.filter_map(|date| OffsetDateTime::parse(&date, &Rfc3339).ok());
     let age = humantime::parse_duration(text).ok();
     (seconds.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(seconds)))
         .or_else(|| SystemTime::now().checked_sub(age?))
-        .or_else(|| {
-            completions.find_map(|it| Some(OffsetDateTime::parse(&it, &Rfc3339).ok()?.into()))
-        })
+        .or_else(|| dates.next().map(SystemTime::from))
         .ok_or_else(|| {
             ApiError::invalid(format!("{text:?} is not a valid time"))
                 .with_hint("use an age such as 24h, or a time such as 2026-01-31T12:00:00Z")

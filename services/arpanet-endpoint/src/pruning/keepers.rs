@@ -1,6 +1,7 @@
 //! A *keeper* is an idle container that keeps an image and volumes in use, so that no prune deletes them.
 //!
-//! Each keeper has one or more [owners](Owner), and ends with the last one. Clients of the endpoint do not see keepers.
+//! Each keeper has one or more [owners](Owner), and is removed when its last owner is released.
+//! Clients of the endpoint do not see keepers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,9 +28,13 @@ use crate::volumes::disk;
 use crate::{labels, state_file};
 
 const NAME_PREFIX: &str = "arpanet2-keeper-";
-/// The value of [`labels::KEEPER`] if the keeper has an image of its own, which ends with it.
+/// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed
+/// with the keeper.
 const OWN_IMAGE: &str = "own-image";
-/// The idle program in the state directory. Keepers mount it, because an upload would give a prune much more time before their start.
+/// The file name of the idle program in the state directory.
+///
+/// A prune can remove a keeper until it has started. Keepers mount the program, because an upload
+/// would make that time much longer.
 const PROGRAM_FILE: &str = "keeper-program";
 
 /// The reason for which objects are kept.
@@ -44,15 +49,16 @@ pub(crate) enum Owner {
     Arrival(NodeAddr, String),
 }
 
-/// What an owner needs.
+/// The objects that are kept for one owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Claim {
     /// The names of its keepers.
     keepers: BTreeSet<String>,
-    /// The volumes that these mount.
+    /// The volumes that these keepers mount.
     volumes: BTreeSet<String>,
-    /// The cluster keeps these, because a keeper in a network would get an address and a name.
+    /// The networks that the cluster keeps for the owner. Keepers do not join them, because a
+    /// keeper in a network would get an address and a name.
     networks: BTreeSet<String>,
 }
 
@@ -63,7 +69,8 @@ struct StoredClaims {
     claims: Vec<(Owner, Claim)>,
 }
 
-/// The keepers' part of an endpoint. A claim is stored before its keeper starts, and until it has ended.
+/// The claims of this node. A claim is stored before its keeper starts, and stays until the keeper
+/// is removed.
 #[derive(Debug)]
 pub(crate) struct Keepers(PersistedValue<StoredClaims>);
 
@@ -75,7 +82,8 @@ impl Keepers {
 
     pub(crate) fn owners(&self) -> Vec<Owner> {
         let stored = self.0.get();
-        stored.claims.iter().map(|it| it.0.clone()).collect()
+        let owners = stored.claims.iter().map(|(owner, _)| owner);
+        owners.cloned().collect()
     }
 
     fn claim(&self, owner: &Owner) -> Option<Claim> {
@@ -101,9 +109,8 @@ impl Keepers {
     fn owners_of(&self, keeper: &str) -> usize {
         let stored = self.0.get();
         let claims = stored.claims.iter().map(|(_, claim)| claim);
-        claims
-            .filter(|claim| claim.keepers.contains(keeper))
-            .count()
+        let owners = claims.filter(|claim| claim.keepers.contains(keeper));
+        owners.count()
     }
 
     async fn change(&self, owner: &Owner, change: impl FnOnce(&mut Claim)) -> ApiResult<()> {
@@ -113,13 +120,15 @@ impl Keepers {
                 claims.push((owner.clone(), Claim::default()));
                 claims.len() - 1
             });
-            change(&mut claims[index].1);
+            let (_, claim) = &mut claims[index];
+            change(claim);
         });
         Ok(stored.await?)
     }
 }
 
-/// Whether a container is a keeper. An image can give it the label, but not the name.
+/// Whether a container is a keeper. Any container can inherit the label from its image, so the name
+/// must match, too.
 pub(crate) fn is_keeper(name: &str, all_labels: &Value) -> bool {
     name.starts_with(NAME_PREFIX) && all_labels[labels::KEEPER].is_string()
 }
@@ -135,7 +144,8 @@ pub(crate) fn list_request() -> ApiRequest {
     request.filter("label", [labels::KEEPER])
 }
 
-/// Makes all nodes keep these networks until the owner is released. Returns when they have received that.
+/// Makes all nodes keep these networks until the owner is released. Returns when the nodes have
+/// received the change.
 pub(crate) async fn keep_networks(
     context: &Context,
     owner: &Owner,
@@ -151,7 +161,8 @@ pub(crate) async fn keep_networks(
 /// Keeps an image and volumes of this node until the owner is released. A second call only starts the keeper again if it has ended.
 ///
 /// # Errors
-/// 404 if the image or a volume is missing, and those of the engine. The owner must be released in any case.
+/// 404 if the image or a volume is missing, and any error of the engine. The caller must release
+/// the owner even after an error.
 pub(crate) async fn keep(
     context: &Context,
     owner: &Owner,
@@ -165,7 +176,7 @@ pub(crate) async fn keep(
     for name in Vec::from_iter(volumes) {
         let request = ApiRequest::get(format!("/volumes/{name}"));
         let mut volume = engine.json(request).await?;
-        // A prune skips the volumes with a driver or options.
+        // A prune skips the volumes with a driver or options, so these need no keeper.
         if disk::obstacle(&volume).is_none() {
             prunable.insert(name, volume["Labels"].take());
         }
@@ -181,7 +192,8 @@ pub(crate) async fn keep(
     let _lock = context.locks.get(&keeper.name).lock_owned().await;
     let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
     context.keepers.change(owner, add).await?;
-    // A missing image is final.
+    // A retry cannot bring back a missing image, so that error is wrapped in `Ok` to end the
+    // attempts.
     let attempt = || async {
         match keeper.image_settings().await {
             Err(error) => Ok(Err(error)),
@@ -219,7 +231,8 @@ pub(crate) async fn release(context: &Context, owner: &Owner) -> ApiResult<()> {
     };
     for name in &claim.keepers {
         let _lock = context.locks.get(name).lock_owned().await;
-        let is_claimed = (context.keepers.claim(owner)).is_some_and(|it| it.keepers.contains(name));
+        let current = context.keepers.claim(owner);
+        let is_claimed = current.is_some_and(|claim| claim.keepers.contains(name));
         if context.keepers.owners_of(name) == usize::from(is_claimed) {
             remove(&context.local, name).await?;
         }
@@ -266,10 +279,10 @@ pub async fn remove_keepers(engine_socket: &Path) -> Result<()> {
 
 async fn names_on(engine: &Engine) -> ApiResult<Vec<String>> {
     let list = engine.json(list_request()).await?;
-    let keepers = list.items().iter().filter(|it| is_listed_keeper(it));
-    Ok(keepers
-        .map(|it| labels::container_name(it).to_owned())
-        .collect())
+    let containers = list.items().iter();
+    let keepers = containers.filter(|listed| is_listed_keeper(listed));
+    let names = keepers.map(labels::container_name);
+    Ok(names.map(str::to_owned).collect())
 }
 
 async fn remove(engine: &Engine, name: &str) -> ApiResult<()> {
@@ -284,7 +297,7 @@ async fn remove(engine: &Engine, name: &str) -> ApiResult<()> {
         return Err(error);
     }
     if inspected["Config"]["Labels"][labels::KEEPER] == OWN_IMAGE {
-        // Another keeper can have an equal image.
+        // Another keeper can still use an identical image, so a failed removal is ignored.
         let request = ApiRequest::delete(format!("/images/{}", inspected["Image"].text()));
         let _ = engine.json(request).await;
     }
@@ -319,7 +332,7 @@ impl Keeper<'_> {
         Ok(self.engine.json(inspection).await?["Config"].take())
     }
 
-    /// Replaces a keeper that does not run.
+    /// Creates and starts the keeper, after removing a stopped one with the same name.
     async fn start(&self, image_settings: Value) -> ApiResult<()> {
         let (engine, name) = (self.engine, &self.name);
         remove(engine, name).await?;
@@ -332,7 +345,8 @@ impl Keeper<'_> {
         engine.json(creation.json(&body)).await?;
         let start = ApiRequest::post(format!("/containers/{name}/start"));
         match engine.json(start).await {
-            // An engine has various errors for a container that disappears during its start.
+            // An engine reports various errors for a container that disappears during its start, so
+            // all of them become one conflict.
             Err(error) if engine.lacks(name).await => Err(ApiError::conflict(error.message)),
             result => result.map(drop),
         }
@@ -348,12 +362,10 @@ impl Keeper<'_> {
         while let Ok(Some(line)) = lines.next().await {
             last = line;
         }
+        let failed = |error| ApiError::internal(format!("could not import an image: {error}"));
         match (last["status"].as_str(), last["error"].text()) {
             (Some(id), "") => Ok(id.to_owned()),
-            (_, error) => Err(
-                ApiError::internal(format!("could not import an image: {error}"))
-                    .on_node(&self.engine.name),
-            ),
+            (_, error) => Err(failed(error).on_node(&self.engine.name)),
         }
     }
 
@@ -364,7 +376,8 @@ impl Keeper<'_> {
         };
         let mut all_labels = blank("Labels");
         all_labels[labels::KEEPER] = self.image.map_or(OWN_IMAGE, |_| "image").into();
-        // If a prune has just removed a volume, the engine creates it again, with these labels.
+        // If a prune has just removed a volume, the engine creates it again for this mount. The
+        // mount therefore repeats the volume's labels.
         let mounts = self.volumes.iter().map(|(name, all_labels)| {
             json!({
                 "Type": "volume", "Source": name, "Target": format!("/arpanet2-volumes/{name}"), "ReadOnly": true,

@@ -1,4 +1,5 @@
-//! The recipes, uploads, departures and spares on this node's disk. They have secrets, so only root can enter their directory.
+//! The recipes, uploads, departures and spares on this node's disk. They contain secrets, so only
+//! root can enter their directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,15 +16,16 @@ use crate::request::ApiRequest;
 use crate::response::read_body;
 
 pub(super) const DIRECTORY: &str = "recipes";
-/// Time in which the inventories name a new container and its deputies.
+/// The age below which a file is never swept. The inventories need this time to name a new
+/// container and its deputies.
 const MIN_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 #[display(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// Of a container on another node.
+    /// The recipe of a container on another node.
     Recipe,
-    /// Of a container on this node.
+    /// The uploads of a container on this node.
     Uploads,
     /// A [transfer](super::transfer) from this node, by its id.
     Departure,
@@ -32,11 +34,9 @@ pub(crate) enum Kind {
 }
 
 fn path(context: &Context, kind: Kind, id: &str) -> ApiResult<PathBuf> {
-    match (1..=64).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_hexdigit()) {
-        true => Ok(context
-            .config
-            .state_dir
-            .join(format!("{DIRECTORY}/{id}.{kind}"))),
+    let state_dir = &context.config.state_dir;
+    match (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(state_dir.join(format!("{DIRECTORY}/{id}.{kind}"))),
         false => Err(ApiError::invalid("the id of the container is invalid")),
     }
 }
@@ -71,10 +71,10 @@ pub(crate) async fn read<T: DeserializeOwned>(
     id: &str,
 ) -> ApiResult<Option<T>> {
     let bytes = read_bytes(context, kind, id).await?;
-    // The error of the parser can quote a secret.
+    // The parser's error can quote a secret, so the message leaves it out.
     let damaged = |_| ApiError::internal(format!("the stored {kind} of the container is damaged"));
     bytes
-        .map(|it| serde_json::from_slice(&it).map_err(damaged))
+        .map(|bytes| serde_json::from_slice(&bytes).map_err(damaged))
         .transpose()
 }
 
@@ -109,7 +109,7 @@ pub(super) fn digest(bytes: &[u8]) -> String {
 
 pub(super) async fn has_recipe(context: &Context, id: &str, expected: &str) -> ApiResult<bool> {
     let bytes = read_bytes(context, Kind::Recipe, id).await?;
-    Ok(bytes.is_some_and(|it| digest(&it) == expected))
+    Ok(bytes.is_some_and(|bytes| digest(&bytes) == expected))
 }
 
 pub(super) async fn put_recipe(context: &Context, id: &str, request: ApiRequest) -> ApiResult<()> {
@@ -123,15 +123,12 @@ pub(super) async fn list(context: &Context, kind: Kind, min_age: Option<Duration
     let directory = context.config.state_dir.join(DIRECTORY);
     let list = move || {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let age = |it: &std::fs::DirEntry| it.metadata().ok()?.modified().ok()?.elapsed().ok();
-        let old = entries.filter(|it| age(it) >= min_age);
-        let id = |it: std::fs::DirEntry| {
-            Some(
-                it.file_name()
-                    .to_str()?
-                    .strip_suffix(&format!(".{kind}"))?
-                    .to_owned(),
-            )
+        let modified = |entry: &std::fs::DirEntry| entry.metadata().ok()?.modified().ok();
+        let old =
+            entries.filter(|entry| modified(entry).and_then(|time| time.elapsed().ok()) >= min_age);
+        let id = |entry: std::fs::DirEntry| {
+            let name = entry.file_name().into_string().ok()?;
+            Some(name.strip_suffix(&format!(".{kind}"))?.to_owned())
         };
         Ok(old.filter_map(id).collect())
     };

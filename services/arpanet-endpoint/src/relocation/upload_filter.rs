@@ -1,7 +1,8 @@
-//! Removes the files from an upload that an engine writes into a volume or a writable path.
+//! Removes those files from an upload that an engine would write into a volume or a writable path.
 //!
-//! The application can have changed those since, so repeating them would destroy its data. Engines follow symbolic links while they
-//! unpack an archive, so each name is resolved in the container.
+//! The application can have changed these files since the upload, so writing them again would
+//! destroy its data. Engines follow symbolic links while they unpack an archive, so each name is
+//! resolved in the container.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -30,7 +31,7 @@ const MAX_LINKS: usize = 255;
 /// The bit of Go's `FileMode` for a directory.
 const GO_MODE_DIRECTORY: u64 = 1 << 31;
 
-/// What a container has at a path.
+/// The type of the file at a path of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum FileKind {
     Directory,
@@ -55,7 +56,7 @@ pub(super) struct UploadFilter<'a> {
     id: &'a str,
     /// The targets of the mounts with data, without links.
     mounts: Vec<PathBuf>,
-    /// The answers of the engine.
+    /// The paths that have already been looked up on the engine.
     files: BTreeMap<PathBuf, FileKind>,
 }
 
@@ -71,9 +72,8 @@ impl<'a> UploadFilter<'a> {
         protected.retain(|mount| mount.is_bind() && mount.is_writable);
         protected.extend(volumes_of(inspected));
         for mount in protected {
-            let target = filter
-                .resolve(Path::new(&mount.target), &BTreeMap::new())
-                .await?;
+            let target = Path::new(&mount.target);
+            let target = filter.resolve(target, &BTreeMap::new()).await?;
             filter.mounts.push(target);
         }
         Ok(filter)
@@ -85,7 +85,8 @@ impl<'a> UploadFilter<'a> {
         Ok(self.mounts.iter().any(|mount| directory.starts_with(mount)))
     }
 
-    /// Returns an archive for a directory without the files in the mounts, or `None` if nothing remains.
+    /// Filters an archive that is unpacked in `directory`. Returns it without the files in the
+    /// mounts, or `None` if nothing remains.
     ///
     /// # Errors
     /// 409 for an archive that cannot be read. Its message is a clause about the container.
@@ -105,20 +106,18 @@ impl<'a> UploadFilter<'a> {
                 )),
             };
         };
-        // A file of the archive can pass through a link that an earlier one has created.
+        // The path of a member can lead through a link that an earlier member has created, so
+        // `unpacked` records the earlier members.
         let (mut unpacked, mut remaining) = (BTreeMap::new(), Vec::new());
         let directory = self.resolve(Path::new(directory), &unpacked).await?;
         for entry in &entries {
-            let path = PathBuf::from(mounts::clean(&format!(
-                "{}/{}",
-                directory.display(),
-                entry.name
-            )));
-            let parent = self
-                .resolve(path.parent().unwrap_or(&path), &unpacked)
-                .await?;
+            let path = format!("{}/{}", directory.display(), entry.name);
+            let path = PathBuf::from(mounts::clean(&path));
+            let parent = path.parent().unwrap_or(&path);
+            let parent = self.resolve(parent, &unpacked).await?;
             let path = parent.join(path.file_name().unwrap_or_default());
-            // The engine deletes a directory to make room for a file, with everything that is mounted below it.
+            // A file above a mount is harmful, too: to make room for it, the engine deletes the
+            // directory with everything that is mounted below.
             let is_harmful = |mount: &PathBuf| {
                 path.starts_with(mount)
                     || (entry.kind != FileKind::Directory && mount.starts_with(&path))
@@ -176,14 +175,16 @@ impl<'a> UploadFilter<'a> {
         if let Some(kind) = self.files.get(path) {
             return Ok(kind.clone());
         }
-        // A parent that the engine has not confirmed is missing, or comes from the archive.
+        // If the engine has not confirmed the parent as a directory, the parent is missing or comes
+        // from the archive. The container then has nothing below it.
         if parent.parent().is_some() && self.files.get(parent) != Some(&FileKind::Directory) {
             return Ok(FileKind::Other);
         }
         let found = stat(self.engine, self.id, &path.to_string_lossy()).await?;
         let is_directory =
             (found["mode"].as_u64()).is_some_and(|mode| mode & GO_MODE_DIRECTORY != 0);
-        // Podman also names a target for other files than links.
+        // Podman also reports a target for files that are no links, so a target equal to the path
+        // is ignored.
         let kind = match Path::new(found["linkTarget"].text()) {
             target if !target.as_os_str().is_empty() && target != path => {
                 FileKind::Link(target.to_owned())

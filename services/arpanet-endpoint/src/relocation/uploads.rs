@@ -30,7 +30,7 @@ use crate::{labels, proxy};
 pub(crate) const MAX_BYTES: usize = 4 << 20;
 /// The field of a tar header that has the name of its file.
 const NAME_BYTES: usize = 100;
-/// Limits the search in a container of version 0.1.2.
+/// The number of changed files that are examined in a container from version 0.1.2.
 const MAX_CHANGES: usize = 500;
 /// The bits of Go's `FileMode` for everything but an ordinary file.
 const GO_MODE_TYPE: u64 = 0x8f28_0000;
@@ -38,7 +38,7 @@ const GO_MODE_TYPE: u64 = 0x8f28_0000;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Upload {
     query: String,
-    /// In Base64. `None` beyond the limit.
+    /// The archive in Base64, or `None` if it exceeds [`MAX_BYTES`].
     archive: Option<String>,
 }
 
@@ -48,17 +48,20 @@ impl Upload {
         Self { query, archive }
     }
 
-    /// Compose repeats its uploads before each start.
+    /// Whether this upload repeats an earlier one, judged by the query, the first file name and the
+    /// size. Compose repeats its uploads before each start.
     fn replaces(&self, earlier: &Self) -> bool {
-        let name = |it: &'_ Self| Some(it.archive.as_ref()?.get(..NAME_BYTES / 3 * 4)?.to_owned());
-        let size = |it: &Self| it.archive.as_ref().map(String::len);
+        let name_length = NAME_BYTES / 3 * 4;
+        let name = |upload: &Self| Some(upload.archive.as_ref()?.get(..name_length)?.to_owned());
+        let size = |upload: &Self| upload.archive.as_ref().map(String::len);
         (&self.query, name(self), size(self)) == (&earlier.query, name(earlier), size(earlier))
     }
 
     /// Returns the part that does not write into a mount, or `None` if nothing remains.
     ///
     /// # Errors
-    /// 409 if that is unknown. Its message is a clause about the container.
+    /// 409 if it cannot be determined which files go into a mount. The message is a clause about
+    /// the container.
     async fn outside_of_mounts(&self, filter: &mut UploadFilter<'_>) -> ApiResult<Option<Self>> {
         let query = Query::parse(&self.query);
         let Some(archive) = &self.archive else {
@@ -83,16 +86,15 @@ impl Upload {
         let mut request = ApiRequest::new(Method::PUT, format!("/containers/{id}/archive"));
         request.query = Query::parse(&self.query);
         let body = full_body(archive.unwrap_or_default());
-        engine
-            .json(request.body("application/x-tar", body))
-            .await
-            .map(drop)
+        let request = request.body("application/x-tar", body);
+        engine.json(request).await.map(drop)
     }
 }
 
 /// Repeats uploads for a new container of this node, and stores them. This writes into none of its mounts.
 ///
-/// The node of the predecessor has filtered them, too, unless it has version 0.1.3. Only that node knows the links that a program has created.
+/// The predecessor's node has already filtered the uploads, unless it runs version 0.1.3. That
+/// filter is needed, too, because only that node sees the links that a program has created.
 pub(super) async fn replay(context: &Context, id: &str, all: &[Upload]) -> ApiResult<()> {
     if all.is_empty() {
         return Ok(());
@@ -100,7 +102,7 @@ pub(super) async fn replay(context: &Context, id: &str, all: &[Upload]) -> ApiRe
     let (engine, mut applied) = (&context.local, Vec::new());
     let inspected = engine.inspect(id).await?;
     for upload in all {
-        // Each upload can change the links.
+        // An upload can create or replace links, so each upload gets a new filter.
         let mut filter = UploadFilter::new(engine, &inspected).await?;
         if let Some(upload) = upload.outside_of_mounts(&mut filter).await? {
             upload.apply(engine, id).await?;
@@ -110,11 +112,11 @@ pub(super) async fn replay(context: &Context, id: &str, all: &[Upload]) -> ApiRe
     save(context, id, &applied).await
 }
 
-/// Returns the uploads of a container of this node that no longer exists, as far as they were within the limit.
+/// Returns the stored uploads of a removed container of this node, except for those that exceeded
+/// the limit.
 pub(super) async fn stored(context: &Context, id: &str) -> ApiResult<Vec<Upload>> {
-    let mut all = store::read::<Vec<Upload>>(context, Kind::Uploads, id)
-        .await?
-        .unwrap_or_default();
+    let stored = store::read::<Vec<Upload>>(context, Kind::Uploads, id).await?;
+    let mut all = stored.unwrap_or_default();
     all.retain(|upload| upload.archive.is_some());
     Ok(all)
 }
@@ -128,7 +130,7 @@ pub(crate) async fn forward(
     let (copy, query) = (Arc::new(Mutex::new(Vec::new())), request.query.encode());
     let shared = Arc::clone(&copy);
     let body = std::mem::take(&mut request.body).map_frame(move |frame| {
-        let (mut copy, data) = (shared.lock(), frame.data_ref().map_or(&[][..], |it| it));
+        let (mut copy, data) = (shared.lock(), frame.data_ref().map_or(&[][..], |data| data));
         let room = (MAX_BYTES + 1 - copy.len()).min(data.len());
         copy.extend(&data[..room]);
         drop(copy);
@@ -147,20 +149,14 @@ pub(crate) async fn forward(
 
 /// Stores an upload of a container of this node.
 pub(super) async fn add(context: &Context, id: &str, mut upload: Upload) -> ApiResult<()> {
-    let _guard = context
-        .locks
-        .get(&format!("uploads {id}"))
-        .lock_owned()
-        .await;
+    let lock_name = format!("uploads {id}");
+    let _guard = context.locks.get(&lock_name).lock_owned().await;
     let stored = store::read::<Vec<Upload>>(context, Kind::Uploads, id).await?;
     let mut all = stored.unwrap_or_default();
-    all.retain(|it| !upload.replaces(it));
-    let bytes: usize = all
-        .iter()
-        .chain([&upload])
-        .flat_map(|it| &it.archive)
-        .map(String::len)
-        .sum();
+    all.retain(|earlier| !upload.replaces(earlier));
+    let uploads = all.iter().chain([&upload]);
+    let archives = uploads.flat_map(|upload| &upload.archive);
+    let bytes: usize = archives.map(String::len).sum();
     upload.archive.take_if(|_| bytes / 4 * 3 > MAX_BYTES);
     all.push(upload);
     save(context, id, &all).await
@@ -175,10 +171,8 @@ async fn save(context: &Context, id: &str, all: &[Upload]) -> ApiResult<()> {
 /// # Errors
 /// 409 if they exceed the limit, or cannot be read. Its message is a clause about the container.
 pub(super) async fn of_container(context: &Context, inspected: &Value) -> ApiResult<Vec<Upload>> {
-    let (id, placement) = (
-        inspected["Id"].text(),
-        &inspected["Config"]["Labels"][labels::ID],
-    );
+    let id = inspected["Id"].text();
+    let placement = &inspected["Config"]["Labels"][labels::ID];
     let all = match store::read::<Vec<Upload>>(context, Kind::Uploads, id).await? {
         Some(all) => all,
         None if labels::time_of_id(placement.text()).is_some() => Vec::new(),
@@ -190,61 +184,49 @@ pub(super) async fn of_container(context: &Context, inspected: &Value) -> ApiRes
     if all.is_empty() {
         return Ok(all);
     }
-    let (mut filter, mut remaining) = (
-        UploadFilter::new(&context.local, inspected).await?,
-        Vec::new(),
-    );
+    let mut filter = UploadFilter::new(&context.local, inspected).await?;
+    let mut remaining = Vec::new();
     for upload in &all {
         remaining.extend(upload.outside_of_mounts(&mut filter).await?);
     }
     Ok(remaining)
 }
 
-/// Returns the files that a container had in addition to its image when it started. Version 0.1.2 has stored no uploads.
+/// Reconstructs the uploads of a container from version 0.1.2, which stored none. They are the
+/// files that the container had in addition to its image when it started.
 async fn find_earlier_files(engine: &Engine, inspected: &Value) -> ApiResult<Vec<Upload>> {
     let time = |text: &Value| OffsetDateTime::parse(text.text(), &Rfc3339).ok();
-    let (id, started) = (
-        inspected["Id"].text(),
-        time(&inspected["State"]["StartedAt"]),
-    );
+    let id = inspected["Id"].text();
+    let started = time(&inspected["State"]["StartedAt"]);
     let started = started.filter(|_| inspected["State"]["Status"] != "created");
-    let changes = engine
-        .json(ApiRequest::get(format!("/containers/{id}/changes")))
-        .await?;
+    let request = ApiRequest::get(format!("/containers/{id}/changes"));
+    let changes = engine.json(request).await?;
     let (mut uploads, mut bytes) = (Vec::new(), 0);
     let mounts = inspected["Mounts"].items();
-    let paths = changes
-        .items()
-        .iter()
-        .filter(|it| it["Kind"] != 2)
-        .map(|it| it["Path"].text());
-    let paths = paths.filter(|path| {
-        !path.ends_with("/docker-init")
-            && !mounts
-                .iter()
-                .any(|it| Path::new(path).starts_with(it["Destination"].text()))
-    });
+    let is_mounted = |path: &str| {
+        let mut targets = mounts.iter().map(|mount| mount["Destination"].text());
+        targets.any(|target| Path::new(path).starts_with(target))
+    };
+    // A change of the kind 2 is a deletion.
+    let changes = changes.items().iter().filter(|change| change["Kind"] != 2);
+    let paths = changes.map(|change| change["Path"].text());
+    let paths = paths.filter(|path| !path.ends_with("/docker-init") && !is_mounted(path));
     let mut paths = Vec::from_iter(paths);
-    // Caches and temporary files are deep in the tree.
-    paths.sort_by_key(|path| {
-        (
-            !path.starts_with("/run/secrets/"),
-            path.matches('/').count(),
-        )
-    });
+    // Only the first paths are examined. Secrets and short paths come first, because caches and
+    // temporary files are deep in the tree.
+    let is_secret = |path: &str| path.starts_with("/run/secrets/");
+    paths.sort_by_key(|path| (!is_secret(path), path.matches('/').count()));
     for path in paths.into_iter().take(MAX_CHANGES) {
         let request = ApiRequest::get(format!("/containers/{id}/archive")).param("path", path);
         let stat = match upload_filter::stat(engine, id, path).await {
             Err(error) if error.status != StatusCode::SERVICE_UNAVAILABLE => continue,
             stat => stat?,
         };
-        let size = stat["size"]
-            .as_u64()
-            .and_then(|it| usize::try_from(it).ok());
-        if stat["mode"]
-            .as_u64()
-            .is_some_and(|mode| mode & GO_MODE_TYPE == 0)
-            && started.is_none_or(|started| time(&stat["mtime"]).is_some_and(|it| it <= started))
+        let (mode, size) = (stat["mode"].as_u64(), stat["size"].as_u64());
+        let size = size.and_then(|size| usize::try_from(size).ok());
+        let modified = time(&stat["mtime"]);
+        if mode.is_some_and(|mode| mode & GO_MODE_TYPE == 0)
+            && started.is_none_or(|started| modified.is_some_and(|modified| modified <= started))
             && size.is_some_and(|size| bytes + size < MAX_BYTES / 2)
         {
             let archive = read_body(engine.call(request).await?.into_body()).await;
@@ -252,26 +234,22 @@ async fn find_earlier_files(engine: &Engine, inspected: &Value) -> ApiResult<Vec
             bytes += archive.len();
             let mut query = Query::default();
             query.set("path", "/");
-            uploads.push(Upload::new(
-                query.encode(),
-                &with_full_name(&archive, path)?,
-            ));
+            let archive = with_full_name(&archive, path)?;
+            uploads.push(Upload::new(query.encode(), &archive));
         }
     }
     Ok(uploads)
 }
 
-/// An engine exports a file without its directory, which a new container can lack.
+/// Renames the file in an archive to its full path. An engine exports a file without its directory,
+/// and a new container can lack that directory.
 fn with_full_name(archive: &[u8], path: &str) -> ApiResult<Vec<u8>> {
     let convert = || {
         let mut builder = tar::Builder::new(Vec::new());
         for entry in tar::Archive::new(archive).entries()?.take(1) {
             let entry = entry?;
-            builder.append_data(
-                &mut entry.header().clone(),
-                path.trim_start_matches('/'),
-                entry,
-            )?;
+            let mut header = entry.header().clone();
+            builder.append_data(&mut header, path.trim_start_matches('/'), entry)?;
         }
         builder.into_inner()
     };

@@ -1,4 +1,4 @@
-//! Decides the next step in the replacement of a service's containers. Without I/O.
+//! Decides the next step in the replacement of a service's containers, without I/O.
 //!
 //! A step follows from the names and states of the containers. So any node can continue after an interruption at any point.
 
@@ -18,30 +18,31 @@ pub(super) enum Action {
 
 pub(super) type Step<'a> = (&'a Member, Action);
 
-/// A service, and what the caller knows beyond its containers.
+/// The containers of a service, and the state of the replacement that only the caller has.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Situation<'a> {
     pub(super) members: &'a [Member],
-    /// The key of the successor whose start a client has requested. Others may lack their secrets, or wait for a migration.
+    /// The key of the successor whose start a client has requested. Other successors must not start
+    /// yet: they may lack their secrets, or wait for a migration.
     pub(super) requested: Option<&'a str>,
     /// The ids of the launched containers, with the reason if they have not become ready.
     pub(super) verdicts: &'a BTreeMap<String, Result<(), String>>,
 }
 
-/// The containers that belong to one name, from the lowest generation.
+/// The containers that belong to one name, in ascending order of their generations.
 struct Replica<'a>(Vec<&'a Member>);
 
 impl<'a> Replica<'a> {
     /// Returns the latest container in a place.
     fn find(&self, place: Place) -> Option<&'a Member> {
-        self.0.iter().rfind(|it| it.place == place).copied()
+        self.0.iter().copied().rfind(|member| member.place == place)
     }
 
     /// Returns the container that takes over the name next.
     fn successor(&self) -> Option<&'a Member> {
         let (next, current) = (self.find(Place::Next)?, self.find(Place::Current));
-        let is_later = |it: &Member| it.generation.number < next.generation.number;
-        current.is_none_or(is_later).then_some(next)
+        let is_earlier = |current: &Member| current.generation.number < next.generation.number;
+        current.is_none_or(is_earlier).then_some(next)
     }
 
     /// Returns the step for a container that is ready.
@@ -62,7 +63,8 @@ fn discard(member: &Member) -> Step<'_> {
     }
 }
 
-/// Selects a step. One that needs an unreachable node must not delay the other replicas.
+/// Selects a step. Steps that need an unreachable node come last, so that they do not delay the
+/// other replicas.
 fn select<'a>(steps: impl Iterator<Item = Step<'a>>) -> Option<Step<'a>> {
     steps.min_by_key(|(member, action)| (member.is_lost, *action == Action::Retire))
 }
@@ -71,22 +73,25 @@ impl<'a> Situation<'a> {
     /// Returns `None` if the service is settled, or waits for a client.
     pub(super) fn next_step(&self) -> Option<Step<'a>> {
         let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
-        for member in self
-            .members
-            .iter()
-            .filter(|it| it.place != Place::Temporary)
-        {
+        let members = self.members.iter();
+        for member in members.filter(|member| member.place != Place::Temporary) {
             by_name.entry(&member.replica).or_default().push(member);
         }
         let replicas = Vec::from_iter(by_name.into_values().map(|mut all| {
-            all.sort_by_key(|it| (it.generation.number, self.is_requested(it), &it.id));
+            let rank = |member: &Member| (member.generation.number, self.is_requested(member));
+            all.sort_by_key(|member| (rank(member), &member.id));
             Replica(all)
         }));
-        let failed = self.members.iter().filter(|it| it.place == Place::Failed);
-        match failed.map(|it| it.generation.number).max() {
+        let failed = self.in_place(Place::Failed);
+        match failed.map(|member| member.generation.number).max() {
             Some(generation) => self.roll_back(&replicas, generation),
             None => self.roll_forward(&replicas),
         }
+    }
+
+    fn in_place(&self, place: Place) -> impl Iterator<Item = &'a Member> {
+        let members = self.members.iter();
+        members.filter(move |member| member.place == place)
     }
 
     fn is_requested(&self, member: &Member) -> bool {
@@ -97,36 +102,37 @@ impl<'a> Situation<'a> {
         self.verdicts.get(&member.id).map(Result::is_ok)
     }
 
-    /// The predecessors stay until all replicas have passed, so that each can return.
+    /// Returns the next step while no container has failed. The predecessors stay until all
+    /// replicas have passed, so that a rollback can restore each of them.
     fn roll_forward(&self, replicas: &[Replica<'a>]) -> Option<Step<'a>> {
         let broken = replicas.iter().filter_map(|replica| {
             let is_on_trial = replica.successor().is_none() && replica.find(Place::Old).is_some();
-            (replica.find(Place::Current)).filter(|it| it.is_broken && is_on_trial)
+            (replica.find(Place::Current)).filter(|current| current.is_broken && is_on_trial)
         });
-        if let Some(step) = select(broken.map(|it| (it, Action::Rename(Place::Failed)))) {
+        if let Some(step) = select(broken.map(|member| (member, Action::Rename(Place::Failed)))) {
             return Some(step);
         }
-        select(replicas.iter().filter_map(|it| self.advance(it))).or_else(|| {
-            let is_complete = replicas.iter().all(|it| it.successor().is_none());
-            let old = self.members.iter().filter(|it| it.place == Place::Old);
-            let old = Vec::from_iter(old.filter(|_| is_complete));
-            let running = old.iter().filter(|it| it.is_running && !it.is_lost);
-            select(running.map(|it| discard(it))).or_else(|| select(old.into_iter().map(discard)))
+        select(replicas.iter().filter_map(|replica| self.advance(replica))).or_else(|| {
+            let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
+            let old = || self.in_place(Place::Old).filter(|_| is_complete);
+            let running = old().filter(|member| member.is_running && !member.is_lost);
+            select(running.map(discard)).or_else(|| select(old().map(discard)))
         })
     }
 
     fn advance(&self, replica: &Replica<'a>) -> Option<Step<'a>> {
         let (successor, current) = (replica.successor(), replica.find(Place::Current));
-        let mut next = replica.0.iter().filter(|it| it.place == Place::Next);
-        if let Some(superseded) = next.find(|it| Some(**it) != successor) {
-            // Another node can be restoring it, because it has given up the move.
+        let mut next = replica.0.iter().filter(|next| next.place == Place::Next);
+        if let Some(superseded) = next.find(|member| Some(**member) != successor) {
+            // If the successor of a move is lost, another node can have given up the move and be
+            // restoring this container. It must then not be discarded.
             let is_lost_move =
-                successor.is_some_and(|it| it.is_lost && it.generation.order.is_move());
+                successor.is_some_and(|next| next.is_lost && next.generation.order.is_move());
             return (!is_lost_move).then(|| discard(superseded));
         }
         let Some(successor) = successor else {
             let abandoned = replica.find(Place::Old).filter(|_| current.is_none());
-            return abandoned.map(|it| (it, Action::Rename(Place::Current)));
+            return abandoned.map(|old| (old, Action::Rename(Place::Current)));
         };
         let order = successor.generation.order;
         let is_requested = self.is_requested(successor) || (order.is_move() && !successor.is_lost);
@@ -135,7 +141,7 @@ impl<'a> Situation<'a> {
                 Some(replica.hand_over(successor))
             }
             None if order == Order::MoveStopFirst && is_requested => {
-                let running = replica.find(Place::Old).filter(|it| it.is_running);
+                let running = replica.find(Place::Old).filter(|old| old.is_running);
                 Some(match current {
                     Some(current) => (current, Action::Rename(Place::Old)),
                     None => running.map_or((successor, Action::Launch), discard),
@@ -144,7 +150,8 @@ impl<'a> Situation<'a> {
             Some(true) => Some(replica.hand_over(successor)),
             None if !is_requested && (successor.is_lost || !successor.has_started) => None,
             None if is_requested || successor.is_running => {
-                // An interrupted deploy has left it, and it can have the successor's address.
+                // An interrupted deploy can have left an old container. It is discarded first,
+                // because it can have the successor's address.
                 let earlier = replica.find(Place::Old).filter(|_| current.is_some());
                 Some(earlier.map_or((successor, Action::Launch), discard))
             }
@@ -152,40 +159,42 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// The failed container goes last, because its name records the decision.
+    /// Returns the next step of a rollback. The failed container is removed last, because its name
+    /// records the decision to roll back.
     fn roll_back(&self, replicas: &[Replica<'a>], generation: u64) -> Option<Step<'a>> {
-        let restorations = replicas
-            .iter()
-            .filter_map(|it| self.restore(it, generation));
-        let surplus = self.members.iter().filter(|it| match it.place {
+        let restore = |replica| self.restore(replica, generation);
+        let restorations = replicas.iter().filter_map(restore);
+        let surplus = self.members.iter().filter(|member| match member.place {
             Place::Old => true,
-            Place::Next => it.generation.number <= generation,
+            Place::Next => member.generation.number <= generation,
             Place::Current => {
-                it.generation.number == generation && it.generation.order == Order::DeployAdded
+                member.generation.number == generation
+                    && member.generation.order == Order::DeployAdded
             }
             Place::Temporary | Place::Failed => false,
         });
-        let failed = self.members.iter().filter(|it| it.place == Place::Failed);
-        let mut running = failed.clone().filter(|it| it.is_running);
-        let exclusive = running.find(|it| it.generation.order == Order::MoveStopFirst);
+        let failed = || self.in_place(Place::Failed);
+        let mut running = failed().filter(|member| member.is_running);
+        let exclusive = running.find(|member| member.generation.order == Order::MoveStopFirst);
         (exclusive.map(discard))
             .or_else(|| select(restorations))
             .or_else(|| select(surplus.map(discard)))
-            .or_else(|| select(failed.map(discard)))
+            .or_else(|| select(failed().map(discard)))
     }
 
     /// Returns the step that gives the name back to the predecessor of a failed generation.
     fn restore(&self, replica: &Replica<'a>, generation: u64) -> Option<Step<'a>> {
         let current = replica.find(Place::Current);
-        if current.is_some_and(|it| it.generation.number != generation) {
+        if current.is_some_and(|current| current.generation.number != generation) {
             return None;
         }
         let is_earlier =
-            |it: &&&Member| it.generation.number < generation && it.place != Place::Failed;
+            |other: &&&Member| other.generation.number < generation && other.place != Place::Failed;
         let earlier = *replica.0.iter().rfind(is_earlier)?;
-        let should_run = current.is_none_or(|it| it.is_running || it.is_broken);
+        let should_run = current.is_none_or(|current| current.is_running || current.is_broken);
         match (earlier.place, self.verdict(earlier)) {
-            // The later version serves, unlike this one.
+            // The predecessor has not become ready, but the later version is serving, so the later
+            // version keeps the name.
             (_, Some(false)) if current.is_some() => None,
             (Place::Old, None) if earlier.is_running => Some((earlier, Action::Retire)),
             (Place::Old, None) => Some((earlier, Action::Rename(Place::Next))),

@@ -19,12 +19,14 @@ const OPEN_STATES: [&str; 5] = ["01", "03", "04", "08", "09"];
 pub(super) struct Sockets {
     /// The ports at which other containers can connect.
     pub(super) listening: BTreeSet<u16>,
-    /// The number of connections that they have opened, also those that the server has not accepted yet.
+    /// The number of connections that other containers have opened, including those that the server
+    /// has not accepted yet.
     pub(super) connections: usize,
 }
 
 impl Sockets {
-    /// Returns `None` if the host does not provide them.
+    /// Reads the sockets of an inspected container. Returns `None` if the host does not provide
+    /// them.
     pub(super) async fn of(context: &Context, inspected: &Value) -> Option<Self> {
         let process = inspected["State"]["Pid"].as_u64()?.try_into().ok()?;
         Some(Self::parse(&context.host.tcp_sockets(process).await?))
@@ -33,15 +35,13 @@ impl Sockets {
     fn parse(table: &str) -> Self {
         let all = Vec::from_iter(table.lines().filter_map(|line| {
             let mut fields = line.split_whitespace().skip(1);
-            let (local, remote) = (
-                parse_address(fields.next()?)?,
-                parse_address(fields.next()?)?,
-            );
-            (!local.0.is_loopback()).then_some((local, remote.0, fields.next()?))
+            let (ip, port) = parse_address(fields.next()?)?;
+            let (remote, _) = parse_address(fields.next()?)?;
+            (!ip.is_loopback()).then_some((ip, port, remote, fields.next()?))
         }));
-        let listening = all.iter().filter(|it| it.2 == LISTEN);
-        let listening = BTreeSet::from_iter(listening.map(|it| it.0.1));
-        let connections = all.iter().filter(|((ip, port), remote, state)| {
+        let listening = all.iter().filter(|(.., state)| *state == LISTEN);
+        let listening = BTreeSet::from_iter(listening.map(|(_, port, ..)| *port));
+        let connections = all.iter().filter(|(ip, port, remote, state)| {
             listening.contains(port)
                 && OPEN_STATES.contains(state)
                 && remote != ip
@@ -58,8 +58,9 @@ impl Sockets {
 fn parse_address(text: &str) -> Option<(IpAddr, u16)> {
     let (address, port) = text.split_once(':')?;
     let words = hex::decode(address).ok()?;
-    let words = words.as_chunks().0.iter();
-    let bytes = Vec::from_iter(words.flat_map(|it| u32::from_be_bytes(*it).to_ne_bytes()));
+    let (words, _) = words.as_chunks();
+    let to_host_order = |word: &[u8; 4]| u32::from_be_bytes(*word).to_ne_bytes();
+    let bytes = Vec::from_iter(words.iter().flat_map(to_host_order));
     let ip = match <[u8; 4]>::try_from(bytes) {
         Ok(bytes) => Ipv4Addr::from(bytes).into(),
         Err(bytes) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
@@ -69,10 +70,8 @@ fn parse_address(text: &str) -> Option<(IpAddr, u16)> {
 
 /// Responds with the listening ports of a `container`.
 pub(super) async fn respond(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
-    let inspected = context
-        .local
-        .inspect(request.query.get("container"))
-        .await?;
+    let container = request.query.get("container");
+    let inspected = context.local.inspect(container).await?;
     let sockets = Sockets::of(context, &inspected).await.unwrap_or_default();
     Ok(response::ok(&json!(sockets.listening)))
 }

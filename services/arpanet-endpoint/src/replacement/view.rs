@@ -1,4 +1,4 @@
-//! What clients see of a replica that has several containers. Without I/O.
+//! Decides which containers of a replica a client sees while the replica has several, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +19,17 @@ pub(crate) enum Viewer {
     Compose,
     /// A client that asks for an id or a name. It gets all containers.
     Searcher,
-    /// A proxy or a person. Of the running containers, it gets those that should receive requests.
+    /// A proxy or a person. It gets a running container only if that container should receive
+    /// requests.
     Other,
 }
 
 impl Viewer {
     pub(crate) fn of(filters: &Filters, has_all: bool) -> Self {
         let mut label_filters = filters.get("label").iter();
-        if has_all && label_filters.any(|it| it.starts_with(labels::PROJECT)) {
+        if has_all && label_filters.any(|label| label.starts_with(labels::PROJECT)) {
             Self::Compose
-        } else if ["id", "name"].iter().all(|it| filters.get(it).is_empty()) {
+        } else if filters.get("id").is_empty() && filters.get("name").is_empty() {
             Self::Other
         } else {
             Self::Searcher
@@ -37,20 +38,20 @@ impl Viewer {
 
     /// Removes the containers of a list that the client must not see.
     pub(crate) fn apply(self, all: &mut Vec<Value>) {
-        if self == Self::Searcher || all.iter().all(|it| Place::of_live(it).1 == Place::Current) {
+        let is_current = |listed: &Value| matches!(Place::of_live(listed), (_, Place::Current));
+        if self == Self::Searcher || all.iter().all(is_current) {
             return;
         }
         let mut replicas = BTreeMap::<&str, Vec<(Place, &Value)>>::new();
         for container in all.iter() {
             let (replica, place) = Place::of_live(container);
-            replicas
-                .entry(replica)
-                .or_default()
-                .push((place, container));
+            let members = replicas.entry(replica).or_default();
+            members.push((place, container));
         }
-        let is_shown = all
-            .iter()
-            .map(|it| self.shows(it, &replicas[Place::of_live(it).0]));
+        let is_shown = all.iter().map(|container| {
+            let (replica, _) = Place::of_live(container);
+            self.shows(container, &replicas[replica])
+        });
         let mut is_shown = Vec::from_iter(is_shown).into_iter();
         all.retain(|_| is_shown.next() == Some(true));
         for container in all.iter_mut().filter(|_| self == Self::Compose) {
@@ -58,7 +59,8 @@ impl Viewer {
             if place != Place::Current {
                 container["Names"] = json!([format!("/{replica}")]);
             }
-            // Compose then requests its start, and gets the result of the deploy.
+            // A running successor is shown as created, so that Compose requests its start and
+            // receives the result of the deploy.
             if place == Place::Next && container["State"] == "running" {
                 container["State"] = "created".into();
             }
@@ -66,8 +68,8 @@ impl Viewer {
     }
 
     fn shows(self, container: &Value, replica: &[(Place, &Value)]) -> bool {
-        let place = Place::of_live(container).1;
-        let has = |place: Place| replica.iter().any(|it| it.0 == place);
+        let (_, place) = Place::of_live(container);
+        let has = |place: Place| replica.iter().any(|(other, _)| *other == place);
         let rank = |(place, container): (Place, &Value)| {
             let generation = Generation::of(&container["Labels"]).unwrap_or_default();
             let is_eligible = ![Place::Temporary, Place::Failed].contains(&place);
@@ -76,26 +78,31 @@ impl Viewer {
         match (self, place) {
             (Self::Compose, Place::Current) if !has(Place::Next) => true,
             (Self::Compose, _) => rank((place, container))
-                .is_some_and(|own| replica.iter().all(|it| rank(*it) <= Some(own))),
+                .is_some_and(|own| replica.iter().all(|other| rank(*other) <= Some(own))),
             _ if place == Place::Current || !is_running(container) => true,
-            // It has the traffic between the two renamings.
+            // Between the two renamings of a handover, no container has the replica's name, and the
+            // successor receives the traffic.
             _ => place == Place::Next && has(Place::Old) && !has(Place::Current),
         }
     }
 }
 
-/// Returns the ids of the containers that Compose no longer knows, because it has created their successors.
+/// Returns the ids of the containers that Compose regards as removed, because it has created their
+/// successors.
 pub(crate) fn replaced_containers(nodes: &Nodes) -> BTreeSet<String> {
-    let inventories = nodes.iter().flat_map(|it| &it.inventory);
-    let all = Vec::from_iter(inventories.flat_map(|it| it.containers.values()));
-    let places = all.iter().map(|it| it.place());
-    let replicas = BTreeSet::from_iter(places.filter(|it| it.1 == Place::Next).map(|it| it.0));
-    let replaced =
-        (all.iter()).filter(|it| it.place().1 == Place::Old || replicas.contains(it.name.as_str()));
-    replaced.map(|it| it.id.clone()).collect()
+    let inventories = nodes.iter().flat_map(|node| &node.inventory);
+    let all = Vec::from_iter(inventories.flat_map(|inventory| inventory.containers.values()));
+    let places = all.iter().map(|container| container.place());
+    let successors = places.filter(|(_, place)| *place == Place::Next);
+    let replicas = BTreeSet::from_iter(successors.map(|(replica, _)| replica));
+    let replaced = all.iter().filter(|container| {
+        matches!(container.place(), (_, Place::Old)) || replicas.contains(container.name.as_str())
+    });
+    replaced.map(|container| container.id.clone()).collect()
 }
 
-/// Returns the event that makes a proxy list the containers again, if this one reports that a successor has got its name.
+/// If `event` reports that a successor has got the replica's name, returns a further event that
+/// makes a proxy list the containers again.
 pub(crate) fn handover_event(event: &Value) -> Option<Value> {
     let attributes = &event["Actor"]["Attributes"];
     let earlier = Suffix::split(attributes["oldName"].text().trim_start_matches('/'));

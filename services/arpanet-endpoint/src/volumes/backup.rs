@@ -33,14 +33,16 @@ use crate::{labels, mounts};
 
 pub(crate) const EXPORT_PATH: &str = "/arpanet2/volumes/export";
 pub(crate) const IMPORT_PATH: &str = "/arpanet2/volumes/import";
-/// How long a refused archive is still read. Its sender would otherwise get a broken pipe in place of the response.
+/// How long a rejected archive is still read. Its sender would otherwise get a broken pipe in place
+/// of the response.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// The files of a volume.
 #[derive(derive_more::Debug)]
 #[non_exhaustive]
 pub struct VolumeExport {
-    /// The running containers that can write to the volume. With any, the archive can have files of different moments.
+    /// The running containers that can write to the volume. If there are any, the files in the
+    /// archive can be from different moments.
     pub writers: Vec<String>,
     /// A tar archive. After an error, it is incomplete, and the log of the volume's node has the cause.
     #[debug(skip)]
@@ -61,12 +63,8 @@ fn check_name(name: &str) -> ApiResult<()> {
 
 fn check_version(context: &Context, engine: &Engine) -> ApiResult<()> {
     let (nodes, name) = (context.nodes(), &engine.name);
-    match nodes
-        .0
-        .get(&engine.node)
-        .and_then(Node::info)
-        .is_some_and(|it| it.files.is_none())
-    {
+    let info = nodes.0.get(&engine.node).and_then(Node::info);
+    match info.is_some_and(|info| info.files.is_none()) {
         true => Err(
             ApiError::conflict(format!("{name} has an earlier version of arpanet2"))
                 .with_hint(format!("run arpanet2 upgrade on {name}")),
@@ -75,17 +73,17 @@ fn check_version(context: &Context, engine: &Engine) -> ApiResult<()> {
     }
 }
 
-/// Returns the names of the running containers that mount a volume, optionally only as writable.
+/// Returns the names of the running containers that mount a volume. With `must_write`, read-only
+/// mounts do not count.
 async fn running_users(engine: &Engine, name: &str, must_write: bool) -> ApiResult<Vec<String>> {
     let mut all = users(engine, name).await?;
     all.retain(|user| {
         let mut mounts = mounts::listed(user).into_iter();
-        is_running(user) && mounts.any(|it| it.source == name && (it.is_writable || !must_write))
+        is_running(user)
+            && mounts.any(|mount| mount.source == name && (mount.is_writable || !must_write))
     });
-    Ok(all
-        .iter()
-        .map(|it| labels::container_name(it).to_owned())
-        .collect())
+    let names = all.iter().map(labels::container_name);
+    Ok(names.map(str::to_owned).collect())
 }
 
 pub(crate) async fn export(context: &Context, name: &str) -> ApiResult<VolumeExport> {
@@ -103,18 +101,14 @@ pub(crate) async fn export(context: &Context, name: &str) -> ApiResult<VolumeExp
     };
     check_version(context, engine)?;
     let writers = running_users(engine, name, true).await?;
-    let archive = request_archive(engine, name)
-        .await?
-        .into_data_stream()
-        .boxed();
+    let body = request_archive(engine, name).await?;
+    let archive = body.into_data_stream().boxed();
     Ok(VolumeExport { writers, archive })
 }
 
 pub(crate) async fn request_archive(engine: &Engine, name: &str) -> ApiResult<Body> {
-    let response = engine
-        .call(ApiRequest::get(EXPORT_PATH).param("name", name))
-        .await?;
-    Ok(response.into_body())
+    let request = ApiRequest::get(EXPORT_PATH).param("name", name);
+    Ok(engine.call(request).await?.into_body())
 }
 
 fn export_mark(volume: &str) -> String {
@@ -141,11 +135,10 @@ pub(crate) async fn respond_with_archive(
     let mark = context.locks.get(&export_mark(&name));
     context.spawn(async move {
         let send = async {
-            LocalVolume::open(&shared, &name)
-                .await?
-                .pack(&sender)
-                .await?;
-            // The archive lacks the files that have disappeared meanwhile.
+            let volume = LocalVolume::open(&shared, &name).await?;
+            volume.pack(&sender).await?;
+            // Files that disappear during the export are left out without an error. If the whole
+            // directory was replaced, the archive is incomplete, so the export must fail.
             match inode(&shared, &name).await? == first {
                 true => Ok(()),
                 false => Err(ApiError::conflict(format!(
@@ -166,7 +159,7 @@ pub(crate) async fn respond_with_archive(
     Ok(Response::new(body))
 }
 
-/// Returns the name of the volume's node.
+/// Fills a volume from an archive, and returns the name of the volume's node.
 pub(crate) async fn import(
     context: &Context,
     name: &str,
@@ -191,9 +184,10 @@ pub(crate) async fn import(
                 .with_hint("check the name; without --replace, the volume is created"),
         );
     }
-    let existing = location.copies.first().map(|it| it.0.node);
+    let existing = location.copies.first().map(|(engine, _)| engine.node);
     let node = options.node.or(existing).unwrap_or(context.local.node);
-    if let Some(holder) = existing.filter(|it| *it != node).map(|it| nodes.name(it)) {
+    if let Some(holder) = existing.filter(|holder| *holder != node) {
+        let holder = nodes.name(holder);
         return Err(
             ApiError::conflict(format!("the volume {name} exists on {holder}"))
                 .with_hint("name no node, or another volume"),
@@ -211,13 +205,12 @@ pub(crate) async fn import(
     let request = ApiRequest::post(IMPORT_PATH)
         .param("name", name)
         .param("replace", options.replace);
-    let request = request.param(
-        "labels",
-        &location.missing_on(node).unwrap_or_default()["Labels"],
-    );
-    // The messages of this route name the node.
-    match response::check_status(engine.send(request.body("application/x-tar", body)).await?).await
-    {
+    let creation = location.missing_on(node).unwrap_or_default();
+    let request = request.param("labels", &creation["Labels"]);
+    // The error messages of this route already name the node, so they are passed on without a
+    // second mention.
+    let response = engine.send(request.body("application/x-tar", body)).await?;
+    match response::check_status(response).await {
         Err(error) if error.status == StatusCode::BAD_REQUEST => {
             return Err(error
                 .with_hint("nothing has changed; use a complete tar archive, plain or with gzip"));
@@ -250,10 +243,8 @@ pub(crate) async fn receive_archive(
                 check_import(context, name, may_replace).await?;
                 let all_labels: Value =
                     serde_json::from_str(query.get("labels")).unwrap_or_default();
-                let (volume, staged) = (
-                    LocalVolume::create(context, name, &all_labels).await?,
-                    staging.path.clone(),
-                );
+                let volume = LocalVolume::create(context, name, &all_labels).await?;
+                let staged = staging.path.clone();
                 volume
                     .access("replace", move |path| swap(&staged, path))
                     .await?;
@@ -271,7 +262,8 @@ pub(crate) async fn receive_archive(
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-/// Protects an existing volume from a prune, and its stopped containers until their next start.
+/// Protects an existing volume from a prune during an import. Also protects the volume's stopped
+/// containers, until their next start.
 async fn keep_during_import(context: &Context, name: &str, id: &str) -> ApiResult<()> {
     for user in users(&context.local, name).await? {
         spares::try_keep(&context.local, user["Id"].text()).await;

@@ -39,11 +39,8 @@ pub(crate) fn obstacle(volume: &Value) -> Option<String> {
 }
 
 async fn host_path(context: &Context, path: &Value) -> ApiResult<PathBuf> {
-    let root = context
-        .host
-        .root()
-        .await
-        .filter(|_| path.text().starts_with('/'));
+    let root = context.host.root().await;
+    let root = root.filter(|_| path.text().starts_with('/'));
     let root = root.ok_or_else(|| context.local.unreachable(&"its files are unknown"))?;
     Ok(root.join(path.text().trim_start_matches('/')))
 }
@@ -64,7 +61,7 @@ impl<'a> LocalVolume<'a> {
         Self::request(context, ApiRequest::get(format!("/volumes/{name}"))).await
     }
 
-    /// Returns the volume unchanged if it exists.
+    /// Creates a volume. An existing volume is returned unchanged.
     pub(crate) async fn create(
         context: &'a Context,
         name: &str,
@@ -76,16 +73,14 @@ impl<'a> LocalVolume<'a> {
 
     /// Creates the volume that receives a copy from the node `source`, and keeps it until [`discard_staged`]. A second call changes nothing.
     ///
-    /// If the source gives the copy up, this node removes the volume.
+    /// If the source abandons the copy, this node removes the volume.
     pub(crate) async fn stage(
         context: &'a Context,
         name: &str,
         (source, id): (NodeAddr, &str),
     ) -> ApiResult<Self> {
-        let (staging, owner) = (
-            staging_name(name, id),
-            Owner::Arrival(source, id.to_owned()),
-        );
+        let staging = staging_name(name, id);
+        let owner = Owner::Arrival(source, id.to_owned());
         Self::create(context, &staging, &staging_labels(name, (source, id))).await?;
         if !context.keepers.keeps_volume(&owner, &staging) {
             keepers::keep(context, &owner, None, [staging.as_str()]).await?;
@@ -108,7 +103,8 @@ impl<'a> LocalVolume<'a> {
         })
     }
 
-    /// Runs a blocking operation on its directory. `verb` names that in an error.
+    /// Runs a blocking operation on the volume's directory. `verb` names the operation in an error
+    /// message.
     pub(crate) async fn access<T: Send + 'static>(
         &self,
         verb: &str,
@@ -123,10 +119,8 @@ impl<'a> LocalVolume<'a> {
 
     fn failed(&self, verb: &str, error: &io::Error) -> ApiError {
         use io::ErrorKind::{InvalidData, InvalidInput, QuotaExceeded, StorageFull, UnexpectedEof};
-        let name = self
-            .name
-            .split_once(STAGING_INFIX)
-            .map_or(&*self.name, |it| it.0);
+        let staged = self.name.split_once(STAGING_INFIX);
+        let name = staged.map_or(&*self.name, |(volume, _)| volume);
         let node = &self.context.local.name;
         let start = format!("{node} could not {verb} the volume {name}");
         match error.kind() {
@@ -157,7 +151,7 @@ impl<'a> LocalVolume<'a> {
         self.access("read", is_empty).await
     }
 
-    /// Writes everything to the disk that its file system has.
+    /// Writes all cached changes of the volume's file system to the disk.
     pub(crate) async fn sync(&self) -> ApiResult<()> {
         self.access("store", |path| Ok(rustix::fs::syncfs(File::open(path)?)?))
             .await
@@ -174,7 +168,7 @@ impl<'a> LocalVolume<'a> {
     pub(crate) async fn unpack(&self, body: &mut Body, report: impl FnMut(usize)) -> ApiResult<()> {
         let path = self.path.clone();
         let unpack = pipe::receive(body, report, move |input| content::unpack(&path, input));
-        // The final sync then has little left to do.
+        // Syncing during the unpacking leaves little work for the final sync.
         let write_back = async {
             loop {
                 sleep(WRITE_BACK_INTERVAL).await;
@@ -194,11 +188,8 @@ impl<'a> LocalVolume<'a> {
 
 /// Removes a volume of this node, if it exists.
 pub(crate) async fn remove_local(context: &Context, name: &str) -> ApiResult<()> {
-    match context
-        .local
-        .json(ApiRequest::delete(format!("/volumes/{name}")))
-        .await
-    {
+    let request = ApiRequest::delete(format!("/volumes/{name}"));
+    match context.local.json(request).await {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
     }
@@ -207,15 +198,14 @@ pub(crate) async fn remove_local(context: &Context, name: &str) -> ApiResult<()>
 /// Returns the containers of an engine that mount a volume, also stopped ones, and without keepers.
 pub(crate) async fn users(engine: &Engine, name: &str) -> ApiResult<Vec<Value>> {
     let request = ApiRequest::get("/containers/json").param("all", true);
-    let mut users = engine
-        .json(request.filter("volume", [name]))
-        .await?
-        .into_items();
+    let request = request.filter("volume", [name]);
+    let mut users = engine.json(request).await?.into_items();
     users.retain(|user| !is_listed_keeper(user));
     Ok(users)
 }
 
-/// The name of a directory has at most 255 bytes.
+/// Returns the name of a staging volume. A directory name has at most 255 bytes, so the volume's
+/// name is truncated.
 pub(crate) fn staging_name(volume: &str, id: &str) -> String {
     format!("{volume:.200}{STAGING_INFIX}{id}")
 }
@@ -248,9 +238,10 @@ pub(crate) fn parse_staging(all_labels: &Value) -> Option<(NodeAddr, &str, &str)
 pub(crate) struct Disk {
     /// The bytes that copies can use.
     pub(crate) room: u64,
-    /// `None` if it has no fixed number of inodes.
+    /// The number of free inodes, or `None` if the file system has no fixed number of them.
     pub(crate) free_files: Option<u64>,
-    /// Empty unless the owners of files differ from the users in containers.
+    /// The engine's mapping of user ids. It is empty unless the owners of files on the host differ
+    /// from the users in containers.
     pub(crate) user_mapping: String,
     /// The bytes of the requested volumes.
     pub(crate) volumes: BTreeMap<String, u64>,
@@ -259,32 +250,28 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) async fn measure(context: &Context, names: Vec<&str>) -> ApiResult<Self> {
         let info = context.local.json(ApiRequest::get("/info")).await?;
-        let path = host_path(context, &info["DockerRootDir"])
-            .await?
-            .join("volumes");
+        let root = host_path(context, &info["DockerRootDir"]).await?;
+        let path = root.join("volumes");
         let space = spawn_blocking(move || rustix::fs::statvfs(path).ok()).await;
         let space = (space.ok().flatten())
             .ok_or_else(|| context.local.unreachable(&"its volumes have no directory"))?;
         let mut options = info["SecurityOptions"].items().iter().map(Json::text);
-        let mapping = options.find(|it| ["name=userns", "name=rootless"].contains(it));
-        // With `userns-remap`, the directory is named by the ids of the containers' root.
-        let ids = info["DockerRootDir"]
-            .text()
-            .rsplit('/')
-            .next()
-            .unwrap_or_default();
+        let mapping = options.find(|option| ["name=userns", "name=rootless"].contains(option));
+        // With `userns-remap`, the name of the engine's root directory consists of the ids to which
+        // the containers' root user is mapped.
+        let root_dir = info["DockerRootDir"].text();
+        let ids = root_dir.rsplit('/').next().unwrap_or_default();
         let mut volumes = BTreeMap::new();
         for name in names {
             let usage = LocalVolume::open(context, name).await?.measure().await?;
             volumes.insert(name.to_owned(), usage.bytes);
         }
+        let available = space.f_bavail.saturating_mul(space.f_frsize);
+        let mapping = mapping.map(|option| format!("{option} {ids}"));
         Ok(Self {
-            room: space
-                .f_bavail
-                .saturating_mul(space.f_frsize)
-                .saturating_sub(RESERVE_BYTES),
+            room: available.saturating_sub(RESERVE_BYTES),
             free_files: (space.f_files > 0).then_some(space.f_favail),
-            user_mapping: mapping.map(|it| format!("{it} {ids}")).unwrap_or_default(),
+            user_mapping: mapping.unwrap_or_default(),
             volumes,
         })
     }
@@ -301,10 +288,8 @@ impl Disk {
             .await
             .unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| {
-            ApiError::internal(format!(
-                "{} could not write to its disk: {error}",
-                context.local.name
-            ))
+            let node = &context.local.name;
+            ApiError::internal(format!("{node} could not write to its disk: {error}"))
         })
     }
 

@@ -15,31 +15,29 @@ use crate::response::{self, Response};
 pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     let (nodes, filters) = (context.nodes(), request.query.filters());
     if !filters.get("name").is_empty() {
-        request
-            .query
-            .set_filters(&with_pending_names(filters.clone()));
+        let widened = with_pending_names(filters.clone());
+        request.query.set_filters(&widened);
     }
     let answers = nodes.ask_all(&request).await?;
     let (mut volumes, mut requests, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     let mut names = BTreeSet::new();
     if filters.selects_unused() {
-        // A name that one engine uses hides the requests and shared copies on the others.
+        // An engine lists a request or a shared copy as unused even if another engine uses the
+        // volume. The names that any engine uses are therefore hidden.
         let used = ApiRequest::get("/volumes").filter("dangling", ["false"]);
         let used = nodes.ask_all(&used).await?.total();
-        names.extend(
-            used["Volumes"]
-                .items()
-                .iter()
-                .map(|it| it["Name"].text().to_owned()),
-        );
+        let used = used["Volumes"].items().iter();
+        names.extend(used.map(|volume| volume["Name"].text().to_owned()));
     }
     for (engine, mut list) in answers.found {
         warnings.extend(list.field_mut("Warnings").take().into_items());
         for volume in list.field_mut("Volumes").take().into_items() {
             let name = volume["Name"].text().to_owned();
             if let Some(name) = name.strip_suffix(PENDING_SUFFIX) {
-                // A plain text can also have matched the suffix.
-                let is_pattern = |text: &str| text.contains(|it| r".^$*+?()[]{}|\".contains(it));
+                // A filter with plain text can have matched only the suffix, so it is checked again
+                // against the name without the suffix.
+                let is_special = |letter| r".^$*+?()[]{}|\".contains(letter);
+                let is_pattern = |text: &str| text.contains(is_special);
                 if filters.allows("name", |text| is_pattern(text) || name.contains(text)) {
                     requests.push(present(volume, ""));
                 }
@@ -49,7 +47,8 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
         }
     }
     for node in &answers.unreachable {
-        for volume in node.inventory.iter().flat_map(|it| it.volumes.values()) {
+        let inventory = node.inventory.iter();
+        for volume in inventory.flat_map(|inventory| inventory.volumes.values()) {
             if filters.has_only(&["label", "name", "driver"])
                 && filters.allows_labels(&volume.labels)
                 && filters.allows_name(&volume.name)
@@ -69,7 +68,7 @@ pub(super) async fn list(context: &Context, mut request: ApiRequest) -> ApiResul
     ))
 }
 
-/// Lets the end of each pattern for names match before the suffix of a pending volume.
+/// Changes the `name` filters so that `$` also matches before the suffix of a pending volume.
 fn with_pending_names(mut filters: Filters) -> Filters {
     let end = format!(r"(?:\{PENDING_SUFFIX})?$");
     for pattern in filters.0.get_mut("name").into_iter().flatten() {

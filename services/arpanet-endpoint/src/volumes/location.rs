@@ -13,7 +13,8 @@ use crate::mounts::is_anonymous;
 use crate::relocation::transfer::Transfers;
 use crate::request::ApiRequest;
 
-/// Marks the empty volume that stores the request for another one, until a container uses that.
+/// The suffix of an empty volume that stores the request for a volume, until a container uses the
+/// requested volume.
 pub(crate) const PENDING_SUFFIX: &str = ".arpanet2-pending";
 
 /// Whether each node can mount the same data, from a file server or a plugin.
@@ -26,19 +27,19 @@ pub(crate) fn is_shared(volume: &Value) -> bool {
 #[derive(Debug)]
 pub(crate) struct VolumeLocation {
     pub(crate) name: String,
-    /// At most one, unless the volume is shared.
+    /// The engines with the volume itself. There is at most one, unless the volume is shared.
     pub(super) copies: Vec<(Engine, Value)>,
     pub(super) requests: Vec<(Engine, Value)>,
 }
 
 impl VolumeLocation {
     /// # Errors
-    /// 503 if the volume can be on an unreachable node, and 409 if it is moving, or several nodes have their own.
+    /// 503 if the volume can be on an unreachable node. 409 if it is moving, or if several nodes
+    /// have different volumes with this name.
     pub(crate) async fn find(context: &Context, name: &str) -> ApiResult<Self> {
         let check = || {
-            Transfers::of(context).check(&format!("the volume {name}"), |it| {
-                it.volumes.contains(name)
-            })
+            let subject = format!("the volume {name}");
+            Transfers::of(context).check(&subject, |transfer| transfer.volumes.contains(name))
         };
         check()?;
         let location = Self::find_even_if_moving(context, name).await?;
@@ -46,23 +47,19 @@ impl VolumeLocation {
     }
 
     pub(super) async fn find_even_if_moving(context: &Context, name: &str) -> ApiResult<Self> {
-        // The filter is a regular expression.
+        // The filter is a regular expression, so each character that could be special is replaced
+        // by a dot.
         let pattern = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), ".");
         let request = ApiRequest::get("/volumes").filter("name", [pattern]);
         let mut answers = context.nodes().ask_all(&request).await?;
         let transfers = Transfers::of(context);
-        answers
-            .found
-            .retain(|it| !transfers.hides_volume(it.0.node, name));
-        answers
-            .unreachable
-            .retain(|it| !transfers.hides_volume(it.address, name));
+        let is_shown = |node| !transfers.hides_volume(node, name);
+        answers.found.retain(|(engine, _)| is_shown(engine.node));
+        answers.unreachable.retain(|node| is_shown(node.address));
         let named = |name: &str| -> Vec<(Engine, Value)> {
             let found = answers.found.iter().filter_map(|(engine, list)| {
-                let volume = list["Volumes"]
-                    .items()
-                    .iter()
-                    .find(|it| it["Name"] == name)?;
+                let volumes = list["Volumes"].items();
+                let volume = volumes.iter().find(|volume| volume["Name"] == name)?;
                 Some((engine.clone(), volume.clone()))
             });
             found.collect()
@@ -110,22 +107,23 @@ impl VolumeLocation {
 
     /// Whether Compose has requested a new volume. Other volumes can also serve containers that need the node of their request.
     pub(crate) fn is_requested_by_compose(&self) -> bool {
-        (self.requests.iter()).any(|it| it.1["Labels"][labels::PROJECT].is_string())
+        (self.requests.iter()).any(|(_, request)| request["Labels"][labels::PROJECT].is_string())
     }
 
     /// Returns the node through which a new volume was requested.
     pub(crate) fn requested_on(&self) -> Option<NodeAddr> {
-        Some(self.requests.first()?.0.node)
+        self.requests.first().map(|(engine, _)| engine.node)
     }
 
     /// Returns the request that creates the volume on a node, if it is pending or shared. Engines create unknown volumes themselves.
     pub(crate) fn missing_on(&self, node: NodeAddr) -> Option<Value> {
         let (_, model) = self.copies.first().or(self.requests.first())?;
-        let is_missing = self.copies.iter().all(|it| it.0.node != node);
+        let is_missing = self.copies.iter().all(|(engine, _)| engine.node != node);
         is_missing.then(|| creation_body(&self.name, model))
     }
 
-    /// Removes the requests, which the existing volume hides in any case.
+    /// Removes the pending requests for this volume. The existing volume already hides them from
+    /// clients.
     pub(crate) async fn remove_requests(&self) -> ApiResult<()> {
         for (engine, request) in &self.requests {
             let path = format!("/volumes/{}", request["Name"].text());
@@ -135,7 +133,8 @@ impl VolumeLocation {
     }
 }
 
-/// Returns when all nodes know the current volumes of an engine, so that a power failure of its host cannot hide one.
+/// Publishes the current volumes of an engine, and returns when all nodes have received them. A
+/// power failure of its host can then no longer hide a volume.
 pub(crate) async fn announce(engine: &Engine) -> ApiResult<()> {
     engine.json(ApiRequest::post(REFRESH_PATH)).await.map(drop)
 }

@@ -78,16 +78,17 @@ fn present_lost(volume: &VolumeSummary, node: &Node) -> Value {
     })
 }
 
-/// A volume of an unreachable node still exists. Compose inspects all volumes of a project, even to repair a service that uses none.
+/// Inspects a volume, even if its node is unreachable.
+///
+/// Compose inspects all volumes of a project, even to repair a service that uses none. A volume of
+/// an unreachable node must therefore still be reported as existing.
 async fn inspect(context: &Context, name: &str) -> ApiResult<Response> {
     let volume = match VolumeLocation::find_even_if_moving(context, name).await {
         Ok(location) => shown(location),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             let lost = |node: &Node| {
-                Some(present_lost(
-                    node.inventory.as_ref()?.volumes.get(name)?,
-                    node,
-                ))
+                let volume = node.inventory.as_ref()?.volumes.get(name)?;
+                Some(present_lost(volume, node))
             };
             Some(context.nodes().iter().find_map(lost).ok_or(error)?)
         }
@@ -97,7 +98,10 @@ async fn inspect(context: &Context, name: &str) -> ApiResult<Response> {
     Ok(response::ok(&volume.ok_or_else(missing)?))
 }
 
-/// Only records the request, unless the volume is anonymous or has settings that can refer to the entry node.
+/// Records the request for a volume, which is created later on the node of its first container.
+///
+/// The volume is created at once if it is anonymous, or has settings that can refer to the entry
+/// node.
 async fn create(context: &Context, mut request: ApiRequest) -> ApiResult<Response> {
     let mut body = request.take_json().await?;
     let name = body.field("Name").text().to_owned();
@@ -143,13 +147,14 @@ async fn remove(context: &Context, name: &str, request: ApiRequest) -> ApiResult
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-/// Each engine knows only its own users of a shared volume, and a plugin deletes the data at the first removal.
+/// Fails if a container on any node uses a shared volume.
+///
+/// Each engine checks only its own containers, and a plugin deletes the shared data at the first
+/// removal.
 async fn check_unused(context: &Context, name: &str) -> ApiResult<()> {
     let users = ApiRequest::get("/containers/json").param("all", true);
-    let answers = context
-        .nodes()
-        .ask_all(&users.filter("volume", [name]))
-        .await?;
+    let users = users.filter("volume", [name]);
+    let answers = context.nodes().ask_all(&users).await?;
     for (engine, list) in &answers.found {
         if let Some(user) = list.items().first() {
             let message = format!("remove {name}: volume is in use - [{}]", user["Id"].text());
@@ -157,9 +162,8 @@ async fn check_unused(context: &Context, name: &str) -> ApiResult<()> {
         }
     }
     let has_copy = |node: &&Node| {
-        node.inventory
-            .iter()
-            .any(|it| it.volumes.contains_key(name))
+        let inventory = node.inventory.as_ref();
+        inventory.is_some_and(|inventory| inventory.volumes.contains_key(name))
     };
     match answers.unreachable.iter().find(has_copy) {
         Some(node) => Err(node.unreachable(&format!("the volume {name} can be in use"))),

@@ -1,6 +1,7 @@
 //! Connects a body to a function that blocks, in a thread of its own.
 //!
-//! The runtime's threads then wait only for the disk. Waiting for the network there would stop the clock of a simulation.
+//! In a simulation, a blocking thread of the runtime stops the clock while it waits for the
+//! network. With a separate thread, the runtime's threads wait only for the disk.
 
 use std::io::{self, BufRead, BufWriter, Read, Write};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -21,18 +22,15 @@ async fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
     result.unwrap_or_else(|_| Err(io::Error::other("a thread has failed")))
 }
 
-/// Sends the output of a function. After a cancellation, its next write fails.
+/// Sends the output of `write` as a body. If this future is cancelled, the next write of that
+/// function fails.
 pub(super) async fn send(
     sender: &BodySender,
     write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let (output, mut parts) = sync_channel(QUEUED_PARTS);
-    let thread = Builder::new().spawn(move || {
-        write(&mut BufWriter::with_capacity(
-            CHUNK_BYTES,
-            PartWriter(output),
-        ))
-    })?;
+    let mut output = BufWriter::with_capacity(CHUNK_BYTES, PartWriter(output));
+    let thread = Builder::new().spawn(move || write(&mut output))?;
     loop {
         let mut part = parts.try_recv().ok();
         if part.is_none() {
@@ -44,22 +42,22 @@ pub(super) async fn send(
     join(thread).await
 }
 
-/// Passes a body to a function, and the size of each part to `report`. After a cancellation, its input ends.
+/// Passes a body to `read`, and the size of each part to `report`. If this future is cancelled, the
+/// input of `read` ends.
 pub(super) async fn receive(
     body: &mut Body,
     mut report: impl FnMut(usize),
     read: impl FnOnce(PartReader) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let (input, parts) = sync_channel(QUEUED_PARTS);
-    let thread = Builder::new().spawn(move || read(PartReader(parts, Bytes::new())))?;
+    let current = Bytes::new();
+    let thread = Builder::new().spawn(move || read(PartReader { parts, current }))?;
     let mut rest = Bytes::new();
     loop {
         let part = next_part(body, &mut rest).await;
         report(part.as_ref().map_or(0, Bytes::len));
-        let (is_last, input) = (
-            !part.as_ref().is_ok_and(|it| it.len() == CHUNK_BYTES),
-            input.clone(),
-        );
+        let is_last = !part.as_ref().is_ok_and(|part| part.len() == CHUNK_BYTES);
+        let input = input.clone();
         let is_sent = match input.try_send(part) {
             Err(TrySendError::Full(part)) => {
                 spawn_blocking(move || input.send(part).is_ok()).await?
@@ -74,7 +72,8 @@ pub(super) async fn receive(
     join(thread).await
 }
 
-/// Joins the small frames of TLS. `rest` has the bytes of the last frame that did not fit. Only the last part is shorter.
+/// Joins the small frames of TLS into a part of [`CHUNK_BYTES`]. Only the last part is shorter.
+/// `rest` has the bytes of the last frame that did not fit.
 async fn next_part(body: &mut Body, rest: &mut Bytes) -> io::Result<Bytes> {
     let mut part = Vec::with_capacity(CHUNK_BYTES);
     loop {
@@ -102,21 +101,25 @@ impl Write for PartWriter {
     }
 }
 
-/// The parts of a body, and the rest of the current one.
-pub(super) struct PartReader(Receiver<io::Result<Bytes>>, Bytes);
+/// The reader of a body in the blocking thread.
+pub(super) struct PartReader {
+    parts: Receiver<io::Result<Bytes>>,
+    /// The unread bytes of the current part.
+    current: Bytes,
+}
 
 impl BufRead for PartReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.1.is_empty()
-            && let Ok(part) = self.0.recv()
+        while self.current.is_empty()
+            && let Ok(part) = self.parts.recv()
         {
-            self.1 = part.map_err(|_| io::Error::other("its sender has failed"))?;
+            self.current = part.map_err(|_| io::Error::other("its sender has failed"))?;
         }
-        Ok(&self.1)
+        Ok(&self.current)
     }
 
     fn consume(&mut self, count: usize) {
-        self.1.advance(count);
+        self.current.advance(count);
     }
 }
 

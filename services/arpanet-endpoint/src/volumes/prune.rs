@@ -26,17 +26,19 @@ fn is_old(engine: &EngineInfo) -> bool {
     engine.api.max < KEEPS_NAMED
 }
 
-/// Whether a prune includes named volumes: on request, or if each engine on its own would delete them for this client.
+/// Whether a prune includes named volumes. The filter `all` decides that. Without the filter, they
+/// are included only if each engine on its own would delete them for this client.
 fn includes_named(
     all: &[String],
     version: Option<ApiVersion>,
     engines: &[&EngineInfo],
 ) -> ApiResult<bool> {
+    let is_old_version = |version: ApiVersion| version < KEEPS_NAMED;
     match all {
-        [] if engines.iter().any(|it| is_old(it)) => {
-            Ok(engines.iter().all(|it| is_old(it)) && version.is_none_or(|it| it < KEEPS_NAMED))
+        [] if engines.iter().copied().any(is_old) => {
+            Ok(engines.iter().copied().all(is_old) && version.is_none_or(is_old_version))
         }
-        [] => Ok(!engines.is_empty() && version.is_some_and(|it| it < KEEPS_NAMED)),
+        [] => Ok(!engines.is_empty() && version.is_some_and(is_old_version)),
         [value] if ["1", "t", "true"].contains(&value.to_lowercase().as_str()) => Ok(true),
         [value] if ["0", "f", "false"].contains(&value.to_lowercase().as_str()) => Ok(false),
         _ => Err(ApiError::invalid("invalid filter 'all'").with_hint("use all=true or all=false")),
@@ -52,12 +54,8 @@ pub(super) async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<
     let engines = Vec::from_iter(nodes.iter().filter_map(Node::info));
     let with_named = includes_named(&all, request.version, &engines)?;
     let prunes = nodes.iter().filter_map(|node| {
-        Some(prune_on(
-            node.engine.as_ref()?,
-            node.info(),
-            filters.clone(),
-            with_named,
-        ))
+        let engine = node.engine.as_ref()?;
+        Some(prune_on(engine, node.info(), filters.clone(), with_named))
     });
     let mut report = json!({"VolumesDeleted": [], "SpaceReclaimed": 0});
     for result in join_all(Vec::from_iter(prunes)).await {
@@ -72,7 +70,8 @@ pub(super) async fn prune(context: &Context, request: &ApiRequest) -> ApiResult<
     Ok(response::ok(&report))
 }
 
-/// Requests have no version, so that each engine uses its latest one.
+/// Prunes the volumes of one engine. The requests have no API version, so that the engine uses its
+/// latest one.
 async fn prune_on(
     engine: &Engine,
     info: Option<&EngineInfo>,
@@ -83,26 +82,23 @@ async fn prune_on(
     // Podman deletes named volumes in every version.
     let knows_all = info.is_some_and(|info| !is_old(info) && !info.is_podman);
     if knows_all || (with_named && info.is_some()) {
-        filters
-            .0
-            .extend((knows_all && with_named).then(|| ("all".to_owned(), vec!["true".to_owned()])));
+        if knows_all && with_named {
+            filters.0.insert("all".to_owned(), vec!["true".to_owned()]);
+        }
         request.query.set_filters(&filters);
         return engine.json(request).await;
     }
-    let unused = engine
-        .json(ApiRequest::get("/volumes").filter("dangling", ["true"]))
-        .await?;
+    let unused = ApiRequest::get("/volumes").filter("dangling", ["true"]);
+    let unused = engine.json(unused).await?;
     let mut deleted = Vec::new();
     for volume in unused["Volumes"].items() {
         let name = volume["Name"].text();
+        let removal = ApiRequest::delete(format!("/volumes/{name}"));
         if is_anonymous(name)
             && volume["Driver"] == "local"
             && volume["Options"].entries().next().is_none()
             && filters.allows_labels(&volume["Labels"])
-            && engine
-                .json(ApiRequest::delete(format!("/volumes/{name}")))
-                .await
-                .is_ok()
+            && engine.json(removal).await.is_ok()
         {
             deleted.push(name);
         }

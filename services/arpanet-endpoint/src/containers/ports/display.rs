@@ -13,11 +13,12 @@ use crate::json::Json;
 use crate::labels;
 use crate::query::Filters;
 
-/// Shows the ports of containers.
+/// A view that adds the forwarded ports to listed and inspected containers.
 #[derive(Debug)]
 pub(crate) struct PortDisplay<'a> {
     context: &'a Context,
-    /// The ports that a container requests, and another service has.
+    /// The ports that a container requests but does not get, because another service has them. Each
+    /// entry has the container's node and name.
     lost: BTreeSet<(NodeAddr, String, PublicPort)>,
 }
 
@@ -29,10 +30,11 @@ impl<'a> PortDisplay<'a> {
     pub(crate) fn new(context: &'a Context) -> Self {
         let mut lost = BTreeSet::new();
         for status in [context.cluster.ingress(), context.cluster.published_ports()].concat() {
-            let problems = status.problems.into_iter();
-            lost.extend(
-                problems.filter_map(|it| Some((it.node, it.container?.to_string(), status.port))),
-            );
+            for problem in status.problems {
+                if let Some(container) = problem.container {
+                    lost.insert((problem.node, container.to_string(), status.port));
+                }
+            }
         }
         Self { context, lost }
     }
@@ -46,11 +48,8 @@ impl<'a> PortDisplay<'a> {
     ) -> Vec<(String, IngressPort)> {
         let (config, mut ports) = (parse_labels(&settings["Labels"]), Vec::new());
         if let Some(all) = &config.published {
-            for port in all
-                .ports
-                .iter()
-                .filter(|it| !all.bound.contains(&it.public()))
-            {
+            let ports_to_forward = all.ports.iter();
+            for port in ports_to_forward.filter(|port| !all.bound.contains(&port.public())) {
                 match port.host_ip() {
                     Some(ip) => ports.push((ip.to_string(), (*port).into())),
                     None => {
@@ -64,7 +63,7 @@ impl<'a> PortDisplay<'a> {
             let everywhere = ("0.0.0.0".to_owned(), port);
             ports.extend((!ports.contains(&everywhere)).then_some(everywhere));
         }
-        ports.retain(|it| !self.lost.contains(&(node, name.to_owned(), it.1.public())));
+        ports.retain(|(_, port)| !self.lost.contains(&(node, name.to_owned(), port.public())));
         ports
     }
 
@@ -76,10 +75,10 @@ impl<'a> PortDisplay<'a> {
         for (ip, port) in self.forwarded((node, name), container, container) {
             let (public, private) = (port.public().number(), port.container_port());
             let mut listed = container.field_mut("Ports").take().into_items();
-            listed.retain(|it| {
-                it["PrivatePort"] != private
-                    || it["Type"] != protocol(port)
-                    || !it["PublicPort"].is_null()
+            listed.retain(|entry| {
+                entry["PrivatePort"] != private
+                    || entry["Type"] != protocol(port)
+                    || !entry["PublicPort"].is_null()
             });
             listed.push(json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": protocol(port)}));
             container["Ports"] = listed.into();
@@ -106,7 +105,8 @@ impl<'a> PortDisplay<'a> {
 pub(crate) struct PortFilter(Vec<(&'static str, RangeInclusive<u64>, String)>);
 
 impl PortFilter {
-    /// Takes both from the filters, if these have `publish`. Invalid values stay, for the error of an engine.
+    /// Removes `publish` and `expose` from the filters, if `publish` is set. If a value is invalid,
+    /// both filters stay, so that an engine reports the error.
     pub(crate) fn take(filters: &mut Filters) -> Option<Self> {
         filters.get("publish").first()?;
         let mut terms = Vec::new();
@@ -114,11 +114,8 @@ impl PortFilter {
             for value in filters.get(name) {
                 let (range, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
                 let (first, last) = range.split_once('-').unwrap_or((range, range));
-                terms.push((
-                    field,
-                    first.parse().ok()?..=last.parse().ok()?,
-                    protocol.to_lowercase(),
-                ));
+                let range = first.parse().ok()?..=last.parse().ok()?;
+                terms.push((field, range, protocol.to_lowercase()));
             }
         }
         filters
@@ -130,8 +127,8 @@ impl PortFilter {
     pub(crate) fn allows(&self, listed: &Value) -> bool {
         listed["Ports"].items().iter().any(|port| {
             self.0.iter().any(|(field, range, protocol)| {
-                port["Type"] == **protocol
-                    && port[field].as_u64().is_some_and(|it| range.contains(&it))
+                let number = port[field].as_u64();
+                port["Type"] == **protocol && number.is_some_and(|number| range.contains(&number))
             })
         })
     }

@@ -31,7 +31,12 @@ struct Service {
 
 impl Service {
     fn new(failing: &'static str) -> Self {
-        let pair = |it| [member(it, 1, Place::Current), member(it, 2, Place::Next)];
+        let pair = |replica| {
+            [
+                member(replica, 1, Place::Current),
+                member(replica, 2, Place::Next),
+            ]
+        };
         Self {
             members: (0..3).flat_map(pair).collect(),
             failing,
@@ -48,11 +53,16 @@ impl Service {
                 requested,
                 verdicts: &verdicts,
             };
-            let Some((id, action)) = situation.next_step().map(|it| (it.0.id.clone(), it.1)) else {
+            let Some((member, action)) = situation.next_step() else {
                 return;
             };
             self.steps += 1;
-            let member = self.members.iter_mut().find(|it| it.id == id).unwrap();
+            let id = member.id.clone();
+            let member = self
+                .members
+                .iter_mut()
+                .find(|member| member.id == id)
+                .unwrap();
             match action {
                 Action::Launch => {
                     (member.has_started, member.is_running) = (true, true);
@@ -65,14 +75,17 @@ impl Service {
                 }
                 Action::Rename(place) => member.place = place,
                 Action::Retire => member.is_running = false,
-                Action::Remove => self.members.retain(|it| it.id != id),
+                Action::Remove => self.members.retain(|member| member.id != id),
             }
             for replica in ["0", "1", "2"] {
-                let mut all = self.members.iter().filter(|it| it.replica == replica);
-                let serves = |it: &Member| {
-                    it.is_running
-                        && [Place::Current, Place::Next].contains(&it.place)
-                        && it.id != self.failing
+                let mut all = self
+                    .members
+                    .iter()
+                    .filter(|member| member.replica == replica);
+                let serves = |member: &Member| {
+                    member.is_running
+                        && [Place::Current, Place::Next].contains(&member.place)
+                        && member.id != self.failing
                 };
                 assert!(all.any(serves), "after {action:?}: {:#?}", self.members);
             }
@@ -86,8 +99,13 @@ impl Service {
     }
 
     fn settled(&self) -> Vec<&str> {
-        assert!((self.members.iter()).all(|it| it.place == Place::Current && it.is_running));
-        self.members.iter().map(|it| it.id.as_str()).collect()
+        assert!(
+            (self.members.iter()).all(|member| member.place == Place::Current && member.is_running)
+        );
+        self.members
+            .iter()
+            .map(|member| member.id.as_str())
+            .collect()
     }
 }
 

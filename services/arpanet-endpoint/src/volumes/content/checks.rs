@@ -18,29 +18,30 @@ pub(crate) struct Usage {
     pub(crate) bytes: u64,
     /// Includes the root.
     pub(crate) files: u64,
-    /// Changes with each write, but not with a reboot.
+    /// A hash that changes with each write, but not with a reboot.
     pub(crate) fingerprint: String,
 }
 
-/// Reads only the metadata.
+/// Measures a tree from the metadata of its files, without reading their content.
 pub(crate) fn measure(root: &Path) -> io::Result<Usage> {
     let (mut usage, mut hasher) = (Usage::default(), Sha256::new());
-    walk(root, |path, _, it| {
+    walk(root, |path, _, metadata| {
+        let is_dir = metadata.is_dir();
+        let links = if is_dir { 1 } else { metadata.nlink().max(1) };
         usage.files += 1;
-        usage.bytes += it.blocks() * 512 / if it.is_dir() { 1 } else { it.nlink().max(1) };
-        let changed = [it.ctime(), it.ctime_nsec()].map(i64::cast_unsigned);
-        add(
-            &mut hasher,
-            path.as_os_str().as_bytes(),
-            &[it.len(), changed[0], changed[1]],
-        );
+        usage.bytes += metadata.blocks() * 512 / links;
+        let [seconds, nanos] = [metadata.ctime(), metadata.ctime_nsec()].map(i64::cast_unsigned);
+        let numbers = [metadata.len(), seconds, nanos];
+        add(&mut hasher, path.as_os_str().as_bytes(), &numbers);
         Ok(())
     })?;
     usage.fingerprint = hex::encode(hasher.finalize());
     Ok(usage)
 }
 
-/// Returns a hash of all entries, with a CRC-32 of each block of their content. It ignores what file systems store differently: holes, and fractions of seconds.
+/// Returns a hash of all entries, with a CRC-32 of each block of their content.
+///
+/// File systems store holes and fractions of seconds differently, so the hash ignores both.
 pub(crate) fn digest(root: &Path) -> io::Result<String> {
     let mut hasher = Sha256::new();
     entries(root, |entry, content| {
@@ -75,10 +76,8 @@ pub(crate) fn digest(root: &Path) -> io::Result<String> {
 }
 
 fn add(hasher: &mut Sha256, bytes: &[u8], numbers: &[u64]) {
-    for number in [bytes.len() as u64, numbers.len() as u64]
-        .iter()
-        .chain(numbers)
-    {
+    let lengths = [bytes.len() as u64, numbers.len() as u64];
+    for number in lengths.iter().chain(numbers) {
         hasher.update(number.to_le_bytes());
     }
     hasher.update(bytes);

@@ -1,6 +1,7 @@
 //! The files of a volume, with their owners, modes, times, links, extended attributes and holes. All functions block.
 //!
-//! Containers and archives choose the names and the symbolic links. So each access goes through an open directory, and follows no link.
+//! Containers and archives choose the names and the symbolic links, which could lead out of the
+//! volume. Each access therefore goes through an open directory, and follows no link.
 
 mod checks;
 mod pack;
@@ -24,11 +25,13 @@ pub(crate) use self::checks::{Usage, digest, measure};
 pub(crate) use self::pack::pack;
 pub(crate) use self::unpack::unpack;
 
-/// From 128 KiB on, allocators request new pages from the kernel for each chunk.
+/// The size of a buffer for file content. It is below 128 KiB, because from that size on allocators
+/// request new pages from the kernel for each chunk.
 pub(crate) const CHUNK_BYTES: usize = 112 << 10;
-/// Each level needs a file descriptor.
+/// The limit of nested directories, because each level needs a file descriptor.
 const MAX_DEPTH: usize = 256;
-/// This label belongs to the host, and its engine sets it.
+/// An extended attribute that is not copied, because it is specific to the host, whose engine sets
+/// it.
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// The prefix of an extended attribute in the header of an archive, as in GNU tar.
 const ATTRIBUTE_PREFIX: &[u8] = b"SCHILY.xattr.";
@@ -81,10 +84,8 @@ impl Directory {
 /// Adds the path of an entry to an error.
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| {
-        io::Error::new(
-            error.kind(),
-            format!("{:?}: {error}", Path::new(".").join(path)),
-        )
+        let message = format!("{:?}: {error}", Path::new(".").join(path));
+        io::Error::new(error.kind(), message)
     }
 }
 

@@ -10,7 +10,7 @@ use tar::{EntryType, Header};
 use super::walk::entries;
 use super::{ATTRIBUTE_PREFIX, Entry, Kind, TAR_BLOCK_BYTES};
 
-/// After an error, the archive lacks its end marker.
+/// Writes the tree at `root` as an archive. After an error, the archive lacks its end marker.
 pub(crate) fn pack(root: &Path, output: &mut impl Write) -> io::Result<()> {
     entries(root, |entry, content| {
         let size = write_head(entry, output)?;
@@ -26,7 +26,7 @@ fn pad(size: u64, output: &mut impl Write) -> io::Result<()> {
     output.write_all(&[0; 512][..missing as usize])
 }
 
-/// Writes everything before the content, and returns the size of that.
+/// Writes everything that precedes an entry's content, and returns the size of the content.
 fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
     let (mut header, mut records) = (Header::new_ustar(), Records::default());
     let mut name = [b"./", entry.path.as_os_str().as_bytes()].concat();
@@ -49,13 +49,14 @@ fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
             header.set_device_minor(*minor)?;
         }
         Kind::File { size, extents } => {
-            stored = extents.iter().map(|it| it.end - it.start).sum();
+            stored = extents.iter().map(|extent| extent.end - extent.start).sum();
             if stored != *size {
                 records.add(b"GNU.sparse.major", b"1");
                 records.add(b"GNU.sparse.minor", b"0");
                 records.add(b"GNU.sparse.name", &name);
                 records.add(b"GNU.sparse.realsize", size.to_string().as_bytes());
-                // A program without this extension must not create a file with the name and wrong content.
+                // A program without the sparse extension would unpack wrong content. The header
+                // therefore has another name, so that such a program does not create the real file.
                 name.splice(..2, *b"./GNUSparseFile.0/");
                 writeln!(map, "{}", extents.len() + 1)?;
                 for extent in extents.iter().chain([&(*size..*size)]) {
@@ -87,10 +88,8 @@ fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
             b'=' => b"%3D",
             _ => std::slice::from_ref(byte),
         });
-        records.add(
-            &Vec::from_iter(ATTRIBUTE_PREFIX.iter().chain(escaped).copied()),
-            value,
-        );
+        let key = Vec::from_iter(ATTRIBUTE_PREFIX.iter().chain(escaped).copied());
+        records.add(&key, value);
     }
     records.write(output)?;
     header.set_mode(entry.mode);
@@ -103,19 +102,20 @@ fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
     output.write_all(&map).map(|()| stored)
 }
 
-/// The content of an extended header. The crate tar allows only UTF-8 in its keys.
+/// The content of an extended header. It is written here, because the crate `tar` allows only UTF-8
+/// in keys.
 #[derive(Default)]
 struct Records(Vec<u8>);
 
 impl Records {
-    /// A record begins with its length, which includes the digits of that.
+    /// Appends a record. A record begins with its length, which also counts the digits of the
+    /// length itself.
     fn add(&mut self, key: &[u8], value: &[u8]) {
-        let (rest, digits) = (key.len() + value.len() + 3, |it: usize| {
-            it.to_string().len()
-        });
-        let length = rest + digits(rest + digits(rest));
-        self.0
-            .extend([format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat());
+        let digits = |number: usize| number.to_string().len();
+        let unprefixed = key.len() + value.len() + 3;
+        let length = unprefixed + digits(unprefixed + digits(unprefixed));
+        let record = [format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat();
+        self.0.extend(record);
     }
 
     fn write(self, output: &mut impl Write) -> io::Result<()> {

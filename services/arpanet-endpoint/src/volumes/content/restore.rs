@@ -14,7 +14,8 @@ use super::{Directory, Entry, Kind, MAX_DEPTH, at, too_deep};
 struct Level {
     name: OsString,
     directory: Directory,
-    /// It is applied after the content, which would change its time, and inherit its default ACL.
+    /// The directory's own metadata. It is applied after the content, because new files would
+    /// change the directory's time and inherit its default ACL.
     entry: Option<Entry>,
 }
 
@@ -30,7 +31,8 @@ impl Restorer {
         }]))
     }
 
-    /// `content` has the extents of a regular file. A later entry replaces an earlier one, except for a directory.
+    /// Creates an entry. For a regular file, `content` has the data of its extents. A later entry
+    /// replaces an earlier one, except for a directory.
     pub(super) fn add(&mut self, entry: Entry, content: &mut impl BufRead) -> io::Result<()> {
         if let Kind::Directory = entry.kind {
             let depth = self.enter(&entry.path)?;
@@ -62,11 +64,9 @@ impl Restorer {
 
     /// Creates and opens the directories of a path, and returns the index of its last one.
     fn enter(&mut self, path: &Path) -> io::Result<usize> {
-        let shared = self.0[1..]
-            .iter()
-            .zip(path)
-            .take_while(|it| it.0.name == it.1)
-            .count();
+        let levels = self.0[1..].iter().zip(path);
+        let shared = levels.take_while(|(level, name)| level.name == *name);
+        let shared = shared.count();
         self.leave(shared + 1)?;
         for (parent, name) in path.iter().enumerate().skip(shared) {
             if self.0.len() >= MAX_DEPTH {
@@ -109,9 +109,8 @@ impl Restorer {
             Kind::HardLink(first) => {
                 let (parent, name) = split(first)?;
                 let root = Directory(self.0[0].directory.0.try_clone()?);
-                let parent = parent
-                    .iter()
-                    .try_fold(root, |it, name| Directory::open(&it.join(name)))?;
+                let open = |directory: Directory, name| Directory::open(&directory.join(name));
+                let parent = parent.iter().try_fold(root, open)?;
                 fs::hard_link(parent.join(name), location)
             }
             Kind::File { size, extents } => {
@@ -123,9 +122,8 @@ impl Restorer {
                 for mut extent in extents.iter().cloned() {
                     while !extent.is_empty() {
                         let chunk = content.fill_buf()?;
-                        let length = chunk
-                            .len()
-                            .min((extent.end - extent.start).try_into().unwrap_or(usize::MAX));
+                        let missing = (extent.end - extent.start).try_into().unwrap_or(usize::MAX);
+                        let length = chunk.len().min(missing);
                         if length == 0 {
                             return Err(io::ErrorKind::UnexpectedEof.into());
                         }
@@ -145,19 +143,18 @@ fn split(path: &Path) -> io::Result<(&Path, &OsStr)> {
     parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the root is no directory"))
 }
 
-/// The owner comes first, because its change clears the bits setuid and setgid, and the capabilities.
+/// Applies the metadata of an entry to its file. The owner is set first, because changing it clears
+/// the bits setuid and setgid, and the capabilities.
 fn apply(entry: &Entry, location: &Path) -> io::Result<()> {
     lchown(location, Some(entry.uid), Some(entry.gid))?;
     for (name, value) in &entry.attributes {
-        rustix::fs::lsetxattr(location, name.as_slice(), value, XattrFlags::empty()).map_err(
-            |error| {
-                let message = format!(
-                    "could not set the extended attribute {}: {error}",
-                    name.escape_ascii()
-                );
-                io::Error::new(error.kind(), message)
-            },
-        )?;
+        let failed = |error: rustix::io::Errno| {
+            let name = name.escape_ascii();
+            let message = format!("could not set the extended attribute {name}: {error}");
+            io::Error::new(error.kind(), message)
+        };
+        rustix::fs::lsetxattr(location, name.as_slice(), value, XattrFlags::empty())
+            .map_err(failed)?;
     }
     if !matches!(entry.kind, Kind::Symlink(_)) {
         fs::set_permissions(location, Permissions::from_mode(entry.mode))?;

@@ -6,7 +6,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// The value of the attribute has a line break, and the name of a file is no UTF-8.
+/// A script that creates a tree with all special cases, including a file name that is not UTF-8.
+/// [`tree`] adds an attribute whose value has a line break.
 const TREE: &str = r#"
 long=$(printf %0150d 7)
 mkdir -p "d/$long" empty; echo text >"d/$long/$long"; ln "d/$long/$long" z; ln -s "/etc/$long" link; mkfifo pipe
@@ -60,7 +61,7 @@ fn unpacked(archive: &[u8]) -> io::Result<TempDir> {
 #[track_caller]
 fn assert_same(original: &TempDir, copy: &TempDir) {
     let list = "find . -printf '%p %y %m %U %G %n %l %Ts\\n' | sort; cksum random holes z";
-    let [left, right] = [original, copy].map(|it| shell(it, list).escape_ascii().to_string());
+    let [left, right] = [original, copy].map(|tree| shell(tree, list).escape_ascii().to_string());
     assert_eq!(left, right);
     assert_eq!(
         digest(original.path()).unwrap(),
@@ -76,7 +77,7 @@ fn a_copy_keeps_everything_also_with_gnu_tar_at_either_end() {
     assert!(archive.len() < 20 << 20);
     let copy = unpacked(&archive).unwrap();
     assert_same(&original, &copy);
-    let time = |it: &TempDir| fs::metadata(it.path().join("z")).unwrap().mtime_nsec();
+    let time = |tree: &TempDir| fs::metadata(tree.path().join("z")).unwrap().mtime_nsec();
     assert_eq!(time(&original), time(&copy));
 
     fs::write(&file, archive).unwrap();

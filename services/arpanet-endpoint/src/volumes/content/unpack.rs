@@ -1,6 +1,7 @@
 //! Reads a tar archive in the formats of POSIX and GNU, also with gzip.
 //!
-//! The reader of the crate tar would split binary extended attributes at line breaks, and lacks the holes of the POSIX format.
+//! The reader of the crate `tar` is not used. It would split binary extended attributes at line
+//! breaks, and does not support the holes of the POSIX format.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -32,7 +33,7 @@ fn damaged() -> io::Error {
 /// Creates the files in an existing directory.
 ///
 /// # Errors
-/// Those of the archive have the kind `InvalidData`, `InvalidInput` or `UnexpectedEof`.
+/// An error that the archive causes has the kind `InvalidData`, `InvalidInput` or `UnexpectedEof`.
 pub(crate) fn unpack(root: &Path, mut input: impl BufRead) -> io::Result<()> {
     let mut start = Vec::new();
     input.by_ref().take(4).read_to_end(&mut start)?;
@@ -64,10 +65,8 @@ fn unpack_plain(root: &Path, input: &mut dyn BufRead) -> io::Result<()> {
             None if is_first => return Err(invalid("the input has no files")),
             None => break,
         };
-        let (kind, mut size) = (
-            header.entry_type(),
-            header.entry_size().map_err(|_| damaged())?,
-        );
+        let kind = header.entry_type();
+        let mut size = header.entry_size().map_err(|_| damaged())?;
         let long_key: &[u8] = if kind.is_gnu_longname() {
             b"path"
         } else {
@@ -92,13 +91,11 @@ fn unpack_plain(root: &Path, input: &mut dyn BufRead) -> io::Result<()> {
                 skip(input, rest)?;
             }
         }
-        skip(
-            input,
-            (TAR_BLOCK_BYTES - size % TAR_BLOCK_BYTES) % TAR_BLOCK_BYTES,
-        )?;
+        let padding = (TAR_BLOCK_BYTES - size % TAR_BLOCK_BYTES) % TAR_BLOCK_BYTES;
+        skip(input, padding)?;
         is_first = false;
     }
-    // This also verifies the checksum of gzip.
+    // Only zeros may follow the end marker. Reading to the end also verifies the checksum of gzip.
     while let rest @ [_, ..] = input.fill_buf()? {
         if rest.iter().any(|byte| *byte != 0) {
             return Err(invalid("the input continues after the end of the archive"));
@@ -150,32 +147,31 @@ fn split_once(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
 /// Each record is `LENGTH KEY=VALUE` and a line break.
 fn parse_records(mut bytes: &[u8], records: &mut Records) -> io::Result<()> {
     while !bytes.is_empty() {
-        let length = split_once(bytes, b' ').and_then(|it| parse(it.0));
-        let (record, rest) = length
-            .and_then(|it| bytes.split_at_checked(it))
-            .ok_or_else(damaged)?;
-        let pair =
-            split_once(record, b' ').and_then(|it| split_once(it.1.strip_suffix(b"\n")?, b'='));
-        records.extend(pair.map(|it| (it.0.to_owned(), it.1.to_owned())));
-        bytes = pair.map(|_| rest).ok_or_else(damaged)?;
+        let length = split_once(bytes, b' ').and_then(|(length, _)| parse(length));
+        let parts = length.and_then(|length| bytes.split_at_checked(length));
+        let (record, remaining) = parts.ok_or_else(damaged)?;
+        let pair = split_once(record, b' ').and_then(|(_, line)| line.strip_suffix(b"\n"));
+        let pair = pair.and_then(|pair| split_once(pair, b'='));
+        let (key, value) = pair.ok_or_else(damaged)?;
+        records.insert(key.to_owned(), value.to_owned());
+        bytes = remaining;
     }
     Ok(())
 }
 
 fn number(records: &Records, key: &str) -> io::Result<Option<u64>> {
     let text = records.get(key.as_bytes());
-    text.map(|it| parse(it).ok_or_else(damaged)).transpose()
+    text.map(|text| parse(text).ok_or_else(damaged)).transpose()
 }
 
-/// As in tar, an absolute path counts as relative.
+/// Returns a path relative to the volume, and rejects `..`. As in tar, an absolute path counts as
+/// relative.
 fn relative(path: &[u8]) -> io::Result<PathBuf> {
     let path = Path::new(OsStr::from_bytes(path));
-    match path.components().any(|it| it == Component::ParentDir) {
+    let is_name = |part: &Component<'_>| matches!(part, Component::Normal(_));
+    match path.components().any(|part| part == Component::ParentDir) {
         true => Err(invalid(&format!("{path:?} leads out of the volume"))),
-        false => Ok(path
-            .components()
-            .filter(|it| matches!(it, Component::Normal(_)))
-            .collect()),
+        false => Ok(path.components().filter(is_name).collect()),
     }
 }
 
@@ -186,14 +182,12 @@ fn parse_entry(
     input: &mut dyn BufRead,
 ) -> io::Result<Entry> {
     let text = |key: &str| records.get(key.as_bytes()).map(Vec::as_slice);
-    let (name, link) = (
-        header.path_bytes(),
-        header.link_name_bytes().unwrap_or_default(),
-    );
+    let name = header.path_bytes();
+    let link = header.link_name_bytes().unwrap_or_default();
     let name = text("GNU.sparse.name").or(text("path")).unwrap_or(&name);
     let (path, link) = (relative(name)?, text("linkpath").unwrap_or(&link));
     let device = [header.device_major(), header.device_minor()]
-        .map(|it| it.ok().flatten().unwrap_or_default());
+        .map(|number| number.ok().flatten().unwrap_or_default());
     let kind = match header.entry_type() {
         EntryType::Directory => Kind::Directory,
         EntryType::Regular if name.ends_with(b"/") => Kind::Directory,
@@ -211,24 +205,20 @@ fn parse_entry(
     };
     let attributes = records.iter().filter_map(|(key, value)| {
         let name = percent_encoding::percent_decode(key.strip_prefix(ATTRIBUTE_PREFIX)?);
-        Some((Vec::from_iter(name), value.clone())).filter(|it| it.0 != SELINUX_LABEL)
+        Some((Vec::from_iter(name), value.clone())).filter(|(name, _)| name != SELINUX_LABEL)
     });
     let attributes = BTreeMap::from_iter(attributes);
-    let has_acl = ["access", "default"]
-        .iter()
-        .any(|it| text(&format!("SCHILY.acl.{it}")).is_some_and(|it| !it.is_empty()));
-    if has_acl
-        && !attributes
-            .keys()
-            .any(|it| it.starts_with(b"system.posix_acl_"))
-    {
+    let acls = ["SCHILY.acl.access", "SCHILY.acl.default"].map(text);
+    let has_text_acl = acls.iter().flatten().any(|acl| !acl.is_empty());
+    let mut names = attributes.keys();
+    if has_text_acl && !names.any(|name| name.starts_with(b"system.posix_acl_")) {
         return Err(invalid(&format!(
             "{path:?} has an ACL as text; tar needs --xattrs, and not --acls"
         )));
     }
     let id = |key: &str, field: io::Result<u64>| {
         let id = number(records, key)?.or(field.ok());
-        id.and_then(|it| u32::try_from(it).ok()).ok_or_else(damaged)
+        id.and_then(|id| u32::try_from(id).ok()).ok_or_else(damaged)
     };
     let modified = text("mtime").and_then(parse_time).unwrap_or(Timespec {
         tv_sec: header.mtime().unwrap_or_default().cast_signed(),
@@ -258,11 +248,12 @@ fn extent(start: u64, length: u64) -> io::Result<Range<u64>> {
     Ok(start..start.checked_add(length).ok_or_else(damaged)?)
 }
 
-/// The GNU format has the extents in the header, and in further blocks before the content.
+/// Reads the extents of a file with holes in the GNU format. They are in the header, and in further
+/// blocks before the content.
 fn read_gnu_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Kind> {
     let (header, mut extents) = (header.as_gnu().ok_or_else(damaged)?, Vec::new());
     let mut add = |all: &[GnuSparseHeader]| {
-        for item in all.iter().filter(|it| !it.is_empty()) {
+        for item in all.iter().filter(|item| !item.is_empty()) {
             extents.push(extent(item.offset()?, item.length()?)?);
         }
         io::Result::Ok(())
@@ -278,19 +269,21 @@ fn read_gnu_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Kind> {
     Ok(Kind::File { size, extents })
 }
 
-/// The POSIX format has them at the start of the content, as lines with their count, and the offset and the length of each.
+/// Reads the extents of a file with holes in the POSIX format.
+///
+/// They are at the start of the content, with one number per line: their count, and then the offset
+/// and the length of each extent.
 fn read_map(
     entry: &mut Entry,
     records: &Records,
     content: &mut io::Take<impl BufRead>,
 ) -> io::Result<()> {
-    if !records.keys().any(|it| it.starts_with(b"GNU.sparse.")) {
+    if !records.keys().any(|key| key.starts_with(b"GNU.sparse.")) {
         return Ok(());
     }
-    let (Some(1), Some(size)) = (
-        number(records, "GNU.sparse.major")?,
-        number(records, "GNU.sparse.realsize")?,
-    ) else {
+    let major_version = number(records, "GNU.sparse.major")?;
+    let size = number(records, "GNU.sparse.realsize")?;
+    let (Some(1), Some(size)) = (major_version, size) else {
         return Err(invalid("its holes have an earlier format than 1.0"));
     };
     let (before, mut extents) = (content.limit(), Vec::new());

@@ -25,13 +25,14 @@ pub(super) fn walk(
 ) -> io::Result<()> {
     let open = |path: PathBuf, location: &Path| {
         let directory = Directory::open(location)?;
-        let names = fs::read_dir(directory.join("."))?.map(|it| Ok(it?.file_name()));
+        let names = fs::read_dir(directory.join("."))?.map(|entry| Ok(entry?.file_name()));
         let mut names = names.collect::<io::Result<Vec<OsString>>>()?;
         names.sort_unstable_by(|a, b| b.cmp(a));
         io::Result::Ok((path, directory, names))
     };
-    let mut stack = vec![open(PathBuf::new(), root)?];
-    visit(Path::new(""), root, &stack[0].1.0.metadata()?)?;
+    let (path, directory, names) = open(PathBuf::new(), root)?;
+    visit(&path, root, &directory.0.metadata()?)?;
+    let mut stack = vec![(path, directory, names)];
     while let Some((parent, directory, names)) = stack.last_mut() {
         let Some(name) = names.pop() else {
             stack.pop();
@@ -62,10 +63,8 @@ pub(super) fn entries(
     root: &Path,
     mut visit: impl FnMut(&Entry, Content<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut first_names, mut buffer) = (
-        BTreeMap::new(),
-        vec![0; CHUNK_BYTES.max(2 * MAX_ATTRIBUTE_BYTES)],
-    );
+    let mut first_names = BTreeMap::new();
+    let mut buffer = vec![0; CHUNK_BYTES.max(2 * MAX_ATTRIBUTE_BYTES)];
     walk(root, |path, location, metadata| {
         let (mut file, inode) = (None, (metadata.dev(), metadata.ino()));
         let kind = match FileType::from_raw_mode(metadata.mode()) {
@@ -165,7 +164,7 @@ fn attributes(location: &Path, buffer: &mut [u8]) -> io::Result<BTreeMap<Vec<u8>
     };
     let (value, mut all) = (&mut rest[..MAX_ATTRIBUTE_BYTES], BTreeMap::new());
     let names = names[..length].split(|byte| *byte == 0);
-    for name in names.filter(|it| !it.is_empty() && *it != SELINUX_LABEL) {
+    for name in names.filter(|name| !name.is_empty() && *name != SELINUX_LABEL) {
         match rustix::fs::lgetxattr(location, name, &mut *value) {
             Err(Errno::NODATA) => {}
             length => drop(all.insert(name.to_owned(), value[..length?].to_owned())),

@@ -26,6 +26,22 @@ pub struct Applications {
     /// The containers that should fail over, and cannot.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failover_obstacles: Vec<FailoverObstacle>,
+    /// The containers and volumes that an engine keeps refusing to remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stuck_removals: Vec<StuckRemoval>,
+}
+
+/// An object that a move has replaced, or a client has removed, and that its engine does not remove. Its node keeps trying.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct StuckRemoval {
+    /// The object's node.
+    pub node: NodeAddr,
+    /// The object, such as "the volume db".
+    pub object: String,
+    /// The error of the engine.
+    pub reason: String,
 }
 
 /// A service of a Compose project, or the other Docker containers with one value of `arpanet.service`.
@@ -146,7 +162,7 @@ impl ApplicationService {
 }
 
 /// A container of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ServiceContainer {
@@ -158,9 +174,69 @@ pub struct ServiceContainer {
     pub state: ServingState,
     /// The cause of a failure, as the end of a sentence about the container: "has exited with code 1".
     pub reason: Option<String>,
+    /// The same for programs, if the state has several causes that need different remedies. Nodes of version 0.1.3 report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
 }
 
-/// The [reasons](ServiceContainer::reason) of a container that is [failing](ServingState::Failing) or [lost](ServingState::Lost).
+impl ServiceContainer {
+    /// Creates a container without a cause.
+    #[must_use]
+    pub const fn new(
+        node: NodeAddr,
+        name: String,
+        state: ServingState,
+        reason: Option<String>,
+    ) -> Self {
+        Self {
+            node,
+            name,
+            state,
+            reason,
+            cause: None,
+        }
+    }
+
+    /// Sets the cause, and the reason that belongs to it.
+    #[must_use]
+    pub fn caused_by(mut self, cause: Cause) -> Self {
+        self.reason = Some(cause.to_string());
+        self.cause = Some(cause);
+        self
+    }
+}
+
+/// Why a container is [failing](ServingState::Failing) or [lost](ServingState::Lost). `Display` writes its [reason].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Cause {
+    /// Its node is down, and a deputy is about to take it over.
+    #[display("{}", reason::AWAITS_FAILOVER)]
+    AwaitsFailover,
+    /// It had data, and its engine no longer has it, although no command has stopped or removed it.
+    #[display("{}", reason::VANISHED)]
+    Vanished,
+    /// It had data, and its node was removed from the cluster, or has lost its state.
+    #[display("{}", reason::GIVEN_UP)]
+    GivenUp,
+    /// It fails a check of its engine, or of the label `arpanet.check`.
+    #[display("{}", reason::UNHEALTHY)]
+    Unhealthy,
+    /// A client has paused it.
+    #[display("{}", reason::PAUSED)]
+    Paused,
+    /// It runs without any network, although it was created in one.
+    #[display("{}", reason::DISCONNECTED)]
+    Disconnected,
+    /// A cause of a later version.
+    #[serde(other)]
+    #[display("has failed")]
+    Unknown,
+}
+
+/// The [reasons](ServiceContainer::reason) that belong to a [`Cause`]. Programs should compare that instead.
 pub mod reason {
     /// Its node is down, and a deputy is about to take it over.
     pub const AWAITS_FAILOVER: &str =

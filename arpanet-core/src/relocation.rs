@@ -60,7 +60,7 @@ impl MoveRequest {
 }
 
 /// The plan, the progress or the result for one container.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct MoveEvent {
@@ -72,8 +72,32 @@ pub struct MoveEvent {
     pub to: Option<String>,
     /// The stage of its move.
     pub state: MoveState,
-    /// Why it cannot move or has not moved, whether it stops first, how much has been copied, or the numbers of the ports.
+    /// Why it cannot move or has not moved, whether it stops first, what it loses, how much has been copied, or the numbers of the ports.
     pub detail: Option<String>,
+    /// A step that helps after a refusal or a failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+impl MoveEvent {
+    /// Creates an event without a hint.
+    #[must_use]
+    pub const fn new(
+        name: String,
+        from: String,
+        to: Option<String>,
+        state: MoveState,
+        detail: Option<String>,
+    ) -> Self {
+        Self {
+            name,
+            from,
+            to,
+            state,
+            detail,
+            hint: None,
+        }
+    }
 }
 
 /// The stage of a [`MoveEvent`].

@@ -184,14 +184,11 @@ pub(crate) fn finish(
         return Ok(());
     };
     let lines = failed.detail.iter().flat_map(|it| it.lines());
-    let detail = lines.map(printable).join("\n");
-    let hint = match detail.ends_with("--volumes") {
-        true => "add --volumes, which stops it during the copy",
-        false => "it stays on its node; correct the cause, and repeat the command",
-    };
-    let (cause, hint) = detail.split_once("; hint: ").unwrap_or((&detail, hint));
+    let cause = lines.map(printable).join("\n");
+    let general = "it stays on its node; correct the cause, and repeat the command";
+    let hint = printable(failed.hint.as_deref().unwrap_or(general));
     let message = format!("could not move {}: {cause}", printable(&failed.name));
-    Err(Error::new(ErrorKind::Conflict, message).with_hint(hint.to_owned()))
+    Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
 }
 
 pub(crate) async fn failover(context: &CommandContext, args: FailoverArgs) -> Result<()> {

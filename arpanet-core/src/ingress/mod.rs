@@ -17,7 +17,29 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::record::{ContainerRecord, LocalRecords, PublishedRecord, ServiceKey};
 pub use crate::port::home::HomePorts;
 pub use crate::port::ingress::{IngressPort, PublicPort};
+use crate::replacement::Suffix;
 use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, label};
+
+const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
+const MAX_OWNER_CHARACTERS: usize = 200;
+
+/// Returns the [name](IngressStatus::service) under which a container requests its public ports. Containers with one name share a port.
+///
+/// `service` is the name with which the container is registered in discovery.
+#[must_use]
+pub fn port_owner(
+    container: &str,
+    service: Option<&str>,
+    labels: &BTreeMap<String, String>,
+) -> String {
+    let name = match (service, COMPOSE_LABELS.map(|name| labels.get(name))) {
+        _ if label::is_one_off(labels) => container.to_owned(),
+        (Some(service), _) => service.to_owned(),
+        (None, [Some(project), Some(service)]) => format!("{project}/{service}"),
+        (None, _) => Suffix::split(container).0.to_owned(),
+    };
+    name.chars().take(MAX_OWNER_CHARACTERS).collect()
+}
 
 /// Whether an instance receives connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::fmt::Debug;
 use std::io;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use arpanet_core::cluster::{CallStream, CallTransport};
 use arpanet_core::relocation::{MoveEvent, MoveRequest, VolumeImport};
 use arpanet_core::{Cluster, NodeAddr, Result};
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::{FutureExt, Stream};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -18,25 +19,34 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::context::{Context, EndpointConfig, EndpointOptions};
-use crate::engine::Engine;
-use crate::host::LocalHost;
-use crate::images::ImageState;
-use crate::inventory::{self, InventoryState};
-use crate::pool::Route;
-use crate::pruning::keepers::Keepers;
-use crate::pruning::spares;
-use crate::replacement::{self, requests::Recreations};
-use crate::request::ApiRequest;
+use crate::api::{self, DockerApi};
+use crate::images::ImageCatalog;
+use crate::inventory::{Inventories, applications};
+use crate::peers;
+use crate::services::Services;
+use crate::services::relocation::moves;
+use crate::transport::{
+    EndpointConfig, Engine, EngineHost, LocalHost, PEER_PREFIX, Parameters, Request, Route, Site,
+    response,
+};
 use crate::volumes::backup::{self, VolumeExport};
-use crate::{applications, containers, files, relocation, removals, router};
+
+/// Further settings of an [`Endpoint`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct EndpointOptions {
+    /// Replaces this host and [its engine](EndpointConfig::engine_socket), for a simulation.
+    pub host: Option<Arc<dyn EngineHost>>,
+    /// Whether the caller rejects the connections of other nodes. The endpoint then does not apply their removals either.
+    pub is_hidden: Option<watch::Receiver<bool>>,
+}
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
 ///
 /// Every client is root on all hosts of the cluster, so the caller must authenticate them.
 #[derive(Debug)]
 pub struct Endpoint {
-    context: Arc<Context>,
+    api: Arc<DockerApi>,
     removed: watch::Receiver<BTreeSet<(NodeAddr, String)>>,
     _stop_on_drop: DropGuard,
 }
@@ -78,24 +88,10 @@ impl Endpoint {
         let (address, members) = (cluster.local_node(), cluster.discovery().members().await?);
         let member = members.iter().find(|member| member.node == address);
         let name = member.map_or_else(|| address.to_string(), |member| member.name.to_string());
-        // An agent starts its endpoint before `Cluster::membership` has a value.
-        let roster = cluster.discovery().roster().await.unwrap_or_default();
-        let key = roster.holder(address).map(|holder| holder.public_key);
-        let mut local = Engine::new(address, &name, routes, stopped.child_token());
-        local.keeps_objects = true;
-        let context = Arc::new(Context {
-            local,
-            inventory: InventoryState::open(&config.state_dir, address, key).await?,
-            images: ImageState::open(&config.state_dir).await?,
+        let site = Arc::new(Site {
+            local: Engine::new(address, &name, routes, stopped.child_token()),
             nodes: watch::Sender::default(),
-            copies: Default::default(),
-            keepers: Keepers::open(&config.state_dir).await?,
-            spares_changed: Default::default(),
             locks: Default::default(),
-            creations: Default::default(),
-            recreations: Recreations::open(&config.state_dir).await?,
-            starts: Arc::default(),
-            stopped_containers: Default::default(),
             is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
             host,
             tasks: TaskTracker::new(),
@@ -103,30 +99,28 @@ impl Endpoint {
             cluster,
             config,
         });
+        let _stop_on_drop = stopped.drop_guard();
+        let images = ImageCatalog::open(Arc::clone(&site)).await?;
+        let inventories = Inventories::start(Arc::clone(&images), peers).await?;
         let (report, removed) = watch::channel(BTreeSet::new());
-        let endpoint = Self {
-            removed,
-            context: Arc::clone(&context),
-            _stop_on_drop: stopped.drop_guard(),
-        };
-        inventory::start(&context, peers).await?;
-        context.spawn(files::follow(Arc::clone(&context)));
-        context.spawn(removals::apply_removals(Arc::clone(&context)));
-        relocation::start(&context).await;
-        context.spawn(spares::follow(Arc::clone(&context)));
-        context.spawn(replacement::follow(Arc::clone(&context)));
-        context.spawn(applications::report(Arc::clone(&context), report));
-        endpoint.context.spawn(async move {
+        site.spawn(applications::report(Arc::clone(&inventories), report));
+        let api = DockerApi::open(Services::start(inventories, images).await).await?;
+        let shared = Arc::clone(&api);
+        site.spawn(async move {
             while let Some(stream) = connections.recv().await {
-                serve(&context, stream);
+                serve(&shared, stream);
             }
         });
-        Ok(endpoint)
+        Ok(Self {
+            api,
+            removed,
+            _stop_on_drop,
+        })
     }
 
     /// Serves a client or another endpoint in a new task, until the connection ends.
     pub fn serve(&self, stream: impl CallStream) {
-        serve(&self.context, stream);
+        serve(&self.api, stream);
     }
 
     /// Creates a container on a suitable node, as `POST /containers/create` does. `name` can be empty.
@@ -138,9 +132,10 @@ impl Endpoint {
     /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if the name is in use, as after an earlier call, or no node fits
     /// - [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the container's data is on an unreachable node
     pub async fn create_container(&self, name: &str, body: Value) -> Result<Value> {
-        let head = ApiRequest::post("/containers/create").param("name", name);
-        let creation = containers::create(Arc::clone(&self.context), head, body);
-        Ok(self.context.complete(creation).await?)
+        let mut parameters = Parameters::default();
+        parameters.query.set("name", name);
+        let creation = api::create(Arc::clone(&self.api), parameters, body);
+        Ok(self.api.services.site.complete(creation).await?)
     }
 
     /// Moves containers to other nodes, one after another. The events have the plan, and then the progress.
@@ -156,7 +151,7 @@ impl Endpoint {
         &self,
         request: MoveRequest,
     ) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
-        Ok(relocation::move_containers(&self.context, request).await?)
+        Ok(moves::move_containers(&self.api.services.inventories, request).await?)
     }
 
     /// Returns the files of a volume of any node. Dropping the archive ends the export.
@@ -166,7 +161,7 @@ impl Endpoint {
     /// - [`Conflict`](arpanet_core::ErrorKind::Conflict) if the volume is moving, was never used, or has a driver or options
     /// - [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if its node is unreachable
     pub async fn export_volume(&self, name: &str) -> Result<VolumeExport> {
-        Ok(backup::export(&self.context, name).await?)
+        Ok(backup::export(&self.api.services.inventories, name).await?)
     }
 
     /// Fills a new or existing volume from a tar archive, which can have gzip. Returns the name of its node, when its disk has the files.
@@ -184,7 +179,7 @@ impl Endpoint {
         options: &VolumeImport,
         archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
     ) -> Result<String> {
-        Ok(backup::import(&self.context, name, options, archive).await?)
+        Ok(backup::import(&self.api.services.inventories, name, options, archive).await?)
     }
 
     /// Returns the data that other nodes know of this node, and that its host lacks, as after a restore on a new host.
@@ -194,7 +189,7 @@ impl Endpoint {
     /// # Errors
     /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if they do not respond.
     pub async fn missing_data(&self) -> Result<Vec<String>> {
-        Ok(applications::missing_data(&self.context).await?)
+        Ok(self.api.services.inventories.missing_data().await?)
     }
 
     /// Watches the nodes and names of containers that DNS must not return. The channel closes when the endpoint stops.
@@ -208,24 +203,31 @@ impl Endpoint {
 
     /// Ends all connections, and waits for all tasks. Containers keep running. A second call does nothing.
     pub async fn stop(&self) {
-        self.context.stopped.cancel();
-        self.context.tasks.close();
-        self.context.tasks.wait().await;
+        let site = &self.api.services.site;
+        site.stopped.cancel();
+        site.tasks.close();
+        site.tasks.wait().await;
     }
 }
 
-fn serve(context: &Arc<Context>, stream: impl CallStream) {
-    let shared = Arc::clone(context);
+fn serve(api: &Arc<DockerApi>, stream: impl CallStream) {
+    let shared = Arc::clone(api);
     let service = service_fn(move |request| {
-        let context = Arc::clone(&shared);
+        let (api, request) = (Arc::clone(&shared), Request::from_client(request));
         async move {
-            let result = router::route(&context, ApiRequest::from_client(request)).await;
-            Ok::<_, Infallible>(result.unwrap_or_else(Into::into))
+            let is_for_peer = request.path.starts_with(PEER_PREFIX);
+            let result = match is_for_peer {
+                true => peers::route(&api.services, request).boxed().await,
+                false => api::route(&api, request).boxed().await,
+            };
+            Ok::<_, Infallible>(
+                result.unwrap_or_else(|error| response::failure(&error, is_for_peer)),
+            )
         }
     });
     // Some clients compare the names of headers with the spelling of an engine.
     let connection = http1::Builder::new()
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
-    context.spawn(connection.with_upgrades());
+    api.services.site.spawn(connection.with_upgrades());
 }

@@ -1,50 +1,30 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod applications;
-mod containers;
-mod context;
-mod data;
-mod duplicates;
+// `docs/architecture/services.md` explains these layers, and `tests/layers.rs` has their order.
+mod api;
+mod decisions;
+mod docker;
 mod endpoint;
-mod engine;
 mod error;
-mod events;
 mod files;
-mod host;
 mod images;
 mod inventory;
-mod json;
-mod labels;
-mod locks;
-mod mounts;
+mod keepers;
+mod model;
 mod networks;
-mod nodes;
-mod paths;
-pub mod placement;
-mod pool;
-mod proxy;
-mod pruning;
-mod query;
-mod relocation;
-mod removals;
-mod replacement;
-mod request;
-mod response;
-mod router;
-mod shared;
-mod state_file;
-mod system;
-mod version;
+mod peers;
+mod services;
+mod transport;
 mod volumes;
 
-pub use self::applications::observe_applications;
-pub use self::context::{EndpointConfig, EndpointOptions};
-pub use self::endpoint::Endpoint;
-pub use self::host::EngineHost;
+#[doc(hidden)]
+pub use self::decisions::moves::example::ExampleCluster;
+pub use self::decisions::placement;
+pub use self::endpoint::{Endpoint, EndpointOptions};
 #[cfg(any(test, fuzzing))]
 pub use self::images::fuzzing;
-pub use self::pruning::keepers::remove_keepers;
-#[doc(hidden)]
-pub use self::relocation::ExampleCluster;
+pub use self::inventory::applications::observe_applications;
+pub use self::keepers::remove_keepers;
+pub use self::transport::{EndpointConfig, EngineHost};
 pub use self::volumes::backup::VolumeExport;

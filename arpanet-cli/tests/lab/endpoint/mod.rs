@@ -5,6 +5,7 @@ mod failures;
 mod fake_engine;
 mod requested_settings;
 mod routing;
+mod successors;
 
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains};
 use crate::waiting::wait_for_eq;

@@ -8,22 +8,14 @@ use crate::cluster::node_view::NodeView;
 use crate::health::ContainerHealth;
 use crate::ingress::{
     ContainerRecord, HomePorts, IngressPort, InstanceState, LocalRecords, PublicPort, ServiceKey,
+    port_owner,
 };
-use crate::replacement::Suffix;
 use crate::runtime::{Container, ContainerSpec, ContainerState, EngineHealth};
 use crate::{AppAddr, ContainerName, NodeAddr, label};
 
-const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
-const MAX_SERVICE_CHARACTERS: usize = 200;
-
 pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> String {
-    let name = match (&spec.service, COMPOSE_LABELS.map(|it| spec.labels.get(it))) {
-        _ if label::is_one_off(&spec.labels) => container.to_string(),
-        (Some(service), _) => service.name.to_string(),
-        (None, [Some(project), Some(service)]) => format!("{project}/{service}"),
-        (None, _) => Suffix::split(container.as_str()).0.to_owned(),
-    };
-    name.chars().take(MAX_SERVICE_CHARACTERS).collect()
+    let service = spec.service.as_ref().map(|service| service.name.as_str());
+    port_owner(container.as_str(), service, &spec.labels)
 }
 
 pub(super) fn home_ports(spec: &ContainerSpec) -> Option<HomePorts> {

@@ -79,6 +79,8 @@ pub enum ProblemKind {
     DeployStuck,
     /// A container cannot fail over, although that was requested.
     Failover,
+    /// An engine does not remove a container or a volume that is no longer needed.
+    RemovalStuck,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -98,6 +100,7 @@ impl ProblemKind {
         Self::IngressUnavailable,
         Self::Duplicate,
         Self::DeployStuck,
+        Self::RemovalStuck,
     ];
 }
 
@@ -224,6 +227,7 @@ impl ClusterState {
             problems.extend(nodes::of_members(self));
             problems.extend(nodes::of_links(self));
             problems.extend(services::of_duplicates(self));
+            problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
             problems.extend(services::of_ingress(self));
             problems.extend(containers::of_containers(self));

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{
-    ApplicationService, DeployKind, DeployState, Duplicate, DuplicateKind, ServiceContainer,
-    ServingState, reason,
+    ApplicationService, Cause, DeployKind, DeployState, Duplicate, DuplicateKind, ServiceContainer,
+    ServingState, StuckRemoval,
 };
 use arpanet_core::discovery::{Health, MemberState};
 use arpanet_core::ingress::{IngressStatus, InstanceState};
@@ -64,6 +64,19 @@ fn of_duplicate(state: &ClusterState, duplicate: &Duplicate) -> Option<Problem> 
     };
     let problem = Problem::new(ProblemKind::Duplicate, level, message, hint);
     Some(problem.detail(detail).about(subjects))
+}
+
+pub(super) fn of_stuck_removals(state: &ClusterState) -> Vec<Problem> {
+    let describe = |removal: &StuckRemoval| {
+        let (object, node) = (&removal.object, state.node_name(removal.node));
+        let message = format!("{node} cannot remove {object}, which is no longer needed there");
+        let hint = format!("correct the cause on {node}, which then removes it by itself");
+        Problem::new(ProblemKind::RemovalStuck, Warning, message, hint)
+            .detail(format!("Its engine reports: {}", removal.reason))
+            .about([Subject::new("node", removal.node)])
+    };
+    let removals = state.applications.stuck_removals.iter();
+    removals.map(describe).collect()
 }
 
 /// The services of discovery and those of the engines can have the same containers.
@@ -166,20 +179,17 @@ fn of_application(
     let mut hints = Vec::new();
     if let Some(first) = failed.iter().find(|it| it.state != ServingState::Lost) {
         let (docker, name) = ("docker --context arpanet2", &first.name);
-        hints.push(match first.reason.as_deref() {
-            Some(reason::PAUSED) => format!("resume it with `{docker} unpause {name}`"),
-            Some(reason::DISCONNECTED) => "create it again, as `docker compose up` does".to_owned(),
-            Some(reason::UNHEALTHY) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
+        hints.push(match first.cause {
+            Some(Cause::Paused) => format!("resume it with `{docker} unpause {name}`"),
+            Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
+            Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }
     let lost = failed.iter().filter(|it| it.state == ServingState::Lost);
-    let (vanished, unreachable): (Vec<&ServiceContainer>, Vec<_>) = lost.copied().partition(|it| {
-        matches!(
-            it.reason.as_deref(),
-            Some(reason::VANISHED | reason::GIVEN_UP)
-        )
-    });
+    let (vanished, unreachable): (Vec<&ServiceContainer>, Vec<_>) = lost
+        .copied()
+        .partition(|it| matches!(it.cause, Some(Cause::Vanished | Cause::GivenUp)));
     if let Some(ServiceContainer { name, .. }) = vanished.first() {
         let creation = match service.project {
             Some(_) => "create it again with `docker compose create`",
@@ -192,7 +202,7 @@ fn of_application(
     }
     if unreachable
         .iter()
-        .any(|it| it.reason.as_deref() != Some(reason::AWAITS_FAILOVER))
+        .any(|it| it.cause != Some(Cause::AwaitsFailover))
     {
         hints.push("bring the node and its engine back; `docker compose up` replaces only containers without data".to_owned());
     } else if !unreachable.is_empty() {

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use arpanet_core::NodeAddr;
 use arpanet_core::blocking::run_blocking;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use super::copies::{self, CopiedFiles};
+use super::copies::{self, CopiedFiles, Copies};
 use super::tree::Tree;
 use super::{Original, ProjectFiles, Readiness};
-use crate::context::Context;
-use crate::error::{ApiError, ApiResult};
-use crate::mounts;
+use crate::docker::Container;
+use crate::error::{Error, Result};
+use crate::transport::Site;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileBundle {
@@ -28,29 +27,29 @@ pub(crate) struct FileBundle {
 
 impl FileBundle {
     /// Finds the files of an inspected container of this node. The error is a clause about a mount that cannot be copied.
-    pub(crate) async fn find(context: &Context, inspected: &Value) -> Result<Self, String> {
-        let (all_labels, directory) = (&inspected["Config"]["Labels"], copies::directory(context));
+    pub(crate) async fn find(site: &Site, inspected: &Container) -> Result<Self, String> {
+        let (all_labels, directory) = (inspected.labels(), copies::directory(site));
         let mut bundle = Self {
-            source: context.local.node,
+            source: site.local.node,
             originals: Vec::new(),
             mounted: Vec::new(),
             trees: Vec::new(),
         };
-        if let Some(files) = CopiedFiles::of(inspected, all_labels, &directory) {
+        if let Some(files) = CopiedFiles::of(inspected, &directory) {
             let paths = (0..files.originals.len()).map(|index| files.path(&directory, index));
             (bundle.source, bundle.mounted) = (files.source, paths.collect());
             bundle.originals = files.originals;
         }
-        let mut paths = mounts::listed(inspected);
+        let mut paths = inspected.mounts();
         paths.retain(|mount| {
             let source = Path::new(&mount.source);
             let is_copy = bundle.mounted.iter().any(|path| path == source);
-            mount.is_bind() && !mounts::is_on_every_host(&mount.source) && !is_copy
+            mount.is_host_path() && !is_copy
         });
-        let survey = ProjectFiles::survey(context, all_labels, paths.clone(), false).await;
+        let survey = ProjectFiles::survey(site, all_labels, paths.clone(), false).await;
         for path in paths.into_iter().map(|mount| mount.source) {
             match survey.mounts.get(&path) {
-                Some(Readiness::Copyable(original)) if bundle.source == context.local.node => {
+                Some(Readiness::Copyable(original)) if bundle.source == site.local.node => {
                     bundle.originals.push(original.clone());
                     bundle.mounted.push(path.into());
                 }
@@ -63,20 +62,20 @@ impl FileBundle {
         Ok(bundle)
     }
 
-    pub(crate) async fn read(&mut self, context: &Context) -> ApiResult<()> {
+    pub(crate) async fn read(&mut self, site: &Site) -> Result<()> {
         for (original, mounted) in self.originals.iter().zip(&self.mounted) {
             let (root, found) = match *mounted == original.path {
-                true => (context.host.root().await, original.clone()),
+                true => (site.host.root().await, original.clone()),
                 false => {
-                    let (directory, path) = (copies::directory(context), mounted.clone());
+                    let (directory, path) = (copies::directory(site), mounted.clone());
                     (Some("/".into()), Original { directory, path })
                 }
             };
-            let root = root.ok_or_else(|| context.local.unreachable(&"its files are unknown"))?;
+            let root = root.ok_or_else(|| site.local.unreachable(&"its files are unknown"))?;
             let tree = run_blocking(move || Ok(found.read(&root))).await?;
             self.trees.push(tree.map_err(|error| {
                 let path = original.path.display();
-                ApiError::conflict(format!("it mounts {path}, and {error}"))
+                Error::conflict(format!("it mounts {path}, and {error}"))
             })?);
         }
         Ok(())
@@ -85,9 +84,9 @@ impl FileBundle {
     /// Writes the copies for a new container of this node with this [id](CopiedFiles::id). [`settle`](copies::settle) must follow.
     pub(crate) async fn install(
         &mut self,
-        context: &Context,
+        copies: &Copies,
         id: &str,
-    ) -> ApiResult<Option<CopiedFiles>> {
+    ) -> Result<Option<CopiedFiles>> {
         if self.originals.is_empty() {
             return Ok(None);
         }
@@ -96,9 +95,9 @@ impl FileBundle {
             source: self.source,
             originals: self.originals.clone(),
         };
-        context.copies.expect(id);
+        copies.expect(id);
         for (index, tree) in std::mem::take(&mut self.trees).into_iter().enumerate() {
-            let copy = files.path(&copies::directory(context), index);
+            let copy = files.path(&copies::directory(&copies.site), index);
             copies::write(tree, copy, &files.originals[index]).await?;
         }
         Ok(Some(files))

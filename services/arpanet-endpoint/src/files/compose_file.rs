@@ -13,8 +13,8 @@ use serde_json::{Map, Value};
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::tree::open_in_root;
-use crate::json::Json;
-use crate::mounts;
+use crate::docker::{Json, mounts};
+use crate::error::Result;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Settings with which a service can need the node of another one, or which hide its mounts.

@@ -2,6 +2,7 @@
 //! the originals, so the node stores no other state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,29 +11,27 @@ use arpanet_core::NodeAddr;
 use arpanet_core::blocking::run_blocking;
 use arpanet_util::file::create_dir_durably;
 use futures_util::future::join_all;
-use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::tree::Tree;
-use super::{Original, READ_PATH, ReadRequest};
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::pruning::spares;
-use crate::removals::is_running;
-use crate::request::ApiRequest;
-use crate::response::{self, Response, check_status};
-use crate::{labels, mounts};
+use super::Original;
+use super::tree::{ReadError, Tree};
+use crate::docker::{Container, labels};
+use crate::error::{Error, Fault, Result};
+use crate::inventory::claims::Claims;
+use crate::inventory::{COPIES_DIRECTORY, Inventories};
+use crate::transport::{Engine, Selection, Site, peer_requests};
 
-/// The route that creates or updates the copies of a container. With `pending`, the container does not exist yet.
-pub(crate) const COPY_PATH: &str = "/arpanet2/files/copy";
-/// The directory of all copies, in the state directory. Only root can enter it.
-pub(crate) const DIRECTORY: &str = "files";
+peer_requests! {
+    /// Creates or updates the copies of a container. With `pending`, the container does not exist yet.
+    POST "files/copy" since MOVES: CopyFiles(pending: bool; files: CopiedFiles) -> ();
+    /// Returns an original, or `None` if it still has the version in the request.
+    POST "files/read" since MOVES: ReadFiles(; wanted: ReadRequest) -> Option<Tree>;
+}
+
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long copies are kept for a container that does not exist yet. Its entry node can fail before
@@ -50,7 +49,7 @@ pub(crate) struct CopiedFiles {
 }
 
 impl CopiedFiles {
-    /// Returns the path of a copy on a node with this [`DIRECTORY`].
+    /// Returns the path of a copy on a node with this [`COPIES_DIRECTORY`].
     pub(crate) fn path(&self, directory: &Path, index: usize) -> PathBuf {
         directory.join(&self.id).join(index.to_string())
     }
@@ -59,12 +58,27 @@ impl CopiedFiles {
     ///
     /// A container can also inherit the label from its image. The label therefore counts only if
     /// the container mounts the first copy, which an image cannot cause.
-    pub(super) fn of(container: &Value, all_labels: &Value, directory: &Path) -> Option<Self> {
-        let files: Self = serde_json::from_str(all_labels[labels::FILES].as_str()?).ok()?;
+    pub(super) fn of(container: &Container, directory: &Path) -> Option<Self> {
+        let files: Self = container.labels().decode(labels::FILES)?;
         let first = files.path(directory, 0);
-        let mut mounts = mounts::listed(container).into_iter();
+        let mut mounts = container.mounts().into_iter();
         let is_mounted = mounts.any(|mount| Path::new(&mount.source) == first);
         (files.has_valid_id() && is_mounted).then_some(files)
+    }
+
+    /// Returns the path of the copy that stands for a mount's source, given the sources of all originals.
+    pub(crate) fn copy_of(
+        &self,
+        source: &str,
+        sources: &[PathBuf],
+        directory: &Path,
+    ) -> Option<PathBuf> {
+        let index = sources.iter().position(|own| own == Path::new(source))?;
+        Some(self.path(directory, index))
+    }
+
+    pub(crate) fn to_label(&self) -> String {
+        json!(self).to_string()
     }
 
     fn has_valid_id(&self) -> bool {
@@ -73,8 +87,9 @@ impl CopiedFiles {
 }
 
 /// The state of all copies on this node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Copies {
+    pub(super) site: Arc<Site>,
     /// The state of each container's copies, by [`CopiedFiles::id`].
     states: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CopyState>>>>,
     /// The containers that are being created, and since when.
@@ -83,6 +98,18 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
+    /// Starts to update the copies of running containers.
+    pub(crate) fn start(inventories: Arc<Inventories>) -> Arc<Self> {
+        let copies = Arc::new(Self {
+            site: Arc::clone(&inventories.site),
+            states: Mutex::default(),
+            pending: Mutex::default(),
+            added: Notify::new(),
+        });
+        copies.site.spawn(follow(Arc::clone(&copies), inventories));
+        copies
+    }
+
     /// Keeps the copies with this id, although their container does not exist yet.
     pub(super) fn expect(&self, id: &str) {
         self.pending.lock().insert(id.to_owned(), Instant::now());
@@ -93,87 +120,68 @@ impl Copies {
 struct CopyState {
     versions: BTreeMap<usize, String>,
     /// The error that was last logged.
-    error: Option<ApiError>,
+    error: Option<Error>,
 }
 
-pub(super) fn directory(context: &Context) -> PathBuf {
-    context.config.state_dir.join(DIRECTORY)
+pub(crate) fn directory(site: &Site) -> PathBuf {
+    site.config.state_dir.join(COPIES_DIRECTORY)
 }
 
 /// Creates the copies for a new container on its node. [`settle`] must follow.
-pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> ApiResult<()> {
-    let request = ApiRequest::post(COPY_PATH).param("pending", true);
-    let copied = target.json(request.json(&json!(files))).await;
+pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> Result<()> {
+    let copied = target.ask(CopyFiles::with(true, files)).await;
     // Clients would read the status 404 as a missing image, so each error becomes an internal one.
-    copied
-        .map(drop)
-        .map_err(|error| ApiError::internal(error.message))
+    copied.map_err(|error| error.with_fault(Fault::Internal))
 }
 
 /// Ends the pending state that [`provide`] has begun. The node then removes the copies unless a
 /// container mounts them.
 pub(crate) async fn settle(target: &Engine, files: &CopiedFiles) {
-    let request = ApiRequest::post(COPY_PATH).json(&json!(files));
-    let _ = target.json(request).await;
+    let _ = target.ask(CopyFiles::with(false, files)).await;
 }
 
 /// Updates the copies of an inspected container, before an action that can read them. They stay as they are if an original is unreachable.
 ///
 /// # Errors
-/// Fails only for a start, and only if an original can no longer be copied.
-pub(crate) async fn refresh_before(
-    context: &Context,
-    action: &str,
-    engine: &Engine,
-    inspected: &Value,
-) -> ApiResult<()> {
-    let nodes = context.nodes();
-    let node = nodes.0.get(&engine.node);
-    let directory = node.and_then(|node| node.info()?.files.as_ref());
-    let all_labels = &inspected["Config"]["Labels"];
-    let Some(files) = directory.and_then(|path| CopiedFiles::of(inspected, all_labels, path))
-    else {
+/// Only if an original can no longer be copied. That prevents a start, but no other action.
+pub(crate) async fn refresh_on(site: &Site, engine: &Engine, container: &Container) -> Result<()> {
+    let nodes = site.nodes();
+    let directory = nodes.info(engine.node).and_then(|info| info.files.as_ref());
+    let Some(files) = directory.and_then(|path| CopiedFiles::of(container, path)) else {
         return Ok(());
     };
-    // The error already names the node of the original, so it is passed on without the name of this
-    // engine's node.
-    let request = ApiRequest::post(COPY_PATH).json(&json!(files));
-    match async { check_status(engine.send(request).await?).await }.await {
-        Err(error) if error.status == StatusCode::CONFLICT && action.ends_with("start") => {
-            Err(error.with_hint(
-                "docker compose up --force-recreate moves the container to the node of that path",
-            ))
-        }
+    let hint = "docker compose up --force-recreate moves the container to the node of that path";
+    match engine.relay(CopyFiles::with(false, &files)).await {
+        Err(error) if error.is_conflict() => Err(error.with_hint(hint)),
         _ => Ok(()),
     }
 }
 
-pub(crate) async fn respond_with_copy(
-    context: &Context,
-    mut request: ApiRequest,
-) -> ApiResult<Response> {
-    let (copies, files) = (&context.copies, request.take_typed::<CopiedFiles>().await?);
+/// Handles [`CopyFiles`].
+pub(crate) async fn update_on_request(
+    copies: &Copies,
+    CopyFiles { pending, files }: CopyFiles,
+) -> Result<()> {
     if !files.has_valid_id() {
-        return Err(ApiError::invalid("the id of the copies is invalid"));
+        return Err(Error::invalid("the id of the copies is invalid"));
     }
-    match request.query.is_true("pending") {
+    match pending {
         true => copies.expect(&files.id),
         false => drop(copies.pending.lock().remove(&files.id)),
     }
-    let refreshed = refresh(context, &files).await;
+    let refreshed = refresh(copies, &files).await;
     copies.added.notify_one();
-    refreshed.map(|()| response::empty(StatusCode::NO_CONTENT))
+    refreshed
 }
 
 /// Updates the copies of a container. Continues after a failure, and returns the first error.
-async fn refresh(context: &Context, files: &CopiedFiles) -> ApiResult<()> {
-    let states = &context.copies.states;
+async fn refresh(copies: &Copies, files: &CopiedFiles) -> Result<()> {
+    let states = &copies.states;
     let state = Arc::clone(states.lock().entry(files.id.clone()).or_default());
-    let (mut state, nodes) = (state.lock().await, context.nodes());
-    let is_down = || ApiError::unavailable(format!("{} is down", nodes.name(files.source)));
-    let (source, mut result) = (nodes.engine(files.source).ok_or_else(is_down)?, Ok(()));
+    let (mut state, nodes) = (state.lock().await, copies.site.nodes());
+    let (source, mut result) = (nodes.live_engine(files.source)?, Ok(()));
     for (index, original) in files.originals.iter().enumerate() {
-        let copy = files.path(&directory(context), index);
+        let copy = files.path(&directory(&copies.site), index);
         let version = state.versions.entry(index).or_default();
         result = result.and(update(source, original, copy, version).await);
     }
@@ -192,12 +200,12 @@ async fn update(
     original: &Original,
     copy: PathBuf,
     version: &mut String,
-) -> ApiResult<()> {
-    let request = ApiRequest::post(READ_PATH).json(&json!(ReadRequest {
+) -> Result<()> {
+    let call = ReadFiles::with(&ReadRequest {
         original: original.clone(),
         version: version.clone(),
-    }));
-    let read = timeout(READ_TIMEOUT, source.typed::<Option<Tree>>(request)).await;
+    });
+    let read = timeout(READ_TIMEOUT, source.ask(call)).await;
     let Some(tree) = read.map_err(|error| source.unreachable(&error))?? else {
         return Ok(());
     };
@@ -207,21 +215,21 @@ async fn update(
 }
 
 /// Writes a tree to the path `copy`, and returns the version of the tree.
-pub(super) async fn write(tree: Tree, copy: PathBuf, original: &Original) -> ApiResult<String> {
+pub(super) async fn write(tree: Tree, copy: PathBuf, original: &Original) -> Result<String> {
     let write = move || {
         create_dir_durably(copy.parent().unwrap_or(&copy), 0o700)?;
         tree.write(&copy).map(|()| tree.version)
     };
     run_blocking(move || Ok(write())).await?.map_err(|error| {
         let path = original.path.display();
-        ApiError::internal(format!("could not copy {path}: {error}"))
+        Error::internal(format!("could not copy {path}: {error}"))
     })
 }
 
 /// Updates the copies of running containers, and removes those without a container.
-pub(crate) async fn follow(context: Arc<Context>) {
+async fn follow(copies: Arc<Copies>, inventories: Arc<Inventories>) {
     loop {
-        let all = directory(&context);
+        let all = directory(&copies.site);
         let list = move || {
             let entries = std::fs::read_dir(all).into_iter().flatten().flatten();
             let ids = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -229,43 +237,79 @@ pub(crate) async fn follow(context: Arc<Context>) {
         };
         let ids = run_blocking(list).await.unwrap_or_default();
         if ids.is_empty() {
-            context.copies.added.notified().await;
-        } else if let Err(error) = maintain(&context, ids).await {
+            copies.added.notified().await;
+        } else if let Err(error) = maintain(&copies, &inventories.claims, ids).await {
             tracing::debug!(%error, "could not list the containers with copied files");
         }
         sleep(REFRESH_INTERVAL).await;
     }
 }
 
-async fn maintain(context: &Arc<Context>, mut unused: BTreeSet<String>) -> ApiResult<()> {
+async fn maintain(
+    copies: &Arc<Copies>,
+    claims: &Claims,
+    mut unused: BTreeSet<String>,
+) -> Result<()> {
     // A container stops being pending once it exists. The engine's list is therefore requested
     // after this step; an earlier list could lack the container.
-    context.copies.pending.lock().retain(|id, since| {
+    copies.pending.lock().retain(|id, since| {
         unused.remove(id);
         since.elapsed() < PENDING_TIMEOUT
     });
-    unused.retain(|id| !spares::exists(context, id));
-    let request = ApiRequest::get("/containers/json").param("all", true);
-    let request = request.filter("label", [labels::FILES]);
-    let list = context.local.json(request).await?;
-    let all = directory(context);
-    for container in list.items() {
-        let Some(files) = CopiedFiles::of(container, &container["Labels"], &all) else {
+    unused.retain(|id| !claims.has_spare(id));
+    let selection = Selection::Labels(&[labels::FILES.to_owned()]);
+    let list = copies.site.local.containers(selection).await?;
+    let all = directory(&copies.site);
+    for container in &list {
+        let Some(files) = CopiedFiles::of(container, &all) else {
             continue;
         };
         unused.remove(&files.id);
         // A source that does not respond must not delay the other containers, so each refresh runs
         // in its own task.
-        let states = context.copies.states.lock();
+        let states = copies.states.lock();
         let state = states.get(&files.id);
         let is_busy = state.is_some_and(|state| state.try_lock().is_err());
-        if is_running(container) && !is_busy {
-            let shared = Arc::clone(context);
-            context.spawn(async move { refresh(&shared, &files).await });
+        if container.is_running() && !is_busy {
+            let shared = Arc::clone(copies);
+            copies
+                .site
+                .spawn(async move { refresh(&shared, &files).await });
         }
     }
-    (context.copies.states.lock()).retain(|id, _| !unused.contains(id));
+    (copies.states.lock()).retain(|id, _| !unused.contains(id));
     let directories = unused.iter().map(|id| all.join(id));
     join_all(directories.map(tokio::fs::remove_dir_all)).await;
     Ok(())
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReadRequest {
+    original: Original,
+    version: String,
+}
+
+/// Handles [`ReadFiles`].
+///
+/// # Errors
+/// A conflict if the original can no longer be copied, and [`Fault::NotFound`] if it is missing or changing.
+pub(crate) async fn read_original(site: &Site, wanted: ReadRequest) -> Result<Option<Tree>> {
+    let ReadRequest { original, version } = wanted;
+    let root = site.host.root().await;
+    let root = root.ok_or_else(|| Error::unavailable("the Docker engine does not respond"))?;
+    let path = original.path.display().to_string();
+    let read = move || match original.check(&root)? {
+        current if current == version && !version.is_empty() => Ok(None),
+        _ => original.read(&root).map(Some),
+    };
+    run_blocking(move || Ok(read())).await?.map_err(|error| {
+        let is_missing =
+            matches!(&error, ReadError::Io(cause) if cause.kind() == std::io::ErrorKind::NotFound);
+        let fault = if is_missing {
+            Fault::NotFound
+        } else {
+            Fault::Conflict
+        };
+        Error::new(fault, format!("could not copy {path}, because {error}"))
+    })
 }

@@ -5,15 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
-use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Original;
 use super::compose_file::Outline;
-use crate::context::Context;
-use crate::json::Json;
-use crate::labels;
-use crate::mounts::Mount;
+use crate::docker::{Labels, Mount, labels};
+use crate::error::Result;
+use crate::transport::Site;
 
 /// The time limit for reading a project's files, because a file server that does not respond must
 /// not block requests.
@@ -42,33 +40,33 @@ pub(crate) struct ProjectFiles {
 impl ProjectFiles {
     /// Examines the files that a new container mounts. `paths` are the container's bind mounts.
     pub(crate) async fn survey(
-        context: &Context,
-        all_labels: &Value,
+        site: &Site,
+        all_labels: Labels<'_>,
         paths: Vec<Mount>,
         has_new_volume: bool,
     ) -> Self {
         let mut files = Self::default();
         for mount in paths.iter().filter(|mount| !is_written(mount, &paths)) {
-            if context.host.has_path(&mount.source).await == Some(false) {
+            if site.host.has_path(&mount.source).await == Some(false) {
                 let source = mount.source.clone();
                 files.mounts.insert(source, Readiness::Missing);
             }
         }
-        let directory = all_labels[labels::WORKING_DIR].text();
+        let directory = all_labels.get(labels::WORKING_DIR);
         // If the client runs on another computer, this host does not have the project's directory.
         if !Path::new(directory).is_absolute()
             || !(has_new_volume || paths.iter().any(|mount| !mount.is_writable))
-            || context.host.has_path(directory).await == Some(false)
+            || site.host.has_path(directory).await == Some(false)
         {
             return files;
         }
-        let names = all_labels[labels::CONFIG_FILES].text().split(',');
+        let names = all_labels.get(labels::CONFIG_FILES).split(',');
         let project = Project {
             names: names.map(PathBuf::from).collect(),
             directory: directory.into(),
-            root: context.host.root().await,
+            root: site.host.root().await,
         };
-        let (cluster, is_hidden) = (context.cluster.clone(), context.is_hidden());
+        let (cluster, is_hidden) = (site.cluster.clone(), site.is_hidden());
         let read = run_blocking(move || {
             let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
             Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))

@@ -15,7 +15,8 @@ use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fgetxattr, openat2, readlinkat
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::inventory::stable_hash;
+use crate::error::Result;
+use crate::model::stable_hash;
 
 /// The limits of one mount. Directories and links count as files.
 const MAX_FILES: usize = 1_000;
@@ -61,7 +62,7 @@ impl From<Errno> for ReadError {
 
 /// A file, or a directory with everything in it.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Tree {
+pub(crate) struct Tree {
     /// A text that changes with each change of the files. It is empty if a further change could go
     /// unnoticed.
     pub(super) version: String,

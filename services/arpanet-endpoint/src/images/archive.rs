@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::json::Json;
+use crate::docker::Json;
 
 const BLOCK_BYTES: u64 = 512;
 const MAX_FILES: usize = 10_000;

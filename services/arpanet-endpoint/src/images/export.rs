@@ -17,13 +17,11 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::ImageCatalog;
 use super::archive::{Archive, Layer};
 use super::store::UnpackedLayer;
-use crate::context::Context;
-use crate::error::{ApiError, ApiResult};
-use crate::request::ApiRequest;
-use crate::response::BodySender;
-use crate::shared::SharedByName;
+use crate::error::{Error, Result};
+use crate::transport::{BodySender, Request, SharedByName};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of frames of the engine's response that wait to be written to disk. A frame
@@ -91,8 +89,8 @@ impl Export {
     /// output, so layers cannot be filtered while streaming.
     ///
     /// The file has no name, so the kernel also deletes it after a crash.
-    pub(super) async fn save(context: &Context, request: ApiRequest) -> ApiResult<Self> {
-        let (local, directory) = (&context.local, &context.config.state_dir);
+    pub(super) async fn save(catalog: &ImageCatalog, request: Request) -> Result<Self> {
+        let (local, directory) = (&catalog.site.local, &catalog.site.config.state_dir);
         let mut body = local.call(request).await?.into_body();
         let (sender, mut queue) = mpsc::channel::<io::Result<Bytes>>(QUEUED_FRAMES);
         let path = directory.clone();
@@ -120,7 +118,7 @@ impl Export {
         };
         stored.await.map_err(|error: io::Error| {
             let message = format!("the export into {} failed: {error}", directory.display());
-            ApiError::internal(message).on_node(&local.name)
+            Error::internal(message).on_node(&local.name)
         })
     }
 

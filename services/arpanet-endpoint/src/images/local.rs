@@ -8,16 +8,12 @@ use serde_json::{Value, json};
 
 use super::origin::{Origin, share_later};
 use super::tags::{Tag, TagTable, Tagging, is_digest, normalize};
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::ApiResult;
-use crate::json::Json;
-use crate::request::ApiRequest;
-use crate::response::check_status;
+use super::{ImageCatalog, SetTag, holds};
+use crate::docker::Json;
+use crate::error::{Fault, Optional, Result};
+use crate::transport::response::check_status;
+use crate::transport::{Engine, Request};
 
-pub(super) const INSPECT_PATH: &str = "/arpanet2/images/inspect";
-pub(super) const TAGS_PATH: &str = "/arpanet2/images/tags";
-pub(super) const COMPARE_PATH: &str = "/arpanet2/images/compare";
 /// The fields of an image's configuration that affect its containers. The remaining fields differ
 /// between API versions, so they are not compared.
 const SETTINGS: [&str; 12] = [
@@ -41,15 +37,15 @@ const MIN_ID_CHARS: usize = 4;
 /// The properties by which images are compared. Unlike the id, they are equal in the classic store
 /// and the containerd store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Content {
-    pub(super) architecture: String,
+pub(crate) struct Content {
+    pub(crate) architecture: String,
     /// The digests of the uncompressed layers.
-    pub(super) layers: Vec<String>,
-    pub(super) settings: Value,
+    pub(crate) layers: Vec<String>,
+    pub(crate) settings: Value,
 }
 
 impl Content {
-    pub(super) fn of(image: &Value) -> Self {
+    pub(crate) fn of(image: &Value) -> Self {
         let empty = [json!(null), json!(""), json!([]), json!({})];
         let settings = SETTINGS.map(|name| (name, image["Config"][name].clone()));
         let is_set = |(_, value): &(&str, Value)| !empty.contains(value);
@@ -62,98 +58,99 @@ impl Content {
 
     /// Whether the engine has reported the content. The containerd store reports none for an image
     /// that it can run but not export.
-    pub(super) fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         !self.architecture.is_empty()
     }
 }
 
 /// The image that a name refers to on one engine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct LocalImage {
-    pub(super) local_id: String,
+pub(crate) struct LocalImage {
+    pub(crate) local_id: String,
     /// The id that clients know.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// The time of the [`Tagging`]. `None` if the name is an id or a digest.
-    pub(super) tagged: Option<u64>,
+    pub(crate) tagged: Option<u64>,
     /// Whether the name is the image's id in another image store. This engine then knows the image
     /// only by `local_id`.
-    pub(super) is_alias: bool,
-    pub(super) tags: Vec<String>,
-    pub(super) registry_digests: Vec<String>,
-    pub(super) content: Content,
+    pub(crate) is_alias: bool,
+    pub(crate) tags: Vec<String>,
+    pub(crate) registry_digests: Vec<String>,
+    pub(crate) content: Content,
     /// The inherited origin, or else the image's own identity. Nodes of earlier versions do not
     /// send this field.
     #[serde(default)]
-    pub(super) origin: Option<Origin>,
+    pub(crate) origin: Option<Origin>,
     /// Whether the origin was inherited from another node.
     #[serde(default)]
-    pub(super) is_inherited: bool,
+    pub(crate) is_inherited: bool,
     /// The architectures whose content the containerd store has.
     #[serde(default)]
-    pub(super) variants: Vec<String>,
+    pub(crate) variants: Vec<String>,
     /// The local ids of this engine's other images that clients know by the same id.
     #[serde(default)]
-    pub(super) other_local_ids: Vec<String>,
+    pub(crate) other_local_ids: Vec<String>,
     /// Whether the node has credentials for the image's registry.
     #[serde(default)]
-    pub(super) has_credentials: bool,
+    pub(crate) has_credentials: bool,
     /// Whether the node is sending the image, or still has its export.
     #[serde(default)]
-    pub(super) is_exported: bool,
+    pub(crate) is_exported: bool,
 }
 
 impl LocalImage {
     /// Returns the origin, or `None` for a copy that has inherited only the id.
-    pub(super) fn origin(&self) -> Option<&Origin> {
+    pub(crate) fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref().filter(|origin| origin.id == self.id)
     }
 
     /// Whether the engine can have the variant for an architecture.
-    pub(super) fn has(&self, architecture: &str) -> bool {
+    pub(crate) fn has(&self, architecture: &str) -> bool {
         !self.content.is_known()
             || self.content.architecture == architecture
             || self.variants.iter().any(|variant| variant == architecture)
     }
 
-    pub(super) fn tagging(&self) -> Option<Tagging> {
+    pub(crate) fn tagging(&self) -> Option<Tagging> {
         let id = self.id.clone();
         self.tagged.map(|time| Tagging { time, id })
     }
 }
 
-pub(super) fn texts(list: &Value) -> impl Iterator<Item = String> {
+pub(crate) fn texts(list: &Value) -> impl Iterator<Item = String> {
     list.items().iter().map(|item| item.text().to_owned())
 }
 
 /// Returns the normalized tags of a listed or inspected image. The containerd store lists digests among them.
-pub(super) fn tags_of(image: &Value) -> Vec<String> {
-    let tags = texts(&image["RepoTags"]).filter(|tag| tag != "<none>:<none>" && !is_digest(tag));
+pub(crate) fn tags_of(image: &Value) -> Vec<String> {
+    let is_hidden = |tag: &str| tag == "<none>:<none>" || tag.starts_with(holds::PREFIX);
+    let tags = texts(&image["RepoTags"]).filter(|tag| !is_hidden(tag) && !is_digest(tag));
     tags.map(|tag| normalize(&tag)).collect()
 }
 
 /// Calls the local engine. An error lacks this node's name, because the requesting endpoint adds
 /// it.
-async fn ask(context: &Context, request: ApiRequest) -> ApiResult<Value> {
-    let response = check_status(context.local.send(request).await?).await?;
-    context.local.read_json(response).await
+async fn ask(catalog: &ImageCatalog, request: Request) -> Result<Value> {
+    let response = check_status(catalog.site.local.send(request).await?).await?;
+    catalog.site.local.read_json(response).await
 }
 
-async fn inspect_in_engine(context: &Context, name: &str) -> ApiResult<Value> {
-    let request = ApiRequest::get(format!("/images/{name}/json"));
-    ask(context, request.param("manifests", true)).await
+async fn inspect_in_engine(catalog: &ImageCatalog, name: &str) -> Result<Value> {
+    let request = Request::get(format!("/images/{name}/json"));
+    ask(catalog, request.param("manifests", true)).await
 }
 
-pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalImage> {
-    let (tag, found) = (normalize(name), inspect_in_engine(context, name).await);
-    let mut table = context.images.tags.lock().await;
+pub(crate) async fn inspect(catalog: &ImageCatalog, name: &str) -> Result<LocalImage> {
+    let (tag, found) = (normalize(name), inspect_in_engine(catalog, name).await);
+    let mut table = catalog.tags.lock().await;
     if !table.is_current {
-        reconcile(context, &mut table).await?;
+        reconcile(catalog, &mut table).await?;
     }
     let is_alias = found.is_err();
     let mut image = match found {
         Err(error) if error.is_not_found() => {
             let local_id = find_alias(&table, name).ok_or(error)?;
-            inspect_in_engine(context, local_id).await?
+            inspect_in_engine(catalog, local_id).await?
         }
         found => found?,
     };
@@ -161,8 +158,8 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
     if is_tag && table.get(&tag, image["Id"].text()).is_none() {
         // The table does not match the inspection. Either the tag's event has not arrived yet, or a
         // copy changed the tag while this call waited for the lock.
-        image = inspect_in_engine(context, name).await?;
-        record(context, &mut table, &image, None).await;
+        image = inspect_in_engine(catalog, name).await?;
+        record(catalog, &mut table, &image, None).await;
     }
     let local_id = image["Id"].text();
     let tagging = table.get(&tag, local_id).filter(|_| is_tag);
@@ -170,7 +167,7 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
     let variants = own.variants().filter(|(_, is_available)| *is_available);
     let mut other_ids = table.local_ids(&identity.id);
     other_ids.retain(|id| *id != local_id);
-    let has_credentials = |digest: &String| context.images.credentials.get(digest).is_some();
+    let has_credentials = |digest: &String| catalog.credentials.get(digest).is_some();
     Ok(LocalImage {
         local_id: local_id.to_owned(),
         tagged: tagging.map(|tag| tag.tagging.time),
@@ -181,7 +178,7 @@ pub(super) async fn inspect(context: &Context, name: &str) -> ApiResult<LocalIma
         variants: variants.map(|(variant, _)| variant.to_owned()).collect(),
         other_local_ids: other_ids.into_iter().map(str::to_owned).collect(),
         has_credentials: own.registry_digests.iter().any(has_credentials),
-        is_exported: (context.images.exports).contains(local_id, image["Architecture"].text()),
+        is_exported: (catalog.exports).contains(local_id, image["Architecture"].text()),
         is_inherited: identity.origin.is_some(),
         origin: identity.origin.or(Some(own)),
         id: identity.id,
@@ -199,12 +196,12 @@ fn find_alias<'a>(table: &'a TagTable, name: &str) -> Option<&'a str> {
 /// A tag can be set again to the same image, which only its event reveals. `repeated` holds the tag
 /// and the time of such an event.
 async fn record(
-    context: &Context,
+    catalog: &ImageCatalog,
     table: &mut TagTable,
     image: &Value,
     repeated: Option<(&str, u64)>,
 ) {
-    let (tags, local_id) = (&context.images.tags, image["Id"].text());
+    let (tags, local_id) = (&catalog.tags, image["Id"].text());
     for name in tags_of(image) {
         let is_repeated = |tag: &Tag| {
             repeated.is_some_and(|(set_name, time)| set_name == name && time > tag.recorded)
@@ -222,8 +219,8 @@ async fn record(
     tags.store(table).await;
 }
 
-async fn reconcile(context: &Context, table: &mut TagTable) -> ApiResult<()> {
-    let (list, mut actual) = (list_images(context).await?, BTreeMap::new());
+async fn reconcile(catalog: &ImageCatalog, table: &mut TagTable) -> Result<()> {
+    let (list, mut actual) = (list_images(catalog).await?, BTreeMap::new());
     for image in list.items() {
         let created = image["Created"].as_u64().unwrap_or_default();
         let found = (image["Id"].text(), created.saturating_mul(1_000_000_000));
@@ -232,20 +229,20 @@ async fn reconcile(context: &Context, table: &mut TagTable) -> ApiResult<()> {
     table.reconcile(&actual);
     let exists = |local_id: &str| list.items().iter().any(|image| image["Id"] == local_id);
     table.origins.retain(|local_id, _| exists(local_id));
-    context.images.tags.store(table).await;
+    catalog.tags.store(table).await;
     Ok(())
 }
 
-async fn list_images(context: &Context) -> ApiResult<Value> {
-    ask(context, ApiRequest::get("/images/json")).await
+async fn list_images(catalog: &ImageCatalog) -> Result<Value> {
+    ask(catalog, Request::get("/images/json")).await
 }
 
 /// Handles an image event of the local engine. `None` indicates that events may have been missed.
-pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
-    let mut table = context.images.tags.lock().await;
+pub(crate) async fn on_event(catalog: &ImageCatalog, event: Option<&Value>) {
+    let mut table = catalog.tags.lock().await;
     let Some(event) = event else {
         table.is_current = false;
-        return drop(reconcile(context, &mut table).await);
+        return drop(reconcile(catalog, &mut table).await);
     };
     let (action, subject) = (event["Action"].text(), event["Actor"]["ID"].text());
     let name = match action {
@@ -258,27 +255,27 @@ pub(crate) async fn on_event(context: &Context, event: Option<&Value>) {
         }
         _ => return,
     };
-    if let Ok(image) = inspect_in_engine(context, subject).await {
+    if let Ok(image) = inspect_in_engine(catalog, subject).await {
         let time = event["timeNano"].as_u64().unwrap_or_default();
         let before = table.tags.get(&name).cloned();
-        record(context, &mut table, &image, Some((&name, time))).await;
+        record(catalog, &mut table, &image, Some((&name, time))).await;
         if table.tags.get(&name) != before.as_ref() {
-            share_later(context, &name);
+            share_later(catalog, &name);
         }
     }
 }
 
 /// Returns all tags of the engine.
-pub(super) async fn tags(context: &Context) -> ApiResult<BTreeMap<String, Tag>> {
-    let mut table = context.images.tags.lock().await;
+pub(crate) async fn tags(catalog: &ImageCatalog) -> Result<BTreeMap<String, Tag>> {
+    let mut table = catalog.tags.lock().await;
     if !table.is_current {
-        reconcile(context, &mut table).await?;
+        reconcile(catalog, &mut table).await?;
     }
-    let (list, mut tags) = (list_images(context).await?, BTreeMap::new());
+    let (list, mut tags) = (list_images(catalog).await?, BTreeMap::new());
     for image in list.items() {
         let names = tags_of(image);
         if (names.iter()).any(|name| table.get(name, image["Id"].text()).is_none()) {
-            record(context, &mut table, image, None).await;
+            record(catalog, &mut table, image, None).await;
         }
         for name in names {
             tags.extend(table.tags.get(&name).cloned().map(|tag| (name, tag)));
@@ -290,40 +287,39 @@ pub(super) async fn tags(context: &Context) -> ApiResult<BTreeMap<String, Tag>> 
 
 /// The request to set a tag.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct NewTag {
+pub(crate) struct NewTag {
     name: String,
     local_id: String,
     tagging: Tagging,
 }
 
-pub(super) async fn set_tag_on(
+pub(crate) async fn set_tag_on(
     engine: &Engine,
     name: &str,
     local_id: &str,
     tagging: &Tagging,
-) -> ApiResult<()> {
+) -> Result<()> {
     let tag = NewTag {
         name: name.to_owned(),
         local_id: local_id.to_owned(),
         tagging: tagging.clone(),
     };
-    let request = ApiRequest::post(TAGS_PATH).json(&json!(tag));
-    engine.json(request).await.map(drop)
+    engine.ask(SetTag::with(&tag)).await.map(drop)
 }
 
 /// Sets a tag on the local engine, unless the tag has a later tagging on this node.
-pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
-    let (tags, name) = (&context.images.tags, normalize(&new.name));
+pub(crate) async fn set_tag(catalog: &ImageCatalog, new: NewTag) -> Result<()> {
+    let (tags, name) = (&catalog.tags, normalize(&new.name));
     let mut table = tags.lock().await;
     tags.witness(&new.tagging);
-    let current = inspect_in_engine(context, &new.name).await.ok();
+    let current = inspect_in_engine(catalog, &new.name).await.ok();
     let current = current.and_then(|image| table.get(&name, image["Id"].text()));
     if current.is_some_and(|tag| tag.tagging > new.tagging) {
         return Ok(());
     }
     if current.is_none_or(|tag| tag.local_id != new.local_id) {
-        let request = ApiRequest::post(format!("/images/{}/tag", new.local_id));
-        ask(context, request.param("repo", &new.name)).await?;
+        let request = Request::post(format!("/images/{}/tag", new.local_id));
+        ask(catalog, request.param("repo", &new.name)).await?;
     }
     table.set(&name, &new.local_id, new.tagging);
     tags.store(&table).await;
@@ -332,18 +328,18 @@ pub(super) async fn set_tag(context: &Context, new: NewTag) -> ApiResult<()> {
 
 /// The part of an image that an engine already has.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Overlap {
+pub(crate) struct Overlap {
     /// The number of the image's lowest layers that the engine has. An engine can reuse a layer
     /// only together with all layers below it.
-    pub(super) layers: usize,
+    pub(crate) layers: usize,
     /// The id of an image with the same content.
-    pub(super) equal_id: Option<String>,
+    pub(crate) equal_id: Option<String>,
 }
 
-pub(super) async fn compare(context: &Context, wanted: &Content) -> ApiResult<Overlap> {
-    let list = list_images(context).await?.into_items();
+pub(crate) async fn compare(catalog: &ImageCatalog, wanted: &Content) -> Result<Overlap> {
+    let list = list_images(catalog).await?.into_items();
     let inspect =
-        |image: Value| async move { inspect_in_engine(context, image["Id"].text()).await };
+        |image: Value| async move { inspect_in_engine(catalog, image["Id"].text()).await };
     let inspections = stream::iter(list).map(inspect);
     let mut images = inspections.buffer_unordered(CONCURRENT_INSPECTIONS);
     let mut overlap = Overlap::default();
@@ -360,4 +356,12 @@ pub(super) async fn compare(context: &Context, wanted: &Content) -> ApiResult<Ov
         }
     }
     Ok(overlap)
+}
+
+/// Removes a tag from an engine, even if containers use its image. The containers keep the image,
+/// as they do after a new build on their own engine.
+pub(crate) async fn untag(engine: &Engine, name: &str) -> Result<Value> {
+    let request = Request::delete(format!("/images/{name}")).param("force", true);
+    let removed = engine.json(request).await.unless(Fault::NotFound)?;
+    Ok(removed.unwrap_or_default())
 }

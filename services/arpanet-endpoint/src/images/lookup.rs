@@ -1,44 +1,42 @@
 //! Decides which image a name refers to in the cluster.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
 use parking_lot::Mutex;
-use serde_json::Value;
 
-use super::local::{INSPECT_PATH, LocalImage};
-use super::tags::{is_digest, normalize};
+use super::local::LocalImage;
+use super::tags::{Tag, Tagging, is_digest, normalize};
 use super::targets::{Attempts, Platform};
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::request::ApiRequest;
+use super::{ImageCatalog, InspectImage, ListTags};
+use crate::docker::{Mount, Settings, mounts};
+use crate::error::{Error, Result};
+use crate::transport::Engine;
 
 /// An image on one engine. The original also counts as a copy.
 #[derive(Debug)]
-pub(super) struct ImageCopy {
-    pub(super) engine: Engine,
-    pub(super) local: LocalImage,
+pub(crate) struct ImageCopy {
+    pub(crate) engine: Engine,
+    pub(crate) local: LocalImage,
 }
 
 /// The image that a name refers to in the cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterImage {
     /// The normalized tag or digest, or else the id.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The image on a node with the latest tagging.
-    pub(super) latest: LocalImage,
+    pub(crate) latest: LocalImage,
     /// The copies on the engines where the name refers to this image. The list is never empty, and
     /// the entry node's copy comes first.
-    pub(super) copies: Vec<ImageCopy>,
+    pub(crate) copies: Vec<ImageCopy>,
     /// The engines on which the tag refers to an earlier image.
-    pub(super) outdated: Vec<Engine>,
+    pub(crate) outdated: Vec<Engine>,
     /// The nodes that have not responded.
     pub(crate) unreachable: BTreeSet<NodeAddr>,
-    pub(super) platform: Option<Platform>,
-    pub(super) attempts: Mutex<Attempts>,
+    pub(crate) platform: Option<Platform>,
+    pub(crate) attempts: Mutex<Attempts>,
 }
 
 impl ClusterImage {
@@ -47,9 +45,11 @@ impl ClusterImage {
         &self.latest.content.architecture
     }
 
-    /// Returns the paths that get anonymous volumes, as the keys of an object.
-    pub(crate) fn volumes(&self) -> &Value {
-        &self.latest.content.settings["Volumes"]
+    /// Returns the mounts of a container with this image, which adds anonymous volumes.
+    pub(crate) fn mounts_with(&self, settings: &Settings) -> Vec<Mount> {
+        let mut mounts = settings.mounts();
+        mounts::add_anonymous(&mut mounts, &self.latest.content.settings["Volumes"]);
+        mounts
     }
 
     /// Whether the image has a label. If no engine has reported its settings, the image may have
@@ -64,19 +64,14 @@ impl ClusterImage {
         self.latest.tagged.is_some() || is_digest(&self.name)
     }
 
-    /// Returns the nodes that have the image, possibly with [another id](Self::rename_for).
+    /// Returns the nodes that have the image, possibly with [another id](Self::alias_on).
     pub(crate) fn holders(&self) -> BTreeSet<NodeAddr> {
         self.copies.iter().map(|copy| copy.engine.node).collect()
     }
 
-    /// Adapts the body of a request to create a container to a node. If the body names the image by
-    /// id, the node may know the image by another id.
-    pub(crate) fn rename_for(&self, node: NodeAddr, body: &Value) -> Value {
-        let mut body = body.clone();
-        if let Some(local) = self.local_on(node).filter(|local| local.is_alias) {
-            *body.field_mut("Image") = local.local_id.clone().into();
-        }
-        body
+    /// Returns the id by which the engine of a node knows the image, if clients know it by another one.
+    pub(crate) fn alias_on(&self, node: NodeAddr) -> Option<&str> {
+        Some(&self.local_on(node).filter(|local| local.is_alias)?.local_id)
     }
 
     /// Whether the engine of a node itself resolves the name to this image.
@@ -85,7 +80,7 @@ impl ClusterImage {
     }
 
     /// Returns the image as the engine of a node has it.
-    pub(super) fn local_on(&self, node: NodeAddr) -> Option<&LocalImage> {
+    pub(crate) fn local_on(&self, node: NodeAddr) -> Option<&LocalImage> {
         let copy = self.copies.iter().find(|copy| copy.engine.node == node)?;
         Some(&copy.local)
     }
@@ -93,7 +88,7 @@ impl ClusterImage {
     /// Returns the copy that serves requests for the image, or for its variant for an architecture.
     ///
     /// The original is preferred, because a copy may lack the history and the registry digests.
-    pub(super) fn source(&self, architecture: &str) -> &ImageCopy {
+    pub(crate) fn source(&self, architecture: &str) -> &ImageCopy {
         let best = self.copies.iter().rev().max_by_key(|copy| {
             let has_variant = architecture.is_empty() || copy.local.has(architecture);
             (has_variant, copy.local.local_id == self.latest.id)
@@ -103,13 +98,16 @@ impl ClusterImage {
 }
 
 /// Looks up a name on all engines. Returns `None` if no reachable engine has the image.
-pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<ClusterImage>> {
-    let request = ApiRequest::get(INSPECT_PATH).param("name", name);
-    let answers = context.nodes().ask_all(&request).await?;
+pub(crate) async fn resolve(catalog: &ImageCatalog, name: &str) -> Result<Option<ClusterImage>> {
+    let answers = catalog
+        .site
+        .nodes()
+        .ask_each(InspectImage::with(name))
+        .await?;
     let unreachable = BTreeSet::from_iter(answers.unreachable.iter().map(|node| node.address));
-    let found = answers.typed().into_iter();
+    let found = answers.found.into_iter();
     let mut found = Vec::from_iter(found.map(|(engine, local)| ImageCopy { engine, local }));
-    found.sort_by_key(|copy| copy.engine.node != context.local.node);
+    found.sort_by_key(|copy| copy.engine.node != catalog.site.local.node);
     for copy in found.iter_mut().filter(|_| is_digest(name)) {
         // Nodes of earlier versions report a digest in the containerd store as a tag.
         copy.local.tagged = None;
@@ -128,7 +126,7 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
     };
     let name = match latest.tagging() {
         Some(tagging) => {
-            context.images.tags.witness(&tagging);
+            catalog.tags.witness(&tagging);
             normalize(name)
         }
         None if is_digest(name) => normalize(name),
@@ -156,18 +154,61 @@ pub(crate) async fn resolve(context: &Context, name: &str) -> ApiResult<Option<C
 ///
 /// # Errors
 /// 404 if no reachable engine has the image.
-pub(super) async fn require(context: &Context, name: &str) -> ApiResult<ClusterImage> {
-    let missing = || ApiError::not_found(format!("No such image: {name}"));
-    resolve(context, name).await?.ok_or_else(missing)
+pub(crate) async fn require(catalog: &ImageCatalog, name: &str) -> Result<ClusterImage> {
+    resolve(catalog, name)
+        .await?
+        .ok_or_else(|| missing_image(name))
+}
+
+/// Returns the error after which clients pull an image.
+pub(crate) fn missing_image(name: &str) -> Error {
+    Error::not_found(format!("No such image: {name}"))
 }
 
 /// Whether two engines have the same image.
 ///
 /// The variants of one image in a registry count as the same, so that nodes of different
 /// architectures can each pull their own variant.
-pub(super) fn is_same(image: &LocalImage, other: &LocalImage) -> bool {
+pub(crate) fn is_same(image: &LocalImage, other: &LocalImage) -> bool {
     let mut digests = image.registry_digests.iter();
     image.id == other.id
         || image.content.is_known() && image.content == other.content
         || digests.any(|digest| other.registry_digests.contains(digest))
+}
+
+/// The tags of all reachable engines.
+#[derive(Debug)]
+pub(crate) struct ClusterTags {
+    by_node: BTreeMap<NodeAddr, BTreeMap<String, Tag>>,
+}
+
+impl ClusterTags {
+    pub(crate) async fn read(catalog: &ImageCatalog) -> Result<Self> {
+        let found = catalog.site.nodes().ask_each(ListTags::with()).await?.found;
+        let by_node = found
+            .into_iter()
+            .map(|(engine, tags)| (engine.node, tags))
+            .collect();
+        Ok(Self { by_node })
+    }
+
+    /// Returns the latest tagging of a name in the cluster, or `None` unless the node's tag refers
+    /// to that image.
+    pub(crate) fn current(&self, node: NodeAddr, name: &str) -> Option<&Tagging> {
+        let tags = self.by_node.values().filter_map(|tags| tags.get(name));
+        let latest = tags.map(|tag| &tag.tagging).max()?;
+        (self.by_node.get(&node)?.get(name)?.tagging.id == latest.id).then_some(latest)
+    }
+
+    pub(crate) fn has_id(&self, id: &str) -> bool {
+        let mut tags = self.by_node.values().flat_map(BTreeMap::values);
+        tags.any(|tag| tag.tagging.id == id)
+    }
+
+    /// Returns the tags of a node that were later set to another image id on another node. The two
+    /// images can still have the same content.
+    pub(crate) fn superseded(&self, node: NodeAddr) -> impl Iterator<Item = &String> {
+        let names = self.by_node.get(&node).into_iter().flat_map(BTreeMap::keys);
+        names.filter(move |name| self.current(node, name).is_none())
+    }
 }

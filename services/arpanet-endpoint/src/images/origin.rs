@@ -13,16 +13,11 @@ use tokio::time::timeout;
 use super::local::{LocalImage, tags_of, texts};
 use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{Tagging, normalize, repository};
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::ApiResult;
-use crate::json::Json;
-use crate::request::ApiRequest;
-use crate::version::ApiVersion;
+use super::{Identify, ImageCatalog, Inherit, Share};
+use crate::docker::{ApiVersion, Json};
+use crate::error::{Fault, Optional, Result};
+use crate::transport::{Engine, Request};
 
-pub(super) const IDENTIFY_PATH: &str = "/arpanet2/images/identify";
-pub(super) const INHERIT_PATH: &str = "/arpanet2/images/inherit";
-pub(super) const SHARE_PATH: &str = "/arpanet2/images/share";
 const DESCRIPTOR_VERSION: ApiVersion = ApiVersion(1, 48);
 /// The first version in which the inspection of an image has the parameter `platform`.
 const PLATFORM_VERSION: ApiVersion = ApiVersion(1, 49);
@@ -32,9 +27,9 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// it stays the same while that node is unreachable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Origin {
-    pub(super) id: String,
-    pub(super) registry_digests: Vec<String>,
+pub(crate) struct Origin {
+    pub(crate) id: String,
+    pub(crate) registry_digests: Vec<String>,
     /// The image's descriptor. It is `null` in the classic image store, which has no manifests
     /// either.
     descriptor: Value,
@@ -43,7 +38,7 @@ pub(super) struct Origin {
 
 impl Origin {
     /// Reads the inspection of an image.
-    pub(super) fn of(image: &Value) -> Self {
+    pub(crate) fn of(image: &Value) -> Self {
         let mut manifests = image["Manifests"].items().to_vec();
         for manifest in &mut manifests {
             if let Some(containers) = manifest.pointer_mut("/ImageData/Containers") {
@@ -59,14 +54,14 @@ impl Origin {
     }
 
     /// Iterates over the architectures that the manifests name, and whether the engine has their content.
-    pub(super) fn variants(&self) -> impl Iterator<Item = (&str, bool)> {
+    pub(crate) fn variants(&self) -> impl Iterator<Item = (&str, bool)> {
         let manifests = self.manifests.iter();
         let variants = manifests.map(|entry| (architecture_of(entry), entry["Available"] == true));
         variants.filter(|(architecture, _)| !architecture.is_empty())
     }
 
     /// Returns the descriptor of the original's manifest that corresponds to the descriptor `copy`.
-    pub(super) fn descriptor_for(&self, copy: &Value, architecture: &str) -> Option<Value> {
+    pub(crate) fn descriptor_for(&self, copy: &Value, architecture: &str) -> Option<Value> {
         let manifests = self.manifests.iter();
         let images = manifests.filter(|entry| entry["Kind"] == "image");
         let fitting = images.filter(|image| [architecture, ""].contains(&architecture_of(image)));
@@ -76,7 +71,7 @@ impl Origin {
 
     /// Makes a listed or inspected copy look like the original. The version and the query of
     /// `request` decide which fields are included.
-    pub(super) fn describe(&self, image: &mut Value, request: &ApiRequest) {
+    pub(crate) fn describe(&self, image: &mut Value, request: &Request) {
         let (local_id, tags) = (image["Id"].text(), tags_of(image));
         let is_named =
             |digest: &&String| tags.iter().any(|tag| repository(tag) == repository(digest));
@@ -104,7 +99,7 @@ impl Origin {
 }
 
 /// Whether a request has at least this API version. A request without a version uses the latest.
-fn uses_at_least(request: &ApiRequest, minimum: ApiVersion) -> bool {
+fn uses_at_least(request: &Request, minimum: ApiVersion) -> bool {
     request.version.is_none_or(|version| version >= minimum)
 }
 
@@ -113,17 +108,17 @@ fn architecture_of(manifest: &Value) -> &str {
 }
 
 /// Returns the architecture in the parameter `platform` of a call for an image, or an empty text.
-pub(super) fn requested_architecture(request: &ApiRequest) -> String {
+pub(crate) fn requested_architecture(request: &Request) -> String {
     let platform: Value = serde_json::from_str(request.query.get("platform")).unwrap_or_default();
     platform["architecture"].text().to_owned()
 }
 
 /// Gives the inspection of one of an image's copies the identity that clients know.
-pub(super) fn translate_image(
+pub(crate) fn translate_image(
     image: &ClusterImage,
     local: &LocalImage,
     inspected: &mut Value,
-    request: &ApiRequest,
+    request: &Request,
 ) {
     let (origin, own) = (image.latest.origin(), inspected["Descriptor"].clone());
     if let Some(origin) = origin
@@ -146,40 +141,40 @@ pub(super) fn translate_image(
 
 /// The id that clients know for an image of one engine.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Identity {
-    pub(super) id: String,
+pub(crate) struct Identity {
+    pub(crate) id: String,
     /// The inherited origin, or `None` on the node that has the original.
-    pub(super) origin: Option<Origin>,
+    pub(crate) origin: Option<Origin>,
 }
 
 /// The request for identities.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct LocalNames {
+pub(crate) struct LocalNames {
     /// Pairs of a name, which can be empty, and the image's id on the engine.
     images: Vec<(String, String)>,
 }
 
 /// Requests the identity for each pair of a name and a local id. Returns an empty list if the
 /// node's endpoint does not respond with identities.
-pub(super) async fn identify_on(engine: &Engine, images: Vec<(String, String)>) -> Vec<Identity> {
+pub(crate) async fn identify_on(engine: &Engine, images: Vec<(String, String)>) -> Vec<Identity> {
     if images.iter().all(|(_, local_id)| local_id.is_empty()) {
         return Vec::new();
     }
-    let request = ApiRequest::post(IDENTIFY_PATH).json(&json!(LocalNames { images }));
-    let identities = timeout(IDENTIFY_TIMEOUT, engine.typed(request)).await;
+    let call = Identify::with(&LocalNames { images });
+    let identities = timeout(IDENTIFY_TIMEOUT, engine.ask(call)).await;
     identities.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Returns the identities of local images from the stored table, without waiting for the engine.
-pub(super) fn identify(context: &Context, names: &LocalNames) -> Vec<Identity> {
-    let table = context.images.tags.snapshot();
+pub(crate) fn identify(catalog: &ImageCatalog, names: &LocalNames) -> Vec<Identity> {
+    let table = catalog.tags.snapshot();
     let identify = |(name, local_id): &(String, String)| table.identity(&normalize(name), local_id);
     names.images.iter().map(identify).collect()
 }
 
 /// The request to store an origin.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Inheritance {
+pub(crate) struct Inheritance {
     name: String,
     local_id: String,
     tagging: Option<Tagging>,
@@ -188,11 +183,11 @@ pub(super) struct Inheritance {
 
 /// Makes another node store the identity of `image` for its copy `local_id`. Changes nothing in
 /// that node's engine.
-pub(super) async fn inherit_on(
+pub(crate) async fn inherit_on(
     engine: &Engine,
     image: &ClusterImage,
     local_id: &str,
-) -> ApiResult<()> {
+) -> Result<()> {
     let Some(origin) = image.latest.origin() else {
         return Ok(());
     };
@@ -202,16 +197,13 @@ pub(super) async fn inherit_on(
         tagging: image.latest.tagging(),
         origin: origin.clone(),
     };
-    let request = ApiRequest::post(INHERIT_PATH).json(&json!(inheritance));
-    match engine.json(request).await {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
+    let stored = engine.ask(Inherit::with(&inheritance)).await;
+    stored.unless(Fault::Unsupported).map(drop)
 }
 
 /// Stores the origin of a local copy, unless the tag has a later tagging on this node.
-pub(super) async fn inherit(context: &Context, new: Inheritance) {
-    let tags = &context.images.tags;
+pub(crate) async fn inherit(catalog: &ImageCatalog, new: Inheritance) {
+    let tags = &catalog.tags;
     let mut table = tags.lock().await;
     if let Some(tag) = table.tags.get_mut(&new.name)
         && tag.local_id == new.local_id
@@ -230,21 +222,20 @@ pub(super) async fn inherit(context: &Context, new: Inheritance) {
 
 /// Whether a copy lacks the current identity of the image. The result is `false` for nodes of
 /// earlier versions, which cannot store an identity.
-pub(super) fn is_stale(local: &LocalImage, image: &ClusterImage) -> bool {
+pub(crate) fn is_stale(local: &LocalImage, image: &ClusterImage) -> bool {
     let origins = local.origin.as_ref().zip(image.latest.origin());
     let is_different = |(own, latest)| own != latest || local.id != image.latest.id;
     image.is_portable() && origins.is_some_and(is_different)
 }
 
 /// Makes this node's endpoint [`share`] the identity of a tag, without waiting for other nodes.
-pub(super) fn share_later(context: &Context, name: &str) {
-    let (local, request) = (context.local.clone(), ApiRequest::post(SHARE_PATH));
-    let request = request.param("name", name);
-    context.spawn(async move { local.json(request).await });
+pub(crate) fn share_later(catalog: &ImageCatalog, name: &str) {
+    let (local, call) = (catalog.site.local.clone(), Share::with(name));
+    catalog.site.spawn(async move { local.ask(call).await });
 }
 
 /// Updates the identity on all nodes that have the image. A node that fails is updated by the next call.
-pub(super) async fn share(image: &ClusterImage) {
+pub(crate) async fn share(image: &ClusterImage) {
     let mut updates = Vec::new();
     for ImageCopy { engine, local } in &image.copies {
         if is_stale(local, image) {

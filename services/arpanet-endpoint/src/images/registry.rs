@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use arpanet_core::NodeAddr;
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -17,15 +17,12 @@ use super::copy::Delivered;
 use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{is_digest, normalize, repository};
 use super::transfer::wait_for_end;
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::proxy;
-use crate::request::ApiRequest;
-use crate::response::{Response, check_status};
+use super::{ImageCatalog, LookUp, PullImage};
+use crate::docker::Json;
+use crate::error::{Error, Fault, Result};
+use crate::transport::response::check_status;
+use crate::transport::{Engine, Request, Response, Streamed, proxy};
 
-pub(super) const RELAY_PATH: &str = "/arpanet2/images/registry";
 const AUTH_HEADER: &str = "x-registry-auth";
 /// The time limit for a registry's first response. The download has no limit.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,27 +30,27 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The authentication header of the latest accepted pull or push of each repository. The values are
 /// marked as sensitive, so `Debug` omits them.
 #[derive(Debug, Default)]
-pub(super) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
+pub(crate) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
 
 impl Credentials {
-    pub(super) fn get(&self, name: &str) -> Option<HeaderValue> {
+    pub(crate) fn get(&self, name: &str) -> Option<HeaderValue> {
         self.0.lock().get(repository(&normalize(name))).cloned()
     }
 }
 
 /// Passes a client's pull or push to an engine, and keeps its credentials.
-pub(super) async fn forward(
-    context: &Context,
+pub(crate) async fn forward(
+    catalog: &ImageCatalog,
     engine: &Engine,
     name: &str,
-    request: ApiRequest,
-) -> ApiResult<Response> {
-    let credentials = &context.images.credentials;
+    request: Request,
+) -> Result<Response> {
+    let credentials = &catalog.credentials;
     // An engine accepts a push before the registry has checked the credentials. They may be wrong,
     // so a push never replaces stored credentials.
     let is_kept = !request.path.ends_with("/push") || credentials.get(name).is_none();
     let header = request.headers.get(AUTH_HEADER).cloned();
-    let response = proxy::forward(context, engine, request).await?;
+    let response = proxy::forward(&catalog.site, engine, request).await?;
     if let Some(mut header) = header.filter(|_| is_kept && !name.is_empty()) {
         header.set_sensitive(true);
         let key = repository(&normalize(name)).to_owned();
@@ -62,48 +59,64 @@ pub(super) async fn forward(
     Ok(response)
 }
 
-/// Makes the engine of `node` look up (`GET`) or pull (`POST`) the image `name`, with the credentials that this node has for it.
-pub(super) async fn relay(context: &Context, request: ApiRequest) -> ApiResult<Response> {
-    let (nodes, name) = (context.nodes(), request.query.get("name"));
-    let target = nodes.engine(request.query.get("node").parse()?);
-    let missing = || ApiError::unavailable(format!("{} cannot reach it", context.local.name));
-    let mut relayed = match (request.method.as_str(), name.split_once('@')) {
-        ("GET", _) => ApiRequest::get(format!("/distribution/{name}/json")),
-        (_, Some((repository, digest))) => ApiRequest::post("/images/create")
-            .param("fromImage", repository)
-            .param("tag", digest)
-            .param("platform", request.query.get("platform")),
-        _ => return Err(ApiError::invalid(format!("{name} has no digest"))),
-    };
-    if let Some(header) = context.images.credentials.get(name) {
-        relayed.headers.insert(AUTH_HEADER, header);
+/// Handles [`LookUp`].
+pub(crate) async fn look_up(
+    catalog: &ImageCatalog,
+    LookUp { node, name }: LookUp,
+) -> Result<Value> {
+    let request = Request::get(format!("/distribution/{name}/json"));
+    let response = relay(catalog, node, &name, request).await?;
+    catalog.site.local.read_json(response).await
+}
+
+/// Handles [`PullImage`].
+pub(crate) async fn pull_for(catalog: &ImageCatalog, pull: PullImage) -> Result<Streamed> {
+    let invalid = || Error::invalid(format!("{} has no digest", pull.name));
+    let (repository, digest) = pull.name.split_once('@').ok_or_else(invalid)?;
+    let request = Request::post("/images/create").param("fromImage", repository);
+    let request = request
+        .param("tag", digest)
+        .param("platform", &pull.platform);
+    let response = relay(catalog, pull.node, &pull.name, request).await?;
+    Ok(Streamed { response })
+}
+
+/// Sends a request to the engine of a node, with the credentials that this node has for an image.
+async fn relay(
+    catalog: &ImageCatalog,
+    node: NodeAddr,
+    name: &str,
+    mut request: Request,
+) -> Result<Response> {
+    if let Some(header) = catalog.credentials.get(name) {
+        request.headers.insert(AUTH_HEADER, header);
     }
-    let target = target.ok_or_else(missing)?;
-    let response = timeout(REGISTRY_TIMEOUT, target.send(relayed)).await;
-    response
-        .map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "the registry does not respond"))?
+    let nodes = catalog.site.nodes();
+    let response = timeout(REGISTRY_TIMEOUT, nodes.live_engine(node)?.send(request)).await;
+    let silent = |_| Error::new(Fault::RegistryTimeout, "the registry does not respond");
+    check_status(response.map_err(silent)??).await
 }
 
 /// Pulls the variant for an architecture, and returns its id and size on the target. Returns `None` if the registry has no such variant.
-pub(super) async fn pull(
-    context: &Context,
+pub(crate) async fn pull(
+    catalog: &ImageCatalog,
     image: &ClusterImage,
     target: &Engine,
     architecture: &str,
-) -> ApiResult<Option<Delivered>> {
+) -> Result<Option<Delivered>> {
     let mut relays = Vec::new();
     for ImageCopy { engine, local } in &image.copies {
-        if local.has_credentials && engine.node != context.local.node {
+        if local.has_credentials && engine.node != catalog.site.local.node {
             relays.push(engine);
         }
     }
-    relays.push(&context.local);
+    relays.push(&catalog.site.local);
     let mut failure = None;
     for relay in relays {
         let registry = Registry { relay, target };
         for digest in registry.digests_of(image).await {
             match registry.pull(image, digest, architecture).await {
-                Err(error) if error.status != StatusCode::GATEWAY_TIMEOUT => {
+                Err(error) if error.fault != Fault::RegistryTimeout => {
                     failure.get_or_insert(error);
                 }
                 result => return result,
@@ -143,7 +156,7 @@ impl Registry<'_> {
         image: &ClusterImage,
         digest: &str,
         architecture: &str,
-    ) -> ApiResult<Option<Delivered>> {
+    ) -> Result<Option<Delivered>> {
         // An engine pulls a single-platform image even if the architecture does not match, so the
         // platforms are checked first.
         if !image.is_built_for(architecture) {
@@ -155,30 +168,23 @@ impl Registry<'_> {
                 return Ok(None);
             }
         }
-        let request = ApiRequest::post(RELAY_PATH).param("platform", image.platform_text());
-        wait_for_end(self.target, self.send(request, digest).await?).await?;
-        let inspection = ApiRequest::get(format!("/images/{digest}/json"));
-        let pulled = self.target.json(inspection).await?;
+        let pull = PullImage::with(self.target.node, digest, image.platform_text());
+        wait_for_end(self.target, self.relay.relay(pull).await?.response).await?;
+        let pulled = self.target.image(digest).await?;
         let local_id = pulled["Id"].text().to_owned();
         let bytes = pulled["Size"].as_u64().unwrap_or_default();
         Ok(Some(Delivered { local_id, bytes }))
     }
 
-    async fn look_up(&self, name: &str) -> ApiResult<Value> {
-        let response = self.send(ApiRequest::get(RELAY_PATH), name).await?;
-        self.relay.read_json(response).await
-    }
-
-    async fn send(&self, request: ApiRequest, name: &str) -> ApiResult<Response> {
-        let request = request.param("node", self.target.node).param("name", name);
-        check_status(self.relay.send(request).await?).await
+    async fn look_up(&self, name: &str) -> Result<Value> {
+        self.relay.relay(LookUp::with(self.target.node, name)).await
     }
 }
 
 impl ClusterImage {
     /// Returns the names with digests under which a registry may have exactly this image. Names in
     /// the image's own repository come first.
-    pub(super) fn registry_digests(&self) -> Vec<&str> {
+    pub(crate) fn registry_digests(&self) -> Vec<&str> {
         if is_digest(&self.name) {
             return vec![&self.name];
         }

@@ -14,20 +14,20 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
-pub(super) use self::overlay2::UnpackedLayer;
+use super::ImageCatalog;
 use super::archive::{self, MAX_JSON_BYTES, sha256_of};
 use super::export::Export;
-use crate::context::Context;
-use crate::json::Json;
-use crate::request::ApiRequest;
+use crate::docker::Json;
+
+pub(super) use self::overlay2::UnpackedLayer;
 
 /// The value of `driver-type` in the status of an engine with the containerd store.
 const CONTAINERD_DRIVER_TYPE: &str = "io.containerd.snapshotter.v1";
 
 /// Returns the layers of an inspected image, except for its lowest ones. Returns `None` if the engine must export it.
-pub(super) async fn read(context: &Context, image: &Value, skipped: usize) -> Option<Export> {
-    let info = context.local.json(ApiRequest::get("/info")).await.ok()?;
-    let found = read_below(context.host.root().await?, &info, image, skipped).await;
+pub(super) async fn read(catalog: &ImageCatalog, image: &Value, skipped: usize) -> Option<Export> {
+    let info = catalog.site.local.get("/info").await.ok()?;
+    let found = read_below(catalog.site.host.root().await?, &info, image, skipped).await;
     let id = image["Id"].text();
     let log = |error: &io::Error| tracing::info!(%error, id, "a copy exports the whole image");
     found.inspect_err(log).ok()
@@ -41,8 +41,7 @@ async fn read_below(
     image: &Value,
     skipped: usize,
 ) -> io::Result<Export> {
-    let mut status = info["DriverStatus"].items().iter();
-    let is_containerd = status.any(|pair| pair[1] == CONTAINERD_DRIVER_TYPE);
+    let is_containerd = is_containerd(info);
     let data_root = root.join(info["DockerRootDir"].text().trim_start_matches('/'));
     let image = image.clone();
     let find = move || match is_containerd {
@@ -73,5 +72,10 @@ fn read_json(directory: &Path, digest: &Value) -> Option<(Vec<u8>, Value)> {
     (archive::hash(&bytes) == hash).then_some((bytes, value))
 }
 
+/// Whether an engine with this description has the containerd store.
+pub(super) fn is_containerd(info: &Value) -> bool {
+    let mut status = info["DriverStatus"].items().iter();
+    status.any(|pair| pair[1] == CONTAINERD_DRIVER_TYPE)
+}
 #[cfg(test)]
 mod tests;

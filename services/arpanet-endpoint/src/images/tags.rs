@@ -12,51 +12,51 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::origin::{Identity, Origin};
-use crate::state_file;
+use crate::transport::state_file;
 
 /// The event of setting a tag. A copy inherits the tagging of its original. The greatest tagging in
 /// the cluster decides which image the tag refers to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Tagging {
+pub(crate) struct Tagging {
     /// The time in nanoseconds since 1970. It is later than all taggings that the tagging node had
     /// seen.
-    pub(super) time: u64,
+    pub(crate) time: u64,
     /// The image's id on the node that set the tag. All nodes report this id to clients, even if
     /// their image store assigns another id.
-    pub(super) id: String,
+    pub(crate) id: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tag {
-    pub(super) tagging: Tagging,
+pub(crate) struct Tag {
+    pub(crate) tagging: Tagging,
     /// The image's id on this engine.
-    pub(super) local_id: String,
+    pub(crate) local_id: String,
     /// The time at which this entry was recorded, in nanoseconds since 1970. Earlier events of the
     /// engine are already reflected in it.
-    pub(super) recorded: u64,
+    pub(crate) recorded: u64,
 }
 
 /// The content of `endpoint-tags.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct TagTable {
+pub(crate) struct TagTable {
     /// The engine's tags, by [normalized](normalize) name.
-    pub(super) tags: BTreeMap<String, Tag>,
+    pub(crate) tags: BTreeMap<String, Tag>,
     /// The origins of copies, by the id on this engine and then by the name under which the node
     /// received the image.
     ///
     /// An entry outlasts its name, because containers keep using the image after the name has
     /// moved.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) origins: BTreeMap<String, BTreeMap<String, Origin>>,
+    pub(crate) origins: BTreeMap<String, BTreeMap<String, Origin>>,
     /// Whether the table has been compared with the engine since the start.
     #[serde(skip)]
-    pub(super) is_current: bool,
+    pub(crate) is_current: bool,
 }
 
 impl TagTable {
     /// Returns the id that clients know for an image of this engine.
-    pub(super) fn reported_id<'a>(&'a self, local_id: &'a str) -> &'a str {
+    pub(crate) fn reported_id<'a>(&'a self, local_id: &'a str) -> &'a str {
         let tags = self.tags.values().filter(|tag| tag.local_id == local_id);
         let latest = tags.map(|tag| &tag.tagging).max();
         let id = latest.map(|tagging| &tagging.id);
@@ -71,7 +71,7 @@ impl TagTable {
 
     /// Returns the identity of an image under a name that it has or had. The name matters because
     /// several originals with the same content can share one copy.
-    pub(super) fn identity(&self, name: &str, local_id: &str) -> Identity {
+    pub(crate) fn identity(&self, name: &str, local_id: &str) -> Identity {
         let by_name = self.origins.get(local_id);
         let named = by_name.and_then(|origins| origins.get(name));
         let tagged = self.get(name, local_id).map(|tag| &tag.tagging.id);
@@ -87,7 +87,7 @@ impl TagTable {
 
     /// Returns the local ids of the images that clients know by an id with this prefix. Tagged
     /// images come first.
-    pub(super) fn local_ids(&self, prefix: &str) -> Vec<&str> {
+    pub(crate) fn local_ids(&self, prefix: &str) -> Vec<&str> {
         let tags = || self.tags.values();
         let tagged = tags().filter(|tag| tag.tagging.id.starts_with(prefix));
         let has_tag = |local_id: &str| tags().any(|tag| tag.local_id == local_id);
@@ -100,11 +100,11 @@ impl TagTable {
     }
 
     /// Returns a tag if it still refers to this image.
-    pub(super) fn get(&self, name: &str, local_id: &str) -> Option<&Tag> {
+    pub(crate) fn get(&self, name: &str, local_id: &str) -> Option<&Tag> {
         self.tags.get(name).filter(|tag| tag.local_id == local_id)
     }
 
-    pub(super) fn set(&mut self, name: &str, local_id: &str, tagging: Tagging) {
+    pub(crate) fn set(&mut self, name: &str, local_id: &str, tagging: Tagging) {
         let tag = Tag {
             tagging,
             local_id: local_id.to_owned(),
@@ -119,7 +119,7 @@ impl TagTable {
     /// The time at which a differing tag was set is unknown. The tag gets the earliest possible
     /// time, which is the image's creation. Otherwise an old image on a node that joins or returns
     /// would replace the current image.
-    pub(super) fn reconcile(&mut self, actual: &BTreeMap<String, (&str, u64)>) {
+    pub(crate) fn reconcile(&mut self, actual: &BTreeMap<String, (&str, u64)>) {
         for (name, (local_id, created)) in actual {
             if self.get(name, local_id).is_none() {
                 let replaced = self.tags.get(name).map(|tag| tag.tagging.time);
@@ -136,7 +136,7 @@ impl TagTable {
 }
 
 #[derive(Debug)]
-pub(super) struct Tags {
+pub(crate) struct Tags {
     /// The current table. It equals the file, unless the disk is full.
     table: Mutex<TagTable>,
     stored: PersistedValue<TagTable>,
@@ -144,7 +144,7 @@ pub(super) struct Tags {
 }
 
 impl Tags {
-    pub(super) async fn open(path: PathBuf) -> arpanet_core::Result<Self> {
+    pub(crate) async fn open(path: PathBuf) -> arpanet_core::Result<Self> {
         let stored = state_file::open::<TagTable>(path).await?;
         let table = TagTable::clone(&stored.get());
         let times = table.tags.values().map(|tag| tag.tagging.time);
@@ -157,16 +157,16 @@ impl Tags {
 
     /// Locks the table. The caller reads or changes the engine's tags together with the table, and
     /// then [stores](Self::store) the table.
-    pub(super) async fn lock(&self) -> MutexGuard<'_, TagTable> {
+    pub(crate) async fn lock(&self) -> MutexGuard<'_, TagTable> {
         self.table.lock().await
     }
 
     /// Returns the stored table, without waiting for the holder of the lock.
-    pub(super) fn snapshot(&self) -> Arc<TagTable> {
+    pub(crate) fn snapshot(&self) -> Arc<TagTable> {
         self.stored.get()
     }
 
-    pub(super) async fn store(&self, table: &TagTable) {
+    pub(crate) async fn store(&self, table: &TagTable) {
         let change = self.stored.change(|stored| {
             stored.tags.clone_from(&table.tags);
             stored.origins.clone_from(&table.origins);
@@ -178,11 +178,11 @@ impl Tags {
 
     /// Ensures that future taggings of this node are greater than `tagging`, even if the clocks of
     /// the nodes differ.
-    pub(super) fn witness(&self, tagging: &Tagging) {
+    pub(crate) fn witness(&self, tagging: &Tagging) {
         self.latest_time.fetch_max(tagging.time, Ordering::Relaxed);
     }
 
-    pub(super) fn new_tagging(&self, id: &str) -> Tagging {
+    pub(crate) fn new_tagging(&self, id: &str) -> Tagging {
         let seen = self.latest_time.load(Ordering::Relaxed);
         let tagging = Tagging {
             time: now().max(seen.saturating_add(1)),
@@ -199,7 +199,7 @@ fn now() -> u64 {
 }
 
 /// Returns a name as engines list it: without the default registry, and with the default tag. A digest replaces the tag.
-pub(super) fn normalize(name: &str) -> String {
+pub(crate) fn normalize(name: &str) -> String {
     let registries = ["docker.io/", "index.docker.io/"];
     let short = registries.iter().find_map(|host| name.strip_prefix(host));
     let short = short.unwrap_or(name);
@@ -215,12 +215,12 @@ pub(super) fn normalize(name: &str) -> String {
     }
 }
 
-pub(super) fn is_digest(name: &str) -> bool {
+pub(crate) fn is_digest(name: &str) -> bool {
     name.contains("@sha")
 }
 
 /// Returns a name without its tag and digest.
-pub(super) fn repository(name: &str) -> &str {
+pub(crate) fn repository(name: &str) -> &str {
     let name = name.split_once('@').map_or(name, |(name, _digest)| name);
     let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     tagged.map_or(name, |(repository, _tag)| repository)
@@ -228,7 +228,7 @@ pub(super) fn repository(name: &str) -> &str {
 
 /// Joins the two parameters by which clients name a tag. As in an engine, `tag` replaces a tag that
 /// is part of `name`.
-pub(super) fn with_tag(name: &str, tag: &str) -> String {
+pub(crate) fn with_tag(name: &str, tag: &str) -> String {
     match tag {
         "" => name.to_owned(),
         _ => format!("{}:{tag}", repository(name)),

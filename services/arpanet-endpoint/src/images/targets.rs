@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::local::LocalImage;
 use super::lookup::ClusterImage;
 use super::origin::Origin;
-use crate::error::{ApiError, ApiResult};
-use crate::nodes::Node;
+use crate::error::{Error, Result};
+use crate::transport::Node;
 
 /// The time limit for failed attempts on nodes that lack the image. Afterwards, the nodes that have
 /// the image are tried first.
@@ -18,7 +18,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameter `platform` of a request to create a container.
 #[derive(Debug)]
-pub(super) struct Platform {
+pub(crate) struct Platform {
     text: String,
     architecture: String,
 }
@@ -44,11 +44,11 @@ impl Platform {
 
 /// The attempts to create one container.
 #[derive(Debug, Default)]
-pub(super) struct Attempts {
+pub(crate) struct Attempts {
     /// The nodes that could not get the image.
     failed_nodes: BTreeSet<NodeAddr>,
     /// The error of the first node that could not get the image.
-    first_error: Option<ApiError>,
+    first_error: Option<Error>,
     /// Whether the current attempt has chosen a node.
     is_placed: bool,
     /// Whether the failures have exceeded [`RETRY_TIMEOUT`].
@@ -59,11 +59,11 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    pub(super) fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         self.is_placed = true;
     }
 
-    pub(super) fn fail(&mut self, node: NodeAddr, error: &ApiError) {
+    pub(crate) fn fail(&mut self, node: NodeAddr, error: &Error) {
         self.failed_nodes.insert(node);
         self.first_error.get_or_insert_with(|| error.clone());
     }
@@ -74,11 +74,11 @@ impl ClusterImage {
     ///
     /// # Errors
     /// 404 if no node has that variant. Clients then pull it.
-    pub(crate) fn request_platform(&mut self, text: &str) -> ApiResult<()> {
+    pub(crate) fn request_platform(&mut self, text: &str) -> Result<()> {
         self.platform = Platform::parse(text);
         match &self.platform {
             Some(platform) if !self.is_present_for(&platform.architecture) => {
-                Err(ApiError::not_found(format!(
+                Err(Error::not_found(format!(
                     "image with reference {} was found but does not match the specified platform: wanted {text}, actual: linux/{}",
                     self.name,
                     self.architecture()
@@ -110,9 +110,9 @@ impl ClusterImage {
     ///
     /// # Errors
     /// Returns the error of the first failed node if no node is left.
-    pub(crate) async fn try_nodes<T, F>(&self, attempt: impl Fn() -> F) -> ApiResult<T>
+    pub(crate) async fn try_nodes<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
-        F: Future<Output = ApiResult<T>>,
+        F: Future<Output = Result<T>>,
     {
         let (started, mut failures) = (Instant::now(), 0);
         loop {
@@ -137,7 +137,7 @@ impl ClusterImage {
     }
 
     /// Returns the architecture of the variant that a node with the architecture `native` gets.
-    pub(super) fn variant_for<'a>(&'a self, native: &'a str) -> &'a str {
+    pub(crate) fn variant_for<'a>(&'a self, native: &'a str) -> &'a str {
         let is_listed = self.latest.origin().and_then(|origin| {
             origin.variants().next()?;
             Some(origin.variants().any(|(variant, _)| variant == native))
@@ -153,7 +153,7 @@ impl ClusterImage {
     }
 
     /// Returns the parameter `platform` for a pull. Without one, an engine selects its own variant.
-    pub(super) fn platform_text(&self) -> &str {
+    pub(crate) fn platform_text(&self) -> &str {
         self.platform.as_ref().map_or("", |platform| &platform.text)
     }
 
@@ -161,7 +161,7 @@ impl ClusterImage {
     ///
     /// As on a single engine, any variant that a user has pulled on that node is usable, unless the
     /// client requests another platform.
-    pub(super) fn copy_on(&self, node: NodeAddr, architecture: &str) -> Option<&LocalImage> {
+    pub(crate) fn copy_on(&self, node: NodeAddr, architecture: &str) -> Option<&LocalImage> {
         let local = self.local_on(node)?;
         let fits = local.has(architecture) || self.platform.is_none() && !local.is_inherited;
         fits.then_some(local)
@@ -172,7 +172,7 @@ impl ClusterImage {
     }
 
     /// Whether the image is known to have a variant for an architecture.
-    pub(super) fn is_built_for(&self, architecture: &str) -> bool {
+    pub(crate) fn is_built_for(&self, architecture: &str) -> bool {
         let mut listed = self.latest.origin().into_iter().flat_map(Origin::variants);
         let mut contents = self.copies.iter().map(|copy| &copy.local.content);
         listed.any(|(variant, _)| variant == architecture)

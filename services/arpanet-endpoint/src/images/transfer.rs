@@ -6,39 +6,34 @@ use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use bytes::Bytes;
-use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::archive::{Archive, Part};
 use super::export::{Export, SharedExport};
 use super::local::{Content, tags_of};
-use super::store;
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::request::ApiRequest;
-use crate::response::{self, BodySender, JsonLines, Response, json_line};
-
-pub(super) const SEND_PATH: &str = "/arpanet2/images/send";
+use super::{ImageCatalog, store};
+use crate::docker::Json;
+use crate::error::{Error, Fault, Result};
+use crate::transport::response::{self, json_line};
+use crate::transport::{BodySender, Engine, JsonLines, Request, Response, Streamed};
 
 /// The request to send an image.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Order {
-    pub(super) local_id: String,
-    pub(super) target: NodeAddr,
+pub(crate) struct Consignment {
+    pub(crate) local_id: String,
+    pub(crate) target: NodeAddr,
     /// The number of the image's lowest layers that the target has.
-    pub(super) present_layers: usize,
+    pub(crate) present_layers: usize,
     /// The variant to send, if the containerd store would export another one.
     #[serde(default)]
-    pub(super) architecture: Option<String>,
+    pub(crate) architecture: Option<String>,
 }
 
-impl Order {
+impl Consignment {
     /// Returns a request for the image's variant.
-    fn request(&self, action: &str) -> ApiRequest {
-        let mut request = ApiRequest::get(format!("/images/{}/{action}", self.local_id));
+    fn request(&self, action: &str) -> Request {
+        let mut request = Request::get(format!("/images/{}/{action}", self.local_id));
         if let Some(architecture) = &self.architecture {
             let platform = json!({"os": "linux", "architecture": architecture});
             request.query.set("platform", platform);
@@ -49,7 +44,7 @@ impl Order {
 
 /// A line of the response. The last line is `Loaded` or `Failed`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(crate) enum Report {
     Progress {
         current: u64,
         total: u64,
@@ -63,32 +58,36 @@ pub(super) enum Report {
         status: u16,
         message: String,
         at_target: bool,
+        /// `None` from version 0.1.3.
+        #[serde(default)]
+        typed: Option<Error>,
     },
 }
 
 impl Report {
-    fn failed(error: ApiError, at_target: bool) -> Self {
+    fn failed(error: Error, at_target: bool) -> Self {
         Self::Failed {
-            status: error.status.as_u16(),
-            message: error.message,
+            status: error.fault.status(),
+            message: error.to_string(),
             at_target,
+            typed: Some(error),
         }
     }
 }
 
 /// Starts a transfer and returns the stream of its [reports](Report) immediately. The transfer ends
 /// when the client disconnects.
-pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
-    let (shared, (reports, response)) = (Arc::clone(context), response::json_stream());
-    context.spawn(async move {
+pub(crate) fn send(catalog: &Arc<ImageCatalog>, order: Consignment) -> Streamed {
+    let (shared, (reports, response)) = (Arc::clone(catalog), response::json_stream());
+    catalog.site.spawn(async move {
         // A failed inspection is ignored, because the export then fails too and reports the reason.
-        let image = shared.local.json(order.request("json")).await;
+        let image = shared.site.local.json(order.request("json")).await;
         let mut image = image.unwrap_or_default();
         if let Some(architecture) = &order.architecture {
             // Before API 1.49, an inspection ignores the platform.
             *image.field_mut("Architecture") = architecture.as_str().into();
         }
-        let saved = (shared.images.exports).get(&order.local_id, image["Architecture"].text());
+        let saved = (shared.exports).get(&order.local_id, image["Architecture"].text());
         tokio::select! {
             report = deliver(&shared, &order, &image, &saved, &reports) => {
                 let _ = reports.send(Ok(json_line(&json!(report)))).await;
@@ -97,23 +96,24 @@ pub(super) fn send(context: &Arc<Context>, order: Order) -> Response {
         }
         drop(reports);
         let other_nodes = || {
-            let (nodes, local) = (shared.nodes(), shared.local.node);
+            let (nodes, local) = (shared.site.nodes(), shared.site.local.node);
             let addresses = nodes.engines().map(|engine| engine.node);
             addresses.filter(|node| *node != local).collect()
         };
         saved.keep(other_nodes).await;
     });
-    response
+    Streamed { response }
 }
 
-fn is_disk_full(error: &ApiError) -> bool {
+fn is_disk_full(error: &Error) -> bool {
     let message = error.message.to_lowercase();
     message.contains("no space left") || message.contains("disk quota exceeded")
 }
 
-fn explain(error: ApiError, engine: &Engine) -> ApiError {
+fn explain(error: Error, engine: &Engine) -> Error {
     match is_disk_full(&error) {
-        true => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, error.message)
+        true => error
+            .with_fault(Fault::DiskFull)
             .with_hint(format!("free disk space on {}", engine.name)),
         false => error,
     }
@@ -122,27 +122,27 @@ fn explain(error: ApiError, engine: &Engine) -> ApiError {
 /// Sends the layers of an inspected image that the target lacks. If the target cannot reuse its own
 /// layers, retries with all layers.
 async fn deliver(
-    context: &Context,
-    order: &Order,
+    catalog: &ImageCatalog,
+    order: &Consignment,
     image: &Value,
     saved: &SharedExport,
     reports: &BodySender,
 ) -> Report {
-    let nodes = context.nodes();
+    let nodes = catalog.site.nodes();
     let Some(target) = nodes.engine(order.target) else {
-        let error = ApiError::unavailable(format!("{} cannot reach it", context.local.name));
+        let error = Error::unavailable(format!("{} cannot reach it", catalog.site.local.name));
         let error = error.with_hint("arpanet2 nodes shows which nodes are up");
         return Report::failed(error, false);
     };
     let (mut skipped, mut bytes) = (order.present_layers, 0);
     loop {
-        let stored = store::read(context, image, skipped).await;
-        let save = || Export::save(context, order.request("get"));
+        let stored = store::read(catalog, image, skipped).await;
+        let save = || Export::save(catalog, order.request("get"));
         let export = match &stored {
             Some(export) => export,
             None => match saved.export.get_or_try_init(save).await {
                 Ok(export) => export,
-                Err(error) => return Report::failed(explain(error, &context.local), false),
+                Err(error) => return Report::failed(explain(error, &catalog.site.local), false),
             },
         };
         let parts = export.archive.parts(skipped);
@@ -159,7 +159,7 @@ async fn deliver(
             Err(error) => error,
         };
         remove_remains(&export.archive, target).await;
-        if skipped == 0 || is_disk_full(&error) || error.status == StatusCode::SERVICE_UNAVAILABLE {
+        if skipped == 0 || is_disk_full(&error) || error.is_unavailable() {
             return Report::failed(explain(error, target), true);
         }
         tracing::debug!(%error, target = %target.name, "sending all layers of an image");
@@ -172,9 +172,9 @@ async fn load(
     target: &Engine,
     parts: Vec<Part>,
     reports: &BodySender,
-) -> ApiResult<()> {
+) -> Result<()> {
     let (sender, body) = response::streamed_body();
-    let request = ApiRequest::post("/images/load").param("quiet", true);
+    let request = Request::post("/images/load").param("quiet", true);
     let result = async {
         let response = target.call(request.body("application/x-tar", body)).await?;
         wait_for_end(target, response).await
@@ -193,13 +193,13 @@ async fn load(
 }
 
 /// Reads the progress of a load or a pull, and returns its error.
-pub(super) async fn wait_for_end(target: &Engine, response: Response) -> ApiResult<()> {
+pub(crate) async fn wait_for_end(target: &Engine, response: Response) -> Result<()> {
     let mut lines = JsonLines::new(response);
     while let Some(line) = (lines.next().await).map_err(|error| target.unreachable(&error))? {
         // The containerd store reports this failure as ordinary output.
         let output = Some(line["stream"].text()).filter(|text| text.starts_with("Error unpacking"));
         if let Some(message) = line["errorDetail"]["message"].as_str().or(output) {
-            return Err(ApiError::internal(message).on_node(&target.name));
+            return Err(Error::internal(message).on_node(&target.name));
         }
     }
     Ok(())
@@ -232,9 +232,9 @@ async fn feed(
 }
 
 /// Checks that the target has the complete image, and returns the image's id there.
-async fn verify(archive: &Archive, target: &Engine) -> ApiResult<String> {
+async fn verify(archive: &Archive, target: &Engine) -> Result<String> {
     for id in archive.ids() {
-        let request = ApiRequest::get(format!("/images/{id}/json")).param("manifests", true);
+        let request = Request::get(format!("/images/{id}/json")).param("manifests", true);
         let image = match target.json(request).await {
             Err(error) if error.is_not_found() => continue,
             image => image?,
@@ -246,16 +246,16 @@ async fn verify(archive: &Archive, target: &Engine) -> ApiResult<String> {
             return Ok(image["Id"].text().to_owned());
         }
     }
-    Err(ApiError::internal("the loaded image is incomplete").on_node(&target.name))
+    Err(Error::internal("the loaded image is incomplete").on_node(&target.name))
 }
 
 /// Removes the untagged image after a failed load, because the containerd store keeps an image that
 /// it could not unpack.
 async fn remove_remains(archive: &Archive, target: &Engine) {
     for id in archive.ids() {
-        let image = target.json(ApiRequest::get(format!("/images/{id}/json")));
+        let image = target.image(&id);
         if image.await.is_ok_and(|image| tags_of(&image).is_empty()) {
-            let request = ApiRequest::delete(format!("/images/{id}")).param("noprune", true);
+            let request = Request::delete(format!("/images/{id}")).param("noprune", true);
             let _ = target.json(request).await;
         }
     }

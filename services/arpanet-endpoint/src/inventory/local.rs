@@ -7,19 +7,17 @@ use arpanet_core::application::ServingState;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::duplicates::Ranking;
+use super::observation::{Observation, needs_inspection, summary_labels};
 use super::records::Records;
-use super::summary::{Observation, needs_inspection, summary_labels};
-use super::vanished::{self, Vanished};
-use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
-use crate::context::Context;
-use crate::data::{DataKind, data_of};
-use crate::duplicates::Ranking;
-use crate::error::ApiResult;
-use crate::json::Json;
-use crate::pruning::keepers::is_listed_keeper;
-use crate::pruning::{cause, spares};
-use crate::request::ApiRequest;
-use crate::{labels, mounts, networks, paths, volumes};
+use super::{Inventories, cause, vanished};
+use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Volume, mounts};
+use crate::error::Result;
+use crate::model::{
+    AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, ServiceId, Vanished,
+    VolumeSummary,
+};
+use crate::transport::{Request, Selection};
 
 /// If more containers than this change at once, all containers are listed instead of filtering by
 /// id.
@@ -102,12 +100,12 @@ impl LocalInventory {
 
     pub(super) async fn update(
         &mut self,
-        context: &Context,
+        inventories: &Inventories,
         mut changes: Changes,
-    ) -> ApiResult<()> {
+    ) -> Result<()> {
         if changes.volumes {
-            let list = context.local.json(ApiRequest::get("/volumes")).await?;
-            let volumes = list["Volumes"].items().iter().filter_map(volume_summary);
+            let list = inventories.site.local.volumes().await?;
+            let volumes = list.iter().filter_map(volume_summary);
             let by_name = volumes.map(|volume| (volume.name.clone(), volume));
             self.inventory.volumes = by_name.collect();
         }
@@ -117,10 +115,10 @@ impl LocalInventory {
         changes.container_ids.extend(named_ids);
         changes.all_containers |= changes.container_ids.len() > MAX_LISTED_IDS;
         if changes.all_containers || !changes.container_ids.is_empty() {
-            self.update_containers(context, &changes).await?;
+            self.update_containers(inventories, &changes).await?;
         }
         if changes.paths {
-            self.release_paths(context).await;
+            self.release_paths(inventories).await;
         }
         let private = BTreeSet::from_iter(self.private_volumes.values().flatten());
         for volume in self.inventory.volumes.values_mut() {
@@ -130,46 +128,49 @@ impl LocalInventory {
         Ok(())
     }
 
-    async fn update_containers(&mut self, context: &Context, changes: &Changes) -> ApiResult<()> {
+    async fn update_containers(
+        &mut self,
+        inventories: &Inventories,
+        changes: &Changes,
+    ) -> Result<()> {
         let is_running = |id: &&String| {
             let container = self.inventory.containers.get(*id);
             container.is_some_and(|container| container.is_running)
         };
         let running = changes.network_events.iter().filter(is_running);
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
-            inspect(context, id).await?;
+            inspect(inventories, id).await?;
         }
-        let mut request = ApiRequest::get("/containers/json").param("all", true);
-        if !changes.all_containers {
-            request = request.filter("id", &changes.container_ids);
-        }
-        let mut list = context.local.json(request).await?.into_items();
-        list.retain(|listed| !is_listed_keeper(listed));
-        let data_of_listed = |listed: &Value| data_of(&mounts::listed(listed), &listed["Labels"]);
-        let data = Vec::from_iter(list.iter().map(data_of_listed));
+        let selection = match changes.all_containers {
+            true => Selection::All,
+            false => Selection::Ids(&changes.container_ids),
+        };
+        let mut list = inventories.site.local.containers(selection).await?;
+        list.retain(|listed| !listed.is_keeper());
+        let data = Vec::from_iter(list.iter().map(Container::data));
         let networks = match data.iter().all(Vec::is_empty) {
             true => BTreeSet::new(),
-            false => cluster_networks(context).await?,
+            false => cluster_networks(inventories).await?,
         };
         let mut inspections = Vec::new();
         for listed in &list {
             inspections.push(match needs_inspection(listed) {
-                true => inspect(context, listed["Id"].text()).await?,
-                false => Value::Null,
+                true => inspect(inventories, listed.id()).await?,
+                false => None,
             });
         }
 
         self.stops.extend(changes.stops.clone());
-        let ranking = Ranking::of(context).await;
-        let (health, now) = (context.cluster.health(), Instant::now());
+        let ranking = Ranking::of(inventories).await;
+        let (health, now) = (inventories.site.cluster.health(), Instant::now());
         let mut current = BTreeMap::new();
         self.private_volumes.retain(|id, _| !changes.concerns(id));
         for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
-            let (id, name) = (listed["Id"].text(), labels::container_name(listed));
+            let (id, name) = (listed.id(), listed.name());
             let since = self.unstarted.remove(id).map_or(now, |wait| wait.since);
             let observation = Observation {
                 listed,
-                inspected,
+                inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,
@@ -181,30 +182,31 @@ impl LocalInventory {
             if summary.data.is_some() {
                 summary.set_rank(ranking.rank(&summary, &self.inventory));
             }
-            if (summary.details.iter()).any(|details| details.state == ServingState::Created) {
+            if summary.state() == ServingState::Created {
                 let checked = now;
                 self.unstarted
                     .insert(id.to_owned(), Unstarted { since, checked });
             }
             if summary.is_in_cluster() {
                 for path in data.iter().filter(|data| data.kind == DataKind::Path) {
-                    let owner = paths::owner(name, &listed["Labels"]);
-                    paths::record_use(&mut self.inventory.paths, &path.name, owner);
+                    let used = self.inventory.paths.entry(path.name.clone()).or_default();
+                    used.add_owner(&path.name, ServiceId::owner_of_paths(name, listed.labels()));
                 }
             } else {
                 let volumes = data.iter().filter(|data| data.kind == DataKind::Volume);
                 let names = volumes.map(|volume| volume.name.clone()).collect();
                 self.private_volumes.insert(id.to_owned(), names);
             }
-            current.extend(summary.is_published().then(|| (id.to_owned(), summary)));
+            let is_published = summary.is_in_cluster() || summary.service().is_some();
+            current.extend(is_published.then(|| (id.to_owned(), summary)));
         }
-        self.replace_containers(context, changes, current).await;
+        self.replace_containers(inventories, changes, current).await;
         Ok(())
     }
 
     async fn replace_containers(
         &mut self,
-        context: &Context,
+        inventories: &Inventories,
         changes: &Changes,
         mut current: BTreeMap<String, ContainerSummary>,
     ) {
@@ -216,17 +218,17 @@ impl LocalInventory {
             let mut known = current.values().chain(self.inventory.containers.values());
             let is_restored =
                 known.any(|other| other.key() == container.key() && other.id != container.id);
-            if !is_restored && spares::exists(context, container.key()) {
+            if !is_restored && inventories.claims.has_spare(container.key()) {
                 // The container stays in the inventory until it has been restored from its spare,
                 // so that requests for it can wait for the restoration.
-                context.spares_changed.notify_one();
+                inventories.spares_changed.notify_one();
                 continue;
             }
-            if !is_restored && self.has_vanished(context, &container).await {
-                (self.newly_vanished).push(Vanished::from_local_engine(context, &container));
+            if !is_restored && self.has_vanished(inventories, &container).await {
+                self.newly_vanished
+                    .push(inventories.describe_loss(&container));
             }
-            let all_data = container.all_data();
-            has_freed_path |= all_data.iter().any(|data| data.kind == DataKind::Path);
+            has_freed_path |= container.data_of_kind(DataKind::Path).next().is_some();
             self.inventory.containers.remove(&container.id);
         }
         let containers = &mut self.inventory.containers;
@@ -234,61 +236,60 @@ impl LocalInventory {
         self.stops.retain(|id, _| containers.contains_key(id));
         self.unstarted.retain(|id, _| containers.contains_key(id));
         if has_freed_path || changes.all_containers {
-            self.release_paths(context).await;
+            self.release_paths(inventories).await;
         }
     }
 
     /// Whether a container that the engine no longer has should still run, with its data.
-    async fn has_vanished(&self, context: &Context, container: &ContainerSummary) -> bool {
+    async fn has_vanished(&self, inventories: &Inventories, container: &ContainerSummary) -> bool {
         // The summary can be older than the stop command, and then still shows the container as
         // running.
         let was_stopped = container.is_running && self.stops.contains_key(&container.id);
         vanished::matters(container)
-            && container.is_expected()
+            && container.state().is_expected()
             && !was_stopped
-            && !cause::of_removal(&context.local, &container.id)
+            && !cause::of_removal(&inventories.site.local, &container.id)
                 .await
                 .is_by_command
     }
 
     /// Removes the deleted paths from the inventory. Beyond [`MAX_PATHS`], also removes the
     /// unmounted paths that no Compose project has used.
-    async fn release_paths(&mut self, context: &Context) {
+    async fn release_paths(&mut self, inventories: &Inventories) {
         let all = self.inventory.paths.values();
         let unused = all.filter(|used| !self.inventory.is_mounted(&used.path));
         for used in Vec::from_iter(unused.cloned()) {
             let is_surplus =
                 self.inventory.paths.len() > MAX_PATHS && used.services().next().is_none();
-            if is_surplus || context.host.has_path(&used.path).await == Some(false) {
+            if is_surplus || inventories.site.host.has_path(&used.path).await == Some(false) {
                 self.inventory.paths.remove(&used.path);
             }
         }
     }
 }
 
-/// Returns null for a container that has been removed meanwhile.
-async fn inspect(context: &Context, id: &str) -> ApiResult<Value> {
-    let request = ApiRequest::get(format!("/containers/{id}/json"));
-    match context.local.json(request).await {
-        Err(error) if error.status != hyper::StatusCode::SERVICE_UNAVAILABLE => Ok(Value::Null),
-        result => result,
+/// Returns `None` for a container that has been removed meanwhile, or that its engine cannot describe.
+async fn inspect(inventories: &Inventories, id: &str) -> Result<Option<Container>> {
+    match inventories.site.local.inspect(id).await {
+        Err(error) if error.is_unavailable() => Err(error),
+        result => Ok(result.ok()),
     }
 }
 
-async fn cluster_networks(context: &Context) -> ApiResult<BTreeSet<String>> {
-    let request = ApiRequest::get("/networks").filter("driver", [networks::DRIVER]);
-    let list = context.local.json(request).await?;
+async fn cluster_networks(inventories: &Inventories) -> Result<BTreeSet<String>> {
+    let request = Request::get("/networks").filter("driver", [NETWORK_DRIVER]);
+    let list = inventories.site.local.json(request).await?;
     let name = |network: &Value| network["Name"].text().to_owned();
     Ok(list.items().iter().map(name).collect())
 }
 
-fn volume_summary(volume: &Value) -> Option<VolumeSummary> {
-    let name = volume["Name"].text();
-    let is_named = !mounts::is_anonymous(name) && !name.ends_with(volumes::PENDING_SUFFIX);
+fn volume_summary(volume: &Volume) -> Option<VolumeSummary> {
+    let name = volume.name();
+    let is_named = !mounts::is_anonymous(name) && !name.ends_with(PENDING_SUFFIX);
     is_named.then(|| VolumeSummary {
         name: name.to_owned(),
         is_private: false,
-        is_shared: volumes::is_shared(volume),
-        labels: summary_labels(&volume["Labels"]),
+        is_shared: volume.is_shared(),
+        labels: summary_labels(volume.labels()),
     })
 }

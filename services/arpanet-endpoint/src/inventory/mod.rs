@@ -1,168 +1,59 @@
-//! What each node publishes about its engine, so that the others know what is lost when it fails.
+//! Keeps the [inventories](Inventory) of all nodes, and finds containers by them.
 //!
 //! [`publisher`] follows the local engine, and [`tracker`] the other nodes. Each node stores all inventories, because a volume must
 //! stay known after a restart of the whole cluster.
 
+pub(crate) mod applications;
+pub(crate) mod cause;
+pub(crate) mod claims;
+pub(crate) mod duplicates;
 mod local;
+pub(crate) mod lookup;
+mod observation;
 mod publisher;
 mod records;
 #[cfg(test)]
 mod released_state;
-mod summary;
 mod tracker;
 pub(crate) mod vanished;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use arpanet_core::NodeAddr;
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::roster::NodePublicKey;
-use arpanet_core::{NodeAddr, Result};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use tokio::sync::Notify;
 
+use self::claims::Claims;
 use self::local::LocalInventory;
-pub(crate) use self::publisher::{
-    REFRESH_PATH, change_removals, change_transfers, publish_kept_networks, refresh_containers,
-    refresh_now, set_protection,
-};
 use self::records::Records;
-pub(crate) use self::records::{PREFIX, published_by, stable_hash};
-pub(crate) use self::summary::ContainerSummary;
-use self::vanished::Vanished;
-use crate::context::Context;
-use crate::data::DataKind;
-use crate::paths::UsedPath;
-use crate::relocation::transfer::Transfer;
-use crate::version::ApiVersions;
-use crate::{duplicates, state_file};
+use self::tracker::Tracker;
+use crate::error::{Error, Result};
+use crate::images::ImageCatalog;
+use crate::model::{Inventory, Removal, Removals, Transfer, Transfers, Vanished};
+use crate::transport::{Nodes, Site, state_file};
 
-/// The last known state of a node's engine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Inventory {
-    /// `None` for a node without the endpoint.
-    pub(crate) info: Option<EngineInfo>,
-    /// By their ids, the containers that an endpoint has created, that belong to a service, or that have data and a cluster network.
-    pub(crate) containers: BTreeMap<String, ContainerSummary>,
-    /// All named volumes.
-    pub(crate) volumes: BTreeMap<String, VolumeSummary>,
-    /// Containers of other nodes that clients of this one have removed.
-    pub(crate) removals: BTreeSet<Removal>,
-    pub(crate) paths: BTreeMap<String, UsedPath>,
-    /// Those that leave this node, and the receipts of those that have arrived.
-    pub(crate) transfers: BTreeSet<Transfer>,
-    /// The networks in which this node will start a container, and which no prune may remove.
-    pub(crate) kept_networks: BTreeSet<String>,
-    /// The containers of any node whose disappearance this one has noticed, by the id of that.
-    pub(crate) vanished: BTreeMap<String, Vanished>,
-    /// The ids of the latest disappearances that need no attention.
-    pub(crate) settled: BTreeSet<String>,
-}
-
-impl Inventory {
-    /// Whether a container mounts this path as writable.
-    pub(crate) fn is_mounted(&self, path: &str) -> bool {
-        (self.containers.values()).any(|it| it.has_data(DataKind::Path, path))
-    }
-
-    /// Describes the data that no other node has.
-    pub(crate) fn local_data(&self) -> Vec<String> {
-        let volumes = self.volumes.values().filter(|volume| !volume.is_shared);
-        let mut data = BTreeSet::from_iter(volumes.map(|it| format!("the volume {}", it.name)));
-        data.extend(self.paths.keys().map(|path| format!("the path {path}")));
-        for container in self.containers.values() {
-            let anonymous = container
-                .all_data()
-                .iter()
-                .filter(|it| it.kind == DataKind::Anonymous);
-            data.extend(anonymous.map(|it| format!("{it} of {}", container.name)));
-            data.extend(
-                container
-                    .data
-                    .clone()
-                    .filter(|_| container.details.is_none()),
-            );
-        }
-        data.into_iter().collect()
-    }
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EngineInfo {
-    pub(crate) version: String,
-    pub(crate) api: ApiVersions,
-    /// In Go's spelling.
-    pub(crate) architecture: String,
-    pub(crate) is_podman: bool,
-    /// The socket of the endpoint on that host.
-    pub(crate) socket: PathBuf,
-    /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with version 0.1.2.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) joined: i64,
-    /// Whether the engine does not respond to its agent.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) is_stopped: bool,
-    /// Whether the node rejects the requests of others, after `arpanet2 hide docker`.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) is_hidden: bool,
-    /// Whether the node forwards published ports, and its containers can receive them.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) forwards_ports: bool,
-    /// Whether the node takes part in replacements that start first.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) replaces_containers: bool,
-    /// The directory for the copies of mounted files on that host. `None` from a node of version 0.1.2.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) files: Option<PathBuf>,
-    /// Whether the node has the routes that [protect from prunes](crate::pruning). Version 0.1.3 lacks them.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) keeps_objects: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VolumeSummary {
-    pub(crate) name: String,
-    pub(crate) is_shared: bool,
-    /// Whether containers use it that have nothing to do with the cluster. Other hosts can have their own volume of this name.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) is_private: bool,
-    pub(crate) labels: Value,
-}
-
-/// A container to remove when its node returns.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Removal {
-    pub(crate) node: NodeAddr,
-    /// The container's [key](crate::labels::key), which is known even if the response to its creation was lost.
-    pub(crate) placement: String,
-    pub(crate) with_volumes: bool,
-    /// Whether the container stays if it turns out to be running.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) only_if_stopped: bool,
-}
+pub(crate) use self::publisher::COPIES_DIRECTORY;
 
 /// The content of `endpoint.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct StoredState {
+pub(crate) struct StoredState {
     /// The nodes that this one has seen, including itself.
     nodes: Vec<StoredNode>,
     /// The last inventories with data of the nodes that were removed, or have lost their state.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     former: Vec<StoredNode>,
-    removals: BTreeSet<Removal>,
+    pub(crate) removals: BTreeSet<Removal>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    transfers: BTreeSet<Transfer>,
+    pub(crate) transfers: BTreeSet<Transfer>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     vanished: BTreeMap<String, Vanished>,
-    /// From the oldest.
+    /// The oldest settlement is first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     settled: Vec<String>,
 }
@@ -185,129 +76,186 @@ struct StoredNode {
     records: Records,
 }
 
-/// The inventories' part of an endpoint.
+/// The inventories of all nodes, and what this node adds to its own.
 #[derive(Debug)]
-pub(crate) struct InventoryState {
+pub(crate) struct Inventories {
+    pub(crate) site: Arc<Site>,
+    pub(crate) claims: Claims,
+    /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
+    pub(crate) spares_changed: Notify,
+    /// See [`EngineInfo::joined`].
+    pub(crate) joined: i64,
     stored: PersistedValue<StoredState>,
     local: tokio::sync::Mutex<LocalInventory>,
     /// The key of this node. After its removal, the roster has none, or already that with which it joins again.
     key: Option<NodePublicKey>,
-    /// See [`EngineInfo::joined`].
-    pub(crate) joined: i64,
     /// See [`StoredState::former`].
     former: parking_lot::Mutex<BTreeMap<NodeAddr, Arc<Inventory>>>,
 }
 
-impl InventoryState {
+impl Inventories {
+    /// Reads the files, and starts to follow all nodes. The site has the current nodes when this returns.
+    ///
     /// A damaged file counts as empty: no volume is then created while a node is down.
-    pub(crate) async fn open(
-        state_dir: &Path,
-        local: NodeAddr,
-        key: Option<NodePublicKey>,
-    ) -> Result<Self> {
-        let stored = state_file::open::<StoredState>(state_dir.join("endpoint.json")).await?;
+    pub(crate) async fn start(
+        images: Arc<ImageCatalog>,
+        peers: Arc<dyn CallTransport>,
+    ) -> arpanet_core::Result<Arc<Self>> {
+        let site = Arc::clone(&images.site);
+        let (local, directory) = (site.local.node, &site.config.state_dir);
+        // An agent starts its endpoint before `Cluster::membership` has a value.
+        let roster = site.cluster.discovery().roster().await.unwrap_or_default();
+        let key = roster.holder(local).map(|holder| holder.public_key);
+        let stored = state_file::open::<StoredState>(directory.join("endpoint.json")).await?;
         let state = stored.get();
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
         state.apply_to(&mut inventory);
+        inventory.stuck_removals.clear();
         if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
-            // Nothing is published until the engine has confirmed it.
+            // The node has joined again. It publishes nothing until the engine has confirmed it.
             inventory.info = None;
             let containers = inventory.containers.values_mut();
             containers.for_each(|container| container.set_rank(duplicates::UNRANKED));
         }
-        let now = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_millis();
-        Ok(Self {
-            joined: (inventory.info.as_ref())
-                .map_or(now.try_into().unwrap_or_default(), |info| info.joined),
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = now.as_millis().try_into().unwrap_or_default();
+        let inventories = Arc::new(Self {
+            claims: Claims::open(directory).await?,
+            spares_changed: Notify::new(),
+            joined: inventory.info.as_ref().map_or(now, |info| info.joined),
             local: LocalInventory::new(inventory).into(),
             former: Default::default(),
             // A removed node keeps its key, so that it notices the next one.
             key: key.or(own.and_then(|own| own.key)),
             stored,
+            site: Arc::clone(&site),
+        });
+        site.spawn(Tracker::start(Arc::clone(&inventories), peers).await?.run());
+        site.spawn(vanished::follow(Arc::clone(&inventories)));
+        site.spawn(publisher::run(Arc::clone(&inventories), images));
+        Ok(inventories)
+    }
+
+    /// Returns what this node has stored. It can be newer than the inventory that the site has of this node.
+    pub(crate) fn own(&self) -> Arc<StoredState> {
+        self.stored.get()
+    }
+
+    /// Returns the last inventories of the nodes that were removed, and have not joined again.
+    fn absent(&self, nodes: &Nodes) -> BTreeMap<NodeAddr, Arc<Inventory>> {
+        let mut former = self.former.lock().clone();
+        former.retain(|node, _| nodes.info(*node).is_none());
+        former
+    }
+
+    /// Calls a function with the inventories of the other nodes.
+    fn with_others<T>(&self, read: impl FnOnce(Vec<(NodeAddr, &Inventory)>) -> T) -> T {
+        let nodes = self.site.nodes();
+        let others = (nodes.iter()).filter(|node| node.address != self.site.local.node);
+        let others = others.filter_map(|node| Some((node.address, node.inventory.as_deref()?)));
+        read(others.collect())
+    }
+
+    pub(crate) fn removals(&self) -> Removals {
+        let mut pending = self.own().removals.clone();
+        self.with_others(|others| {
+            pending.extend(others.iter().flat_map(|(_, other)| other.removals.clone()))
+        });
+        Removals { pending }
+    }
+
+    /// Has a container of an unreachable node removed when that returns.
+    pub(crate) async fn remove_later(&self, removal: Removal) -> Result<()> {
+        self.change(|state| state.removals.extend([removal])).await
+    }
+
+    pub(crate) fn transfers(&self) -> Transfers {
+        let own = self.own();
+        self.with_others(|others| {
+            let others = others.iter().map(|(node, other)| (*node, &other.transfers));
+            Transfers::new(others.chain([(self.site.local.node, &own.transfers)]))
         })
     }
 
-    /// Returns [the data](Inventory::local_data) of this host, or `None` before its engine has responded.
-    pub(crate) async fn local_data(&self) -> Option<Vec<String>> {
-        let inventory = &self.local.lock().await.inventory;
-        inventory.info.as_ref().map(|_| inventory.local_data())
+    /// Fails with a conflict if an open transfer concerns the `subject`, such as "the volume db".
+    pub(crate) fn check_not_moving(
+        &self,
+        subject: &str,
+        concerns: impl Fn(&Transfer) -> bool,
+    ) -> Result<()> {
+        let Some(transfer) = self.transfers().open.into_iter().find(concerns) else {
+            return Ok(());
+        };
+        let (nodes, ends) = (self.site.nodes(), [transfer.from, transfer.to]);
+        let [from, to] = ends.map(|node| nodes.name(node));
+        let hint = match ends.map(|node| nodes.engine(node).is_some()) {
+            [false, _] => format!("start {from}, or give up its data with arpanet2 forget {from}"),
+            [_, false] => format!("start {to}; arpanet2 forget {to} undoes the move"),
+            _ => "wait for the end of the move".to_owned(),
+        };
+        Err(Error::conflict(format!("{subject} is moving from {from} to {to}")).with_hint(hint))
     }
 
-    pub(crate) fn former(&self) -> BTreeMap<NodeAddr, Arc<Inventory>> {
-        self.former.lock().clone()
+    pub(crate) fn check_volume_not_moving(&self, name: &str) -> Result<()> {
+        let subject = format!("the volume {name}");
+        self.check_not_moving(&subject, |transfer| transfer.volumes.contains(name))
     }
-
-    /// Returns the removals of this node's clients.
-    pub(crate) fn removals(&self) -> BTreeSet<Removal> {
-        self.stored.get().removals.clone()
-    }
-
-    /// See [`Inventory::transfers`].
-    pub(crate) fn transfers(&self) -> BTreeSet<Transfer> {
-        self.stored.get().transfers.clone()
-    }
-}
-
-/// Starts both tasks. The context has the current nodes when this returns.
-pub(crate) async fn start(context: &Arc<Context>, peers: Arc<dyn CallTransport>) -> Result<()> {
-    let tracker = tracker::Tracker::start(Arc::clone(context), peers).await?;
-    context.spawn(tracker.run());
-    context.spawn(vanished::follow(Arc::clone(context)));
-    context.spawn(publisher::run(Arc::clone(context)));
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use arpanet_testkit::state_fixtures;
-    use serde_json::json;
+
+    use arpanet_core::label;
+    use serde_json::{Value, json};
 
     use super::*;
-    use crate::labels;
-    use arpanet_core::label;
+    use crate::docker::labels;
+
+    /// Parses the texts, because the order of keys is not part of the format.
+    fn parse(records: &Records) -> BTreeMap<&String, Value> {
+        let parse = |text| serde_json::from_str(text).unwrap();
+        BTreeMap::from_iter(records.iter().map(|(key, text)| (key, parse(text))))
+    }
 
     fn read_json(path: &Path) -> Value {
         serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
     }
 
-    /// Parses the texts, because the order of keys is not part of the format.
-    fn parse(records: &Records) -> BTreeMap<&String, Value> {
-        let parse = |text| serde_json::from_str(text).unwrap();
-        records
-            .iter()
-            .map(|(key, text)| (key, parse(text)))
-            .collect()
-    }
-
-    /// Opens the `endpoint.json` of node 0.1, and checks that no value is lost.
-    pub(super) async fn open_whole(path: &Path) -> InventoryState {
-        let state = InventoryState::open(path.parent().unwrap(), "0.1".parse().unwrap(), None);
-        let state = state.await.unwrap();
-        let stored = state.stored.get();
+    /// Opens an `endpoint.json`, and checks that no value is lost.
+    pub(super) async fn open_whole(path: &Path) -> Arc<StoredState> {
+        let stored = state_file::open::<StoredState>(path.to_owned())
+            .await
+            .unwrap()
+            .get();
         assert_eq!(json!(*stored), read_json(path));
         for node in stored.nodes.iter().chain(&stored.former) {
             let inventory = records::decode(&node.records);
             assert_eq!(parse(&records::encode(&inventory)), parse(&node.records));
         }
-        state
+        stored
     }
 
     #[tokio::test]
     async fn state_format_1_opens_whole() {
         for path in state_fixtures::find("docker/endpoint.json") {
             let state = open_whole(&path).await;
-            assert_eq!(state.removals().len(), 1);
+            assert_eq!(state.removals.len(), 1);
 
             let mut data = BTreeSet::new();
-            for node in &state.stored.get().nodes {
+            for node in &state.nodes {
                 let inventory = records::decode(&node.records);
                 data.extend(inventory.volumes.into_keys());
-                data.extend(inventory.containers.into_values().filter_map(|it| it.data));
+                data.extend(
+                    inventory
+                        .containers
+                        .into_values()
+                        .filter_map(|container| container.data),
+                );
             }
             let expected = ["data", "files", "the volume data", "the volume files"];
             assert_eq!(Vec::from_iter(data), expected);

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::application::DuplicateKind;
+use arpanet_core::application::{DuplicateKind, StuckRemoval};
 use arpanet_core::cluster::ClusterEvent;
+use arpanet_core::label;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -17,24 +17,18 @@ use tokio::time::{sleep, timeout};
 
 use super::local::{Changes, LocalInventory};
 use super::records::{self, INDEX_KEY};
-use super::{EngineInfo, Removal, StoredState};
-use crate::context::Context;
-use crate::error::{ApiError, ApiResult};
-use crate::events::history;
-use crate::json::Json;
-use crate::mounts::is_anonymous;
-use crate::relocation::Protection;
-use crate::relocation::transfer::Transfer;
-use crate::request::ApiRequest;
-use crate::response::{self, JsonLines, Response};
-use crate::version::{ApiVersion, ApiVersions};
-use crate::{files, images, labels};
+use super::{Inventories, StoredState};
+use crate::docker::mounts::is_anonymous;
+use crate::docker::{ApiVersion, ApiVersions, Json, Labels};
+use crate::error::{Error, Result};
+use crate::images::{ImageCatalog, local};
+use crate::model::{Capability, EngineInfo, Inventory, Protection, ServiceId};
+use crate::transport::requests::Refresh;
+use crate::transport::{JsonLines, Request, history};
 
-/// The route that makes an endpoint publish its volumes at once.
-///
-/// The parameter `container` adds the container with this id. The parameter `stopped` states that a
-/// client has stopped that container.
-pub(crate) const REFRESH_PATH: &str = "/arpanet2/refresh";
+/// The directory for the copies of mounted files, in the state directory. Only root can enter it.
+pub(crate) const COPIES_DIRECTORY: &str = "files";
+const MAX_REASON_CHARACTERS: usize = 300;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const BATCH_TIME: Duration = Duration::from_millis(50);
@@ -49,27 +43,29 @@ const ACTIONS: [&str; 17] = [
     "tag", "pull", "load", "import", "delete",
 ];
 
-pub(super) async fn run(context: Arc<Context>) {
+pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>) {
     let follow_engine = async {
         loop {
-            if let Err(error) = follow(&context).await {
+            if let Err(error) = follow(&inventories, &images).await {
                 tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
             }
             // A stopping endpoint closes its own connections to the engine, which does not mean
             // that the engine has stopped.
-            if context.stopped.is_cancelled() {
+            if inventories.site.stopped.is_cancelled() {
                 return;
             }
             // Other nodes still need the last inventory while the engine is down, so it is only
             // marked as stopped.
-            let _ = change_info(&context, |info| info.is_stopped = true).await;
+            let _ = inventories
+                .amend(|own| own.info.iter_mut().for_each(|info| info.is_stopped = true))
+                .await;
             sleep(RETRY_INTERVAL).await;
         }
     };
     let follow_hiding = async {
-        let mut is_hidden = context.is_hidden.clone();
+        let mut is_hidden = inventories.site.is_hidden.clone();
         while is_hidden.changed().await.is_ok() {
-            let _ = change_info(&context, |_| {}).await;
+            let _ = inventories.amend(|_| {}).await;
         }
     };
     tokio::join!(follow_engine, follow_hiding);
@@ -94,28 +90,32 @@ impl Queue {
 /// An engine that shuts down reports stop commands that no client has sent. It accepts no new
 /// connection by then, so these commands stay in the queue. The end of the stream discards the
 /// queue.
-async fn follow(context: &Context) -> ApiResult<()> {
-    let request = ApiRequest::get("/events").filter("event", ACTIONS);
-    let events = JsonLines::new(context.local.call(request).await?);
+async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> {
+    let request = Request::get("/events").filter("event", ACTIONS);
+    let events = JsonLines::new(inventories.site.local.call(request).await?);
     let queue = Queue::default();
     tokio::select! {
         biased;
-        result = read_events(context, events, &queue) => result,
-        () = follow_health(context, &queue) => Ok(()),
-        result = apply_changes(context, &queue) => result,
+        result = read_events(images, events, &queue) => result,
+        () = follow_health(inventories, &queue) => Ok(()),
+        result = apply_changes(inventories, &queue) => result,
     }
 }
 
-async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) -> ApiResult<()> {
-    images::on_event(context, None).await;
-    let failed = |error| context.local.unreachable(&error);
+async fn read_events(catalog: &ImageCatalog, mut events: JsonLines, queue: &Queue) -> Result<()> {
+    local::on_event(catalog, None).await;
+    let failed = |error| catalog.site.local.unreachable(&error);
     while let Some(event) = events.next().await.map_err(failed)? {
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match (event["Type"].text(), attributes["container"].as_str()) {
             ("container", _) => queue.add(|changes| {
                 changes.container_ids.insert(id.to_owned());
                 let is_early = ["die", "pause", "unpause"].contains(&event["Action"].text());
-                if is_early && labels::service("", attributes).is_some() {
+                let has_ingress = Labels(attributes).is_set(label::INGRESS);
+                if is_early
+                    && (has_ingress
+                        || !matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_)))
+                {
                     changes.unsettled.insert(id.to_owned());
                 }
                 changes.stops.extend(stop_command(&event));
@@ -125,7 +125,7 @@ async fn read_events(context: &Context, mut events: JsonLines, queue: &Queue) ->
                 changes.network_events.insert(id.to_owned());
             }),
             ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
-            ("image", _) => images::on_event(context, Some(&event)).await,
+            ("image", _) => local::on_event(catalog, Some(&event)).await,
             _ => {}
         }
     }
@@ -142,15 +142,15 @@ fn stop_command(event: &Value) -> Option<(String, i64)> {
 }
 
 /// Returns the stop commands that are still in the engine's event history.
-async fn earlier_stops(context: &Context) -> BTreeMap<String, i64> {
-    let events = history::recent(&context.local, ["kill", "stop"]).await;
+async fn earlier_stops(inventories: &Inventories) -> BTreeMap<String, i64> {
+    let events = history::recent(&inventories.site.local, ["kill", "stop"]).await;
     events.iter().filter_map(stop_command).collect()
 }
 
 /// Follows the health checks of the label `arpanet.check`. The engine does not run them, so it
 /// sends no events for them.
-async fn follow_health(context: &Context, queue: &Queue) {
-    let mut events = context.cluster.events();
+async fn follow_health(inventories: &Inventories, queue: &Queue) {
+    let mut events = inventories.site.cluster.events();
     loop {
         match events.recv().await {
             Ok(ClusterEvent::Health { container, .. }) => {
@@ -163,28 +163,27 @@ async fn follow_health(context: &Context, queue: &Queue) {
     }
 }
 
-async fn apply_changes(context: &Context, queue: &Queue) -> ApiResult<()> {
-    let version = context.local.json(ApiRequest::get("/version")).await?;
+async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
     let mut changes = Changes {
-        info: Some(engine_info(context, &version)?),
+        info: Some(engine_info(inventories).await?),
         all_containers: true,
         volumes: true,
-        stops: earlier_stops(context).await,
+        stops: earlier_stops(inventories).await,
         ..Changes::default()
     };
     loop {
-        let needs_polling = refresh(context, changes).await?;
+        let needs_polling = refresh(inventories, changes).await?;
         changes = loop {
             match needs_polling {
                 true => drop(timeout(POLL_INTERVAL, queue.added.notified()).await),
                 false => queue.added.notified().await,
             }
             sleep(BATCH_TIME).await;
-            let local = &context.inventory.local;
+            let local = &inventories.local;
             let unstarted = local.lock().await.due_for_start(POLL_INTERVAL);
             let mut changes = std::mem::take(&mut *queue.changes.lock());
             changes.container_ids.extend(unstarted);
-            let duplicates = &context.cluster.applications().duplicates;
+            let duplicates = &inventories.site.cluster.applications().duplicates;
             changes.paths = duplicates
                 .iter()
                 .any(|found| found.kind == DuplicateKind::Path);
@@ -193,14 +192,17 @@ async fn apply_changes(context: &Context, queue: &Queue) -> ApiResult<()> {
             }
         };
         if !changes.stops.is_empty() {
-            context.local.close_idle();
+            inventories.site.local.close_idle();
         }
     }
 }
 
-fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
+async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
+    let site = &inventories.site;
+    let (version, info) = tokio::try_join!(site.local.get("/version"), site.local.get("/info"))?;
+    let runtimes = info["Runtimes"].entries().map(|(name, _)| name.clone());
     let parse = |field: &str| version[field].text().parse().ok();
-    let max = parse("ApiVersion").ok_or_else(|| ApiError::internal("the engine has no version"))?;
+    let max = parse("ApiVersion").ok_or_else(|| Error::internal("the engine has no version"))?;
     let min = parse("MinAPIVersion").unwrap_or(ApiVersion(1, 24));
     let mut components = version["Components"].items().iter();
     Ok(EngineInfo {
@@ -208,128 +210,127 @@ fn engine_info(context: &Context, version: &Value) -> ApiResult<EngineInfo> {
         api: ApiVersions { min, max },
         architecture: version["Arch"].text().to_owned(),
         is_podman: components.any(|component| component["Name"].text().contains("Podman")),
-        socket: context.config.socket.clone(),
-        joined: context.inventory.joined,
+        socket: site.config.socket.clone(),
+        joined: inventories.joined,
         is_stopped: false,
         is_hidden: false,
-        forwards_ports: context.cluster.overlay().capabilities().published_ports,
-        replaces_containers: context.cluster.overlay().capabilities().redirects,
-        files: Some(context.config.state_dir.join(files::DIRECTORY)),
-        keeps_objects: true,
+        forwards_ports: site.cluster.overlay().capabilities().published_ports,
+        replaces_containers: site.cluster.overlay().capabilities().redirects,
+        files: Some(site.config.state_dir.join(COPIES_DIRECTORY)),
+        published_capability: Some(Capability::LATEST),
+        runtimes: runtimes.collect(),
     })
 }
 
 /// Applies changes to the local inventory, and publishes it. Returns
 /// [`LocalInventory::needs_polling`].
-async fn refresh(context: &Context, changes: Changes) -> ApiResult<bool> {
-    let local = &mut *context.inventory.local.lock().await;
-    local.update(context, changes).await?;
+async fn refresh(inventories: &Inventories, changes: Changes) -> Result<bool> {
+    let local = &mut *inventories.local.lock().await;
+    local.update(inventories, changes).await?;
     if !local.newly_vanished.is_empty() {
         let reports = local.newly_vanished.iter();
         let reports = reports.map(|vanished| (vanished.id.clone(), vanished.clone()));
         let store = |state: &mut StoredState| state.vanished.extend(reports);
         // If storing fails, the reports stay in the list, and the next refresh stores them.
-        if context.inventory.stored.change(store).await.is_ok() {
+        if inventories.stored.change(store).await.is_ok() {
             local.newly_vanished.clear();
         }
     }
-    publish(context, local).await?;
+    publish(inventories, local).await?;
     Ok(local.needs_polling())
 }
 
-/// Handles [`REFRESH_PATH`]. Returns when the other nodes have received the changes.
-pub(crate) async fn refresh_now(context: &Context, request: &ApiRequest) -> ApiResult<Response> {
-    let changes = Changes {
-        volumes: true,
-        are_dismissed: request.query.is_true("stopped"),
-        container_ids: request.query.all("container").map(str::to_owned).collect(),
-        ..Changes::default()
-    };
-    refresh(context, changes).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
-}
-
-/// Publishes the current state of the containers with these ids.
-pub(crate) async fn refresh_containers(
-    context: &Context,
-    ids: impl IntoIterator<Item = &str>,
-) -> ApiResult<()> {
-    let changes = Changes {
-        container_ids: ids.into_iter().map(str::to_owned).collect(),
-        ..Changes::default()
-    };
-    refresh(context, changes).await.map(drop)
-}
-
-/// Publishes the networks of this node's [keepers](crate::pruning::keepers), if they have changed.
-pub(crate) async fn publish_kept_networks(context: &Context) -> ApiResult<()> {
-    let local = &mut *context.inventory.local.lock().await;
-    match local.inventory.kept_networks == context.keepers.networks() {
-        true => Ok(()),
-        false => publish(context, local).await,
+impl Inventories {
+    /// Publishes the current state of the containers with these ids, and optionally that of the volumes.
+    async fn refresh_now(
+        &self,
+        ids: BTreeSet<String>,
+        volumes: bool,
+        are_dismissed: bool,
+    ) -> Result<()> {
+        let changes = Changes {
+            volumes,
+            are_dismissed,
+            container_ids: ids,
+            ..Changes::default()
+        };
+        refresh(self, changes).await.map(drop)
     }
-}
 
-async fn change_info(context: &Context, change: fn(&mut EngineInfo)) -> ApiResult<()> {
-    let local = &mut *context.inventory.local.lock().await;
-    local.inventory.info.iter_mut().for_each(change);
-    publish(context, local).await
-}
-
-/// Publishes the deputies of a container of this node.
-pub(crate) async fn set_protection(
-    context: &Context,
-    id: &str,
-    protection: Option<Protection>,
-) -> ApiResult<()> {
-    let local = &mut *context.inventory.local.lock().await;
-    let container = local.inventory.containers.get_mut(id);
-    if let Some(details) = container.and_then(|container| container.details.as_mut()) {
-        details.protection = protection;
+    pub(crate) async fn refresh_on_request(&self, request: Refresh) -> Result<()> {
+        let ids = request.container.into_iter().collect();
+        self.refresh_now(ids, true, request.stopped).await
     }
-    publish(context, local).await
-}
 
-/// Stores and publishes a change of this node's removals.
-pub(crate) async fn change_removals(
-    context: &Context,
-    change: impl FnOnce(&mut BTreeSet<Removal>),
-) -> ApiResult<()> {
-    change_stored(context, |state| change(&mut state.removals)).await
-}
+    pub(crate) async fn refresh_containers(&self, ids: &[&str]) -> Result<()> {
+        let ids = ids.iter().map(ToString::to_string).collect();
+        self.refresh_now(ids, false, false).await
+    }
 
-/// Stores and publishes a change of this node's transfers, together with further removals.
-pub(crate) async fn change_transfers(
-    context: &Context,
-    change: impl FnOnce(&mut BTreeSet<Transfer>),
-    removals: impl IntoIterator<Item = Removal>,
-) -> ApiResult<()> {
-    change_stored(context, |state| {
-        change(&mut state.transfers);
-        state.removals.extend(removals);
-    })
-    .await
-}
+    /// Changes a part of this node's inventory that is not stored, and publishes it.
+    async fn amend(&self, change: impl FnOnce(&mut Inventory)) -> Result<()> {
+        let local = &mut *self.local.lock().await;
+        change(&mut local.inventory);
+        publish(self, local).await
+    }
 
-pub(super) async fn change_stored(
-    context: &Context,
-    change: impl FnOnce(&mut StoredState),
-) -> ApiResult<()> {
-    let local = &mut *context.inventory.local.lock().await;
-    context.inventory.stored.change(change).await?;
-    publish(context, local).await
+    /// Publishes the networks of this node's claims, if they have changed.
+    pub(crate) async fn publish_claims(&self) -> Result<()> {
+        let local = &mut *self.local.lock().await;
+        match local.inventory.kept_networks == self.claims.networks() {
+            true => Ok(()),
+            false => publish(self, local).await,
+        }
+    }
+
+    /// Publishes the deputies of a container of this node.
+    pub(crate) async fn set_protection(
+        &self,
+        id: &str,
+        protection: Option<Protection>,
+    ) -> Result<()> {
+        let protect = |own: &mut Inventory| {
+            if let Some(details) = own
+                .containers
+                .get_mut(id)
+                .and_then(|known| known.details.as_mut())
+            {
+                details.protection = protection;
+            }
+        };
+        self.amend(protect).await
+    }
+
+    /// Publishes why the engine keeps refusing to remove an object, such as "the volume db". `None` withdraws that.
+    pub(crate) async fn report_stuck(&self, object: &str, error: Option<&Error>) {
+        let reason = error.map(|error| format!("{:.MAX_REASON_CHARACTERS$}", error.message));
+        let stuck =
+            reason.map(|reason| StuckRemoval::new(self.site.local.node, object.to_owned(), reason));
+        let report = |own: &mut Inventory| match stuck {
+            Some(stuck) => drop(own.stuck_removals.insert(object.to_owned(), stuck)),
+            None => drop(own.stuck_removals.remove(object)),
+        };
+        let _ = self.amend(report).await;
+    }
+
+    /// Stores and publishes a change of this node's state.
+    pub(crate) async fn change(&self, change: impl FnOnce(&mut StoredState)) -> Result<()> {
+        let local = &mut *self.local.lock().await;
+        self.stored.change(change).await?;
+        publish(self, local).await
+    }
 }
 
 /// Publishes the records that have changed. After a failure or a cancellation, the next call
 /// repeats the writes.
-async fn publish(context: &Context, local: &mut LocalInventory) -> ApiResult<()> {
+async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Result<()> {
     if let Some(info) = &mut local.inventory.info {
-        info.is_hidden = context.is_hidden();
+        info.is_hidden = inventories.site.is_hidden();
     }
-    let stored = &context.inventory.stored;
+    let stored = &inventories.stored;
     stored.get().apply_to(&mut local.inventory);
-    local.inventory.kept_networks = context.keepers.networks();
-    let discovery = context.cluster.discovery();
+    local.inventory.kept_networks = inventories.claims.networks();
+    let discovery = inventories.site.cluster.discovery();
     let records = records::encode(&local.inventory);
     let published = &mut local.published;
     // The index names the other records, so it is published last, when they have arrived.

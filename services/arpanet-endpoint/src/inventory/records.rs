@@ -6,14 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
+use arpanet_core::application::StuckRemoval;
 use arpanet_core::discovery::{Record, RecordKey};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::vanished::Vanished;
-use super::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
-use crate::paths::UsedPath;
+use crate::model::{
+    AnyContainer, ContainerSummary, EngineInfo, Inventory, UsedPath, Vanished, VolumeSummary,
+    stable_hash,
+};
 
 pub(crate) const PREFIX: &str = "endpoint/";
 pub(super) const INDEX_KEY: &str = "endpoint/index";
@@ -33,14 +35,6 @@ struct Index {
     keys: BTreeSet<String>,
 }
 
-/// FNV-1a with a final mix. All nodes and releases must compute the same value.
-pub(crate) fn stable_hash(text: &str) -> u64 {
-    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8
-}
-
 /// Returns no records before the engine has responded once.
 pub(super) fn encode(inventory: &Inventory) -> Records {
     let mut records = Records::new();
@@ -56,11 +50,12 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     add_lists(&mut records, "paths", &inventory.paths);
     add_lists(&mut records, "volumes", &inventory.volumes);
     let removals = inventory.removals.iter();
-    let removals = removals.map(|removal| (&removal.placement, removal));
+    let removals = removals.map(|removal| (&removal.key, removal));
     add_lists(&mut records, "removals", removals);
     let transfers = inventory.transfers.iter();
     let transfers = transfers.map(|transfer| (&transfer.id, transfer));
     add_lists(&mut records, "transfers", transfers);
+    add_lists(&mut records, "stuck-removals", &inventory.stuck_removals);
     add_lists(&mut records, "vanished", &inventory.vanished);
     for (kind, names) in [
         ("kept-networks", &inventory.kept_networks),
@@ -137,6 +132,9 @@ pub(super) fn decode(records: &Records) -> Inventory {
         volumes: by_key(volumes, |volume| &volume.name),
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
+        stuck_removals: by_key(items::<StuckRemoval>(records, "stuck-removals"), |stuck| {
+            &stuck.object
+        }),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
@@ -158,7 +156,7 @@ fn items<T: DeserializeOwned>(records: &Records, kind: &str) -> impl Iterator<It
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::{ApiVersion, ApiVersions};
+    use crate::docker::{ApiVersion, ApiVersions};
 
     fn inventory(volumes: usize) -> Inventory {
         let volume = |number| VolumeSummary {
@@ -181,7 +179,8 @@ mod tests {
                 forwards_ports: true,
                 replaces_containers: true,
                 files: None,
-                keeps_objects: true,
+                runtimes: BTreeSet::new(),
+                published_capability: Some(crate::model::Capability::LATEST),
             }),
             volumes: by_key((0..volumes).map(volume), |volume| &volume.name),
             ..Inventory::default()

@@ -4,30 +4,31 @@ use arpanet_testkit::state_fixtures;
 
 use super::records;
 use super::tests::open_whole;
-use crate::relocation::transfer::Transfers;
-use crate::replacement::Place;
+use crate::model::{AnyContainer, Place, Transfers};
 
 #[tokio::test]
 async fn state_format_1_of_an_application_opens_whole() {
     for path in state_fixtures::find("application/node1/endpoint.json") {
-        let state = open_whole(&path).await;
-        let stored = state.stored.get();
+        let stored = open_whole(&path).await;
         let all = Vec::from_iter(
             stored
                 .nodes
                 .iter()
                 .map(|it| (it.address, records::decode(&it.records))),
         );
-        let transfers = Transfers::in_inventories(all.iter().map(|it| (it.0, &it.1)));
-        assert_eq!(transfers.open().count(), 1);
-        assert!(transfers.open().eq(&state.transfers()));
+        let transfers = Transfers::new(
+            all.iter()
+                .map(|(node, inventory)| (*node, &inventory.transfers)),
+        );
+        assert_eq!(transfers.open.len(), 1);
+        assert!(transfers.open.iter().eq(&stored.transfers));
         assert_eq!(
             all[0].1.local_data(),
             ["the path /var/lib/shop/logs", "the volume shop_data"]
         );
 
         let containers = || all.iter().flat_map(|it| it.1.containers.values());
-        assert!(containers().any(|it| it.place().1 == Place::Next));
+        assert!(containers().any(|it| it.place() == Place::Next));
         let protections = || containers().filter_map(|it| it.protection());
         assert!(protections().any(|it| it.deputies.len() == 2));
         assert!(protections().any(|it| it.obstacle.is_some()));

@@ -8,32 +8,72 @@ use arpanet_core::cluster::CallTransport;
 use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
 use arpanet_core::roster::NodePublicKey;
 use arpanet_core::watch::Watch;
-use arpanet_core::{NodeAddr, Result};
+use arpanet_core::{Cluster, NodeAddr, Result};
 use tokio::time::sleep;
 
 use super::records::{self, PREFIX, Records};
-use super::vanished::{self, Vanished};
-use super::{Inventory, StoredNode};
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::nodes::{Node, Nodes};
-use crate::pool::Route;
+use super::{Inventories, StoredNode, vanished};
+use crate::model::Inventory;
+use crate::transport::{Engine, Node, Nodes, Route};
 
 /// How often the roster is read while a node is away. Discovery reports no change when a stopped node is forgotten.
 const ROSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Tracker {
-    context: Arc<Context>,
+    inventories: Arc<Inventories>,
     peers: Arc<dyn CallTransport>,
-    member_changes: Watch<NodeAddr, Member>,
-    record_changes: Watch<(NodeAddr, RecordKey), Record>,
-    members: BTreeMap<NodeAddr, Member>,
-    records: BTreeMap<(NodeAddr, RecordKey), Record>,
+    discovered: Discovered,
     /// The last inventory of each node. The state file has the same content, unless the disk is
     /// full.
     seen: BTreeMap<NodeAddr, SeenNode>,
     former: BTreeMap<NodeAddr, SeenNode>,
+}
+
+/// The members, and the records with their inventories, as discovery has last reported them.
+#[derive(Debug)]
+pub(super) struct Discovered {
+    member_changes: Watch<NodeAddr, Member>,
+    record_changes: Watch<(NodeAddr, RecordKey), Record>,
+    members: BTreeMap<NodeAddr, Member>,
+    pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
+}
+
+impl Discovered {
+    /// Returns when the first [`update`](Self::update) has the current state.
+    pub(super) async fn watch(cluster: &Cluster) -> Result<Self> {
+        let member_changes = cluster.discovery().watch_members().await?;
+        let record_changes = cluster.discovery().watch_records(PREFIX).await?;
+        tokio::join!(member_changes.ready(), record_changes.ready());
+        Ok(Self {
+            member_changes,
+            record_changes,
+            members: BTreeMap::new(),
+            records: BTreeMap::new(),
+        })
+    }
+
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.member_changes.ready() => {}
+            () = self.record_changes.ready() => {}
+        }
+    }
+
+    /// Applies all changes. Returns `None` after discovery has stopped.
+    pub(super) fn update(&mut self) -> Option<()> {
+        while let Some(change) = self.member_changes.try_next() {
+            change?.apply_to(&mut self.members);
+        }
+        while let Some(change) = self.record_changes.try_next() {
+            change?.apply_to(&mut self.records);
+        }
+        Some(())
+    }
+
+    pub(super) fn is_up(&self, node: NodeAddr) -> bool {
+        (self.members.get(&node)).is_some_and(|member| member.state != MemberState::Down)
+    }
 }
 
 /// The stored records of a node, and the inventory that they encode.
@@ -52,25 +92,19 @@ impl SeenNode {
 
 impl Tracker {
     pub(super) async fn start(
-        context: Arc<Context>,
+        inventories: Arc<Inventories>,
         peers: Arc<dyn CallTransport>,
     ) -> Result<Self> {
-        let (discovery, stored) = (context.cluster.discovery(), context.inventory.stored.get());
+        let stored = inventories.own();
         let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone()));
         let mut tracker = Self {
-            member_changes: discovery.watch_members().await?,
-            record_changes: discovery.watch_records(PREFIX).await?,
-            members: BTreeMap::new(),
-            records: BTreeMap::new(),
+            discovered: Discovered::watch(&inventories.site.cluster).await?,
             seen: stored.nodes.iter().map(decode).collect(),
             former: stored.former.iter().map(decode).collect(),
-            context,
+            inventories,
             peers,
         };
-        tokio::join!(
-            tracker.member_changes.ready(),
-            tracker.record_changes.ready()
-        );
+
         tracker.update().await;
         Ok(tracker)
     }
@@ -79,14 +113,13 @@ impl Tracker {
         while let Some(is_node_away) = self.update().await {
             let [nodes, former] = [&self.seen, &self.former]
                 .map(|all| all.values().map(|node| node.stored.clone()).collect());
-            let stored = &self.context.inventory.stored;
+            let stored = &self.inventories.stored;
             let change = stored.change(|state| (state.nodes, state.former) = (nodes, former));
             if let Err(error) = change.await {
                 tracing::warn!(%error, "could not store the volumes and containers of other nodes");
             }
             tokio::select! {
-                () = self.member_changes.ready() => {}
-                () = self.record_changes.ready() => {}
+                () = self.discovered.changed() => {}
                 () = sleep(ROSTER_INTERVAL), if is_node_away => {}
             }
         }
@@ -94,15 +127,10 @@ impl Tracker {
 
     /// Applies all changes, and returns whether a node is away. Returns `None` after discovery has stopped.
     async fn update(&mut self) -> Option<bool> {
-        while let Some(change) = self.member_changes.try_next() {
-            change?.apply_to(&mut self.members);
-        }
-        while let Some(change) = self.record_changes.try_next() {
-            change?.apply_to(&mut self.records);
-        }
-        let roster = self.context.cluster.discovery().roster().await;
-        let roster = roster.unwrap_or_default();
-        let members = self.members.values();
+        self.discovered.update()?;
+        let site = Arc::clone(&self.inventories.site);
+        let roster = site.cluster.discovery().roster().await.unwrap_or_default();
+        let members = self.discovered.members.values();
         let members = members.map(|member| (member.node, member.name.to_string()));
         let holders = roster.holders();
         let holders = holders.map(|holder| (holder.node, holder.name.to_string()));
@@ -116,25 +144,24 @@ impl Tracker {
                 self.retire(node);
             }
         }
-        let earlier = self.context.nodes();
+        let earlier = site.nodes();
         let (mut nodes, mut is_node_away) = (Nodes::default(), false);
         for (address, name) in names {
-            let member = self.members.get(&address);
-            let is_up = member.is_some_and(|member| member.state != MemberState::Down);
+            let is_up = self.discovered.is_up(address);
             is_node_away |= !is_up;
-            let key = match address == self.context.local.node {
-                true => self.context.inventory.key,
+            let key = match address == site.local.node {
+                true => self.inventories.key,
                 false => roster.holder(address).map(|holder| holder.public_key),
             };
             let inventory = self.update_inventory(address, key, is_up);
             let info = inventory.as_ref().and_then(|known| known.info.as_ref());
             let engine = match info {
-                _ if address == self.context.local.node => Some(self.context.local.clone()),
+                _ if address == site.local.node => Some(site.local.clone()),
                 Some(info) if is_up => {
                     let engine = earlier.engine(address).cloned();
                     let mut engine = engine.unwrap_or_else(|| self.connect(address));
                     (engine.name, engine.versions) = (name.as_str().into(), Some(info.api));
-                    engine.keeps_objects = info.keeps_objects;
+                    engine.capability = info.capability();
                     Some(engine)
                 }
                 _ => None,
@@ -145,15 +172,15 @@ impl Tracker {
                 inventory,
                 engine,
             };
-            nodes.0.insert(address, node);
+            nodes.by_address.insert(address, node);
         }
         let nodes = Arc::new(nodes);
         let former = self.former.iter();
         let former = former.map(|(address, node)| (*address, Arc::clone(&node.inventory)));
-        *self.context.inventory.former.lock() = former.collect();
-        self.context.nodes.send_replace(Arc::clone(&nodes));
+        *self.inventories.former.lock() = former.collect();
+        site.nodes.send_replace(Arc::clone(&nodes));
         for engine in earlier.engines() {
-            if nodes.engine(engine.node).is_none() && engine.node != self.context.local.node {
+            if nodes.engine(engine.node).is_none() && engine.node != site.local.node {
                 engine.down.cancel();
             }
         }
@@ -166,7 +193,7 @@ impl Tracker {
         key: Option<NodePublicKey>,
         is_up: bool,
     ) -> Option<Arc<Inventory>> {
-        let published = records::of_node(address, &self.records);
+        let published = records::of_node(address, &self.discovered.records);
         let mut seen = self.seen.remove(&address);
         if let Some(earlier) = seen.take_if(|node| key.is_some() && node.stored.key != key) {
             self.retire(earlier);
@@ -192,12 +219,14 @@ impl Tracker {
     /// Keeps the last inventory of a node that was removed, or has lost its state.
     fn retire(&mut self, node: SeenNode) {
         let (address, inventory) = (node.stored.address, &node.inventory);
-        let shared = Arc::clone(&self.context);
-        let given_up = Vanished::with_node(address, &shared.nodes().name(address), inventory);
-        if address != shared.local.node && !given_up.is_empty() {
+        let shared = Arc::clone(&self.inventories);
+        let given_up = vanished::with_node(address, &shared.site.nodes().name(address), inventory);
+        if address != shared.site.local.node && !given_up.is_empty() {
             // A report waits for the lock of the local inventory. That must not delay the tracker,
             // so the report runs in its own task.
-            (self.context).spawn(async move { vanished::report(&shared, given_up).await });
+            self.inventories
+                .site
+                .spawn(async move { shared.report(given_up).await });
         }
         let mut containers = inventory.containers.values();
         if containers.any(|summary| summary.data.is_some()) || !inventory.local_data().is_empty() {
@@ -210,6 +239,11 @@ impl Tracker {
     fn connect(&self, node: NodeAddr) -> Engine {
         let routes = [Route::RemoteEngine, Route::RemoteEndpoint];
         let routes = routes.map(|route| route(Arc::clone(&self.peers), node));
-        Engine::new(node, "", routes, self.context.stopped.child_token())
+        Engine::new(
+            node,
+            "",
+            routes,
+            self.inventories.site.stopped.child_token(),
+        )
     }
 }

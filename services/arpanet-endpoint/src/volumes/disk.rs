@@ -1,54 +1,42 @@
 //! The volumes of this node's engine as directories, and the staging volumes in which their copies arrive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::content::{self, Usage};
-use super::pipe;
-use crate::context::Context;
-use crate::engine::Engine;
-use crate::error::{ApiError, ApiResult};
-use crate::json::Json;
-use crate::labels;
-use crate::pruning::keepers::{self, Owner, is_listed_keeper};
-use crate::request::ApiRequest;
-use crate::response::{Body, BodySender};
+use super::backup::ExportVolume;
+use super::{Usage, content, pipe};
+use crate::docker::{Container, Json, Labels, Volume, labels};
+use crate::error::{Error, Fault, Result};
+use crate::inventory::Inventories;
+use crate::inventory::claims::Owner;
+use crate::keepers;
+use crate::transport::{Body, BodySender, Engine, Selection, Site};
 
 /// The space that a copy must leave free, so that its containers can start.
 const RESERVE_BYTES: u64 = 100 << 20;
 const WRITE_BACK_INTERVAL: Duration = Duration::from_millis(200);
 const STAGING_INFIX: &str = ".arpanet2-";
 
-/// Returns why the files of an inspected volume are not in the engine's directory, as the end of a sentence about the volume.
-pub(crate) fn obstacle(volume: &Value) -> Option<String> {
-    match (volume["Driver"].text(), volume["Options"].entries().next()) {
-        ("local", None) => None,
-        ("local", _) => Some("has driver options".to_owned()),
-        (driver, _) => Some(format!("has the driver {driver}")),
-    }
-}
-
-async fn host_path(context: &Context, path: &Value) -> ApiResult<PathBuf> {
-    let root = context.host.root().await;
+async fn host_path(site: &Site, path: &Value) -> Result<PathBuf> {
+    let root = site.host.root().await;
     let root = root.filter(|_| path.text().starts_with('/'));
-    let root = root.ok_or_else(|| context.local.unreachable(&"its files are unknown"))?;
+    let root = root.ok_or_else(|| site.local.unreachable(&"its files are unknown"))?;
     Ok(root.join(path.text().trim_start_matches('/')))
 }
 
 /// A volume of this node's engine.
 #[derive(Debug)]
 pub(crate) struct LocalVolume<'a> {
-    context: &'a Context,
+    site: &'a Site,
     pub(crate) name: String,
     /// The directory `_data`. Its parent also belongs to the volume.
     pub(crate) path: PathBuf,
@@ -56,51 +44,54 @@ pub(crate) struct LocalVolume<'a> {
 
 impl<'a> LocalVolume<'a> {
     /// # Errors
-    /// 404 if it does not exist, and 409 if it has an [`obstacle`].
-    pub(crate) async fn open(context: &'a Context, name: &str) -> ApiResult<Self> {
-        Self::request(context, ApiRequest::get(format!("/volumes/{name}"))).await
+    /// 404 if it does not exist, and 409 if it has an [obstacle](Volume::obstacle).
+    pub(crate) async fn open(site: &'a Site, name: &str) -> Result<Self> {
+        Self::new(site, site.local.volume(name).await?).await
     }
 
     /// Creates a volume. An existing volume is returned unchanged.
-    pub(crate) async fn create(
-        context: &'a Context,
-        name: &str,
-        all_labels: &Value,
-    ) -> ApiResult<Self> {
-        let body = json!({"Name": name, "Labels": all_labels});
-        Self::request(context, ApiRequest::post("/volumes/create").json(&body)).await
+    pub(crate) async fn create(site: &'a Site, name: &str, all_labels: &Value) -> Result<Self> {
+        let json = json!({"Name": name, "Labels": all_labels});
+        let volume = site.local.create_volume(&Volume { json }).await?;
+        Self::new(site, volume).await
     }
 
     /// Creates the volume that receives a copy from the node `source`, and keeps it until [`discard_staged`]. A second call changes nothing.
     ///
     /// If the source abandons the copy, this node removes the volume.
     pub(crate) async fn stage(
-        context: &'a Context,
+        inventories: &'a Inventories,
         name: &str,
-        (source, id): (NodeAddr, &str),
-    ) -> ApiResult<Self> {
-        let staging = staging_name(name, id);
-        let owner = Owner::Arrival(source, id.to_owned());
-        Self::create(context, &staging, &staging_labels(name, (source, id))).await?;
-        if !context.keepers.keeps_volume(&owner, &staging) {
-            keepers::keep(context, &owner, None, [staging.as_str()]).await?;
+        source: NodeAddr,
+        id: &str,
+    ) -> Result<Self> {
+        let (owner, site) = (Owner::Arrival(source, id.to_owned()), &inventories.site);
+        let staging = Self::create_staging(site, name, source, id).await?.name;
+        if !inventories.claims.keeps_volume(&owner, &staging) {
+            keepers::keep(inventories, &owner, None, [staging.as_str()]).await?;
         }
-        Self::open(context, &staging).await
+        Self::open(site, &staging).await
     }
 
-    async fn request(context: &'a Context, request: ApiRequest) -> ApiResult<Self> {
-        let volume = context.local.json(request).await?;
-        let name = volume["Name"].text().to_owned();
-        if let Some(obstacle) = obstacle(&volume) {
-            return Err(ApiError::conflict(format!("the volume {name} {obstacle}"))
+    /// Same as [`stage`](Self::stage), but nothing protects the volume from a prune yet.
+    pub(crate) async fn create_staging(
+        site: &'a Site,
+        name: &str,
+        source: NodeAddr,
+        id: &str,
+    ) -> Result<Self> {
+        let all_labels = json!({labels::TRANSFER: format!("{source} {id} {name}")});
+        Self::create(site, &staging_name(name, id), &all_labels).await
+    }
+
+    async fn new(site: &'a Site, volume: Volume) -> Result<Self> {
+        let name = volume.name().to_owned();
+        if let Some(obstacle) = volume.obstacle() {
+            return Err(Error::conflict(format!("the volume {name} {obstacle}"))
                 .with_hint("copy its files with a container that mounts it"));
         }
-        let path = host_path(context, &volume["Mountpoint"]).await?;
-        Ok(Self {
-            context,
-            name,
-            path,
-        })
+        let path = host_path(site, &volume.json["Mountpoint"]).await?;
+        Ok(Self { site, name, path })
     }
 
     /// Runs a blocking operation on the volume's directory. `verb` names the operation in an error
@@ -109,7 +100,7 @@ impl<'a> LocalVolume<'a> {
         &self,
         verb: &str,
         operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> ApiResult<T> {
+    ) -> Result<T> {
         let path = self.path.clone();
         let result = spawn_blocking(move || operation(&path)).await;
         result
@@ -117,33 +108,33 @@ impl<'a> LocalVolume<'a> {
             .map_err(|error| self.failed(verb, &error))
     }
 
-    fn failed(&self, verb: &str, error: &io::Error) -> ApiError {
+    fn failed(&self, verb: &str, error: &io::Error) -> Error {
         use io::ErrorKind::{InvalidData, InvalidInput, QuotaExceeded, StorageFull, UnexpectedEof};
         let staged = self.name.split_once(STAGING_INFIX);
         let name = staged.map_or(&*self.name, |(volume, _)| volume);
-        let node = &self.context.local.name;
+        let node = &self.site.local.name;
         let start = format!("{node} could not {verb} the volume {name}");
         match error.kind() {
-            StorageFull | QuotaExceeded => ApiError::new(
-                StatusCode::INSUFFICIENT_STORAGE,
+            StorageFull | QuotaExceeded => Error::new(
+                Fault::DiskFull,
                 format!("{start}, because its disk is full"),
             )
             .with_hint(format!("free disk space on {node}, or choose another node")),
-            UnexpectedEof => ApiError::invalid(format!("{start}: the archive is incomplete")),
-            InvalidData | InvalidInput => ApiError::invalid(format!("{start}: {error}")),
-            _ => ApiError::internal(format!("{start}: {error}")),
+            UnexpectedEof => Error::invalid(format!("{start}: the archive is incomplete")),
+            InvalidData | InvalidInput => Error::invalid(format!("{start}: {error}")),
+            _ => Error::internal(format!("{start}: {error}")),
         }
     }
 
-    pub(crate) async fn measure(&self) -> ApiResult<Usage> {
+    pub(crate) async fn measure(&self) -> Result<Usage> {
         self.access("read", content::measure).await
     }
 
-    pub(crate) async fn digest(&self) -> ApiResult<String> {
+    pub(crate) async fn digest(&self) -> Result<String> {
         self.access("read", content::digest).await
     }
 
-    pub(crate) async fn is_empty(&self) -> ApiResult<bool> {
+    pub(crate) async fn is_empty(&self) -> Result<bool> {
         let is_empty = |path: &Path| match std::fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             entries => Ok(entries?.next().is_none()),
@@ -152,20 +143,31 @@ impl<'a> LocalVolume<'a> {
     }
 
     /// Writes all cached changes of the volume's file system to the disk.
-    pub(crate) async fn sync(&self) -> ApiResult<()> {
+    pub(crate) async fn sync(&self) -> Result<()> {
         self.access("store", |path| Ok(rustix::fs::syncfs(File::open(path)?)?))
             .await
     }
 
     /// Sends its tar archive. This ends when the body of `sender` is dropped.
-    pub(crate) async fn pack(&self, sender: &BodySender) -> ApiResult<()> {
+    pub(crate) async fn pack(&self, sender: &BodySender) -> Result<()> {
         let path = self.path.clone();
         let result = pipe::send(sender, move |output| content::pack(&path, output)).await;
         result.map_err(|error| self.failed("read", &error))
     }
 
+    /// Fills the volume with the files of a volume of another node.
+    pub(crate) async fn fetch(
+        &self,
+        source: &Engine,
+        name: &str,
+        report: impl FnMut(usize),
+    ) -> Result<()> {
+        let archive = source.ask(ExportVolume::with(name)).await?;
+        self.unpack(&mut archive.response.into_body(), report).await
+    }
+
     /// Creates the files of an archive, and passes the size of each of its parts to `report`.
-    pub(crate) async fn unpack(&self, body: &mut Body, report: impl FnMut(usize)) -> ApiResult<()> {
+    pub(crate) async fn unpack(&self, body: &mut Body, report: impl FnMut(usize)) -> Result<()> {
         let path = self.path.clone();
         let unpack = pipe::receive(body, report, move |input| content::unpack(&path, input));
         // Syncing during the unpacking leaves little work for the final sync.
@@ -181,26 +183,15 @@ impl<'a> LocalVolume<'a> {
         }
     }
 
-    pub(crate) async fn remove(&self) -> ApiResult<()> {
-        remove_local(self.context, &self.name).await
-    }
-}
-
-/// Removes a volume of this node, if it exists.
-pub(crate) async fn remove_local(context: &Context, name: &str) -> ApiResult<()> {
-    let request = ApiRequest::delete(format!("/volumes/{name}"));
-    match context.local.json(request).await {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
+    pub(crate) async fn remove(&self) -> Result<()> {
+        self.site.local.remove_volume(&self.name).await
     }
 }
 
 /// Returns the containers of an engine that mount a volume, also stopped ones, and without keepers.
-pub(crate) async fn users(engine: &Engine, name: &str) -> ApiResult<Vec<Value>> {
-    let request = ApiRequest::get("/containers/json").param("all", true);
-    let request = request.filter("volume", [name]);
-    let mut users = engine.json(request).await?.into_items();
-    users.retain(|user| !is_listed_keeper(user));
+pub(crate) async fn users(engine: &Engine, name: &str) -> Result<Vec<Container>> {
+    let mut users = engine.containers(Selection::Volume(name)).await?;
+    users.retain(|user| !user.is_keeper());
     Ok(users)
 }
 
@@ -210,27 +201,41 @@ pub(crate) fn staging_name(volume: &str, id: &str) -> String {
     format!("{volume:.200}{STAGING_INFIX}{id}")
 }
 
-pub(crate) fn staging_labels(volume: &str, (source, id): (NodeAddr, &str)) -> Value {
-    json!({labels::TRANSFER: format!("{source} {id} {volume}")})
-}
-
 /// Ends the keepers of a transfer or an import, and removes the staging volumes of these volumes.
 pub(crate) async fn discard_staged(
-    context: &Context,
-    volumes: &[&str],
-    (source, id): (NodeAddr, &str),
-) -> ApiResult<()> {
-    keepers::release(context, &Owner::Arrival(source, id.to_owned())).await?;
+    inventories: &Inventories,
+    volumes: &BTreeSet<String>,
+    source: NodeAddr,
+    id: &str,
+) -> Result<()> {
+    keepers::release(inventories, &Owner::Arrival(source, id.to_owned())).await?;
     for name in volumes {
-        remove_local(context, &staging_name(name, id)).await?;
+        inventories
+            .site
+            .local
+            .remove_volume(&staging_name(name, id))
+            .await?;
     }
     Ok(())
 }
 
-/// Returns the source, the id and the volume of a staging volume with these labels.
-pub(crate) fn parse_staging(all_labels: &Value) -> Option<(NodeAddr, &str, &str)> {
-    let mut words = all_labels[labels::TRANSFER].text().split(' ');
-    Some((words.next()?.parse().ok()?, words.next()?, words.next()?))
+/// The value of the label [`labels::TRANSFER`] of a staging volume.
+#[derive(Debug)]
+pub(crate) struct Staging<'a> {
+    pub(crate) source: NodeAddr,
+    pub(crate) id: &'a str,
+    pub(crate) volume: &'a str,
+}
+
+impl<'a> Staging<'a> {
+    pub(crate) fn of(labels: Labels<'a>) -> Option<Self> {
+        let mut words = labels.get(labels::TRANSFER).split(' ');
+        Some(Self {
+            source: words.next()?.parse().ok()?,
+            id: words.next()?,
+            volume: words.next()?,
+        })
+    }
 }
 
 /// The file system with an engine's volumes.
@@ -248,14 +253,14 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) async fn measure(context: &Context, names: Vec<&str>) -> ApiResult<Self> {
-        let info = context.local.json(ApiRequest::get("/info")).await?;
-        let root = host_path(context, &info["DockerRootDir"]).await?;
+    pub(crate) async fn measure(site: &Site, names: &[String]) -> Result<Self> {
+        let info = site.local.get("/info").await?;
+        let root = host_path(site, &info["DockerRootDir"]).await?;
         let path = root.join("volumes");
         let space = spawn_blocking(move || rustix::fs::statvfs(path).ok()).await;
         let space = (space.ok().flatten())
-            .ok_or_else(|| context.local.unreachable(&"its volumes have no directory"))?;
-        let mut options = info["SecurityOptions"].items().iter().map(Json::text);
+            .ok_or_else(|| site.local.unreachable(&"its volumes have no directory"))?;
+        let mut options = info["SecurityOptions"].texts();
         let mapping = options.find(|option| ["name=userns", "name=rootless"].contains(option));
         // With `userns-remap`, the name of the engine's root directory consists of the ids to which
         // the containers' root user is mapped.
@@ -263,7 +268,7 @@ impl Disk {
         let ids = root_dir.rsplit('/').next().unwrap_or_default();
         let mut volumes = BTreeMap::new();
         for name in names {
-            let usage = LocalVolume::open(context, name).await?.measure().await?;
+            let usage = LocalVolume::open(site, name).await?.measure().await?;
             volumes.insert(name.to_owned(), usage.bytes);
         }
         let available = space.f_bavail.saturating_mul(space.f_frsize);
@@ -277,9 +282,9 @@ impl Disk {
     }
 
     /// Writes the engine's settings of containers and volumes to the disk.
-    pub(crate) async fn sync(context: &Context) -> ApiResult<()> {
-        let info = context.local.json(ApiRequest::get("/info")).await?;
-        let root = host_path(context, &info["DockerRootDir"]).await?;
+    pub(crate) async fn sync(site: &Site) -> Result<()> {
+        let info = site.local.get("/info").await?;
+        let root = host_path(site, &info["DockerRootDir"]).await?;
         let sync = move || {
             let mut all = [root.join("volumes"), root].into_iter();
             all.try_for_each(|path| io::Result::Ok(rustix::fs::syncfs(File::open(path)?)?))
@@ -288,8 +293,8 @@ impl Disk {
             .await
             .unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| {
-            let node = &context.local.name;
-            ApiError::internal(format!("{node} could not write to its disk: {error}"))
+            let node = &site.local.name;
+            Error::internal(format!("{node} could not write to its disk: {error}"))
         })
     }
 

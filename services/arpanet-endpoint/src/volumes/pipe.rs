@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use tokio::task::spawn_blocking;
 
 use super::content::CHUNK_BYTES;
-use crate::response::{Body, BodySender};
+use crate::transport::{Body, BodySender};
 
 /// Parts of a body that wait for the other thread.
 const QUEUED_PARTS: usize = 4;

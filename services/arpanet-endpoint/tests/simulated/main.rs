@@ -16,6 +16,7 @@ mod placement;
 mod ports;
 mod property;
 mod prunes;
+mod rules;
 mod spreading;
 mod successors;
 mod vanished;

@@ -33,7 +33,11 @@ impl SimulatedCluster {
         let (mut events, mut lines) = (events.map_err(|it| it.to_string())?, String::new());
         while let Some(it) = events.recv().await {
             let (to, detail) = (it.to.unwrap_or_default(), it.detail.unwrap_or_default());
-            lines += &format!("{} {} {to} {detail}\n", it.name, it.state).replace("  ", " ");
+            let hint = it
+                .hint
+                .map(|hint| format!("; hint: {hint}"))
+                .unwrap_or_default();
+            lines += &format!("{} {} {to} {detail}{hint}\n", it.name, it.state).replace("  ", " ");
         }
         Ok(lines)
     }

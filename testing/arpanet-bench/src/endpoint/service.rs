@@ -12,7 +12,11 @@ use crate::lab_hosts::{LabHosts, retry};
 use crate::swarm::{NETWORK, Swarm};
 use crate::system::System;
 
-const ENTER: &str = concat!("cd '", env!("CARGO_MANIFEST_DIR"), "/../../fixtures/deploy'");
+const ENTER: &str = concat!(
+    "cd '",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../fixtures/deploy'"
+);
 const IMAGE: &str = "deploy-web";
 /// As in `compose.yaml`.
 const REPLICAS: usize = 6;

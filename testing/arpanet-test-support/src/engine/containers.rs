@@ -31,6 +31,8 @@ pub struct Container {
     pub(super) image: String,
     pub(super) mounts: Vec<Value>,
     exit_code: i64,
+    /// The starts by its restart policy since the last one by a request.
+    restart_count: u64,
     created: SystemTime,
     started: SystemTime,
     finished: SystemTime,
@@ -90,7 +92,7 @@ impl Container {
             .map(|it| humantime::format_rfc3339_nanos(it).to_string());
         json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": created,
-            "Image": self.image,
+            "Image": self.image, "RestartCount": self.restart_count,
             "Config": self.body, "HostConfig": self.body["HostConfig"],
             "State": {
                 "Status": self.state, "Running": self.is_running(), "ExitCode": self.exit_code, "Error": "", "OOMKilled": false,
@@ -262,6 +264,7 @@ impl EngineState {
             is_expected: true,
             is_unhealthy: false,
             exit_code: 0,
+            restart_count: 0,
             created: SystemTime::now() - self.clock_delay,
             started: SystemTime::UNIX_EPOCH,
             finished: SystemTime::UNIX_EPOCH,
@@ -276,6 +279,7 @@ impl EngineState {
         (container.state, container.started, container.exit_code) =
             ("running", SystemTime::now(), 0);
         (container.is_expected, container.is_unhealthy) = (true, false);
+        container.restart_count = 0;
         for source in container.sources().filter(|_| !container.is_keeper()) {
             self.content.entry(source.to_owned()).or_default();
         }
@@ -295,6 +299,14 @@ impl EngineState {
             container.state = "restarting";
         }
         self.emit_container("die", id, None);
+    }
+
+    /// Ends a container, and lets its restart policy start it again at once.
+    pub fn crash_once(&mut self, id: &str) {
+        let count = self.containers[id].restart_count;
+        self.exit(id, 137);
+        self.start(id);
+        self.containers.get_mut(id).unwrap().restart_count = count + 1;
     }
 
     /// Sets the result of a container's health check.

@@ -73,6 +73,8 @@ pub struct EngineState {
     pub root: Option<PathBuf>,
     /// Whether the removals of containers fail, like those that are already in progress.
     pub refuses_removals: bool,
+    /// A volume whose removal fails, as if a disk were mounted at its directory.
+    pub busy_volume: Option<String>,
     /// The number of changes until a response is delayed, and the receiver of the value that delays it.
     pause: Option<(usize, oneshot::Sender<oneshot::Sender<()>>)>,
     /// The minor number of the latest API version.
@@ -102,6 +104,7 @@ impl FakeEngine {
             removed_data: Vec::new(),
             root: None,
             refuses_removals: false,
+            busy_volume: None,
             pause: None,
             version,
             seed,

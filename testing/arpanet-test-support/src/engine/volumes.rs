@@ -58,6 +58,9 @@ impl EngineState {
             ("DELETE", [name]) if self.is_used(name) => {
                 Err((409, format!("remove {name}: volume is in use")))
             }
+            ("DELETE", [name]) if self.busy_volume.as_deref() == Some(name) => {
+                Err((500, format!("remove {name}: device or resource busy")))
+            }
             ("DELETE", [name]) if self.volumes.contains_key(*name) => {
                 self.remove_volume(name);
                 Ok((204, Value::Null))

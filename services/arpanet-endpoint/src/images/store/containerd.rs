@@ -9,9 +9,9 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::read_json;
+use crate::docker::Json;
 use crate::images::archive::{Archive, Layer, sha256_of};
 use crate::images::export::{Export, LayerSource};
-use crate::json::Json;
 
 /// The files of the store, below containerd's root directory.
 pub(super) const BLOBS: &str = "io.containerd.content.v1.content/blobs/sha256";

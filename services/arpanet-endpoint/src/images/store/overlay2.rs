@@ -8,17 +8,16 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flate2::read::MultiGzDecoder;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, openat2, statat};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::read_json;
+use crate::docker::Json;
 use crate::images::archive::{Archive, Layer, hash, sha256_of};
 use crate::images::export::{Export, LayerSource};
-use crate::json::Json;
 
 pub(super) const CONFIGS: &str = "image/overlay2/imagedb/content/sha256";
 /// The directory with one subdirectory per layer. Each is named by the digest of the chain up to

@@ -7,11 +7,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::engine::Engine;
 use crate::images::lookup::ImageCopy;
-use crate::inventory::Inventory;
-use crate::pool::Route;
-use crate::version::{ApiVersion, ApiVersions};
+use crate::model::Inventory;
+use crate::transport::{Engine, Route};
+
+use crate::docker::{ApiVersion, ApiVersions};
 
 /// Returns an amd64 node with the image, another amd64 node, and an arm64 node.
 fn nodes() -> [Node; 3] {
@@ -101,19 +101,19 @@ async fn create(
     image: &ClusterImage,
     permitted: &[usize],
     delay: Duration,
-) -> (ApiResult<()>, Vec<String>) {
+) -> (Result<()>, Vec<String>) {
     let (nodes, tried) = (nodes(), Mutex::new(Vec::new()));
     let attempt = || async {
         let mut candidates = permitted.iter().rev().map(|index| &nodes[*index]);
         let node = candidates.find(|node| image.obstacle(node).is_none());
-        let node = node.ok_or_else(|| ApiError::conflict("no node fits"))?;
+        let node = node.ok_or_else(|| Error::conflict("no node fits"))?;
         image.attempts.lock().start();
         tried.lock().push(node.name.clone());
         sleep(delay).await;
         if image.is_on(node.address) {
             return Ok(());
         }
-        let error = ApiError::not_found(&node.name);
+        let error = Error::not_found(&node.name);
         image.attempts.lock().fail(node.address, &error);
         Err(error)
     };
@@ -124,7 +124,7 @@ async fn create(
 #[tokio::test(start_paused = true)]
 async fn tries_other_nodes_and_reports_the_first_failure() {
     let (quick, slow) = (Duration::ZERO, RETRY_TIMEOUT * 2);
-    let failed = || Err(ApiError::not_found("node3"));
+    let failed = || Err(Error::not_found("node3"));
     for (permitted, delay, expected, nodes) in [
         (&[0, 1, 2][..], quick, Ok(()), "node3 node2 node1"),
         (&[0, 1, 2], slow, Ok(()), "node3 node1"),

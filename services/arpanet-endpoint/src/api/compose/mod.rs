@@ -1,0 +1,120 @@
+//! All that the endpoint assumes about Compose.
+//!
+//! To replace a container, Compose creates a successor under a temporary name, stops and removes the predecessor, renames the successor,
+//! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`recreations`]), and gives it the
+//! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::driver::deploy). The [`view`]
+//! decides which of the containers a client sees meanwhile.
+
+pub(super) mod recreations;
+pub(super) mod view;
+
+use futures_util::future::join_all;
+use hyper::Method;
+
+use super::DockerApi;
+use crate::decisions::creation::Predecessor;
+use crate::decisions::request::ContainerRequest;
+use crate::docker::{Container, Json, labels};
+use crate::error::Result;
+use crate::files::uploads;
+use crate::model::{AnyContainer, Member, Place, split_temporary, temporary_name};
+use crate::services::builder::NoteHook;
+use crate::services::replacement::ending::{self, End};
+use crate::services::replacement::members;
+use crate::transport::{Engine, Nodes, Request};
+
+/// The value of [`labels::CONFIG_HASH`] for a container that `compose up` must replace.
+pub(super) const OUTDATED_HASH: &str = "lost";
+
+/// Returns the start of the id of the container that a new one replaces.
+pub(super) fn predecessor_of(request: &ContainerRequest) -> Option<String> {
+    let (id, _) = split_temporary(&request.name).filter(|_| !request.project.is_empty())?;
+    Some(id.to_owned())
+}
+
+/// Prepares for the stop and the removal of the predecessor, which follow the creation of a successor.
+pub(super) async fn expect_end(api: &DockerApi, predecessor: &Predecessor) -> Result<()> {
+    match predecessor {
+        Predecessor::Ordinary => {}
+        Predecessor::Lost(id) => api.stopped.insert(id),
+        Predecessor::Overlapping(id) => api.recreations.insert(id).await?,
+    }
+    Ok(())
+}
+
+/// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.
+///
+/// A predecessor whose successor starts first keeps running.
+pub(super) async fn prepare_end(
+    api: &DockerApi,
+    engine: &Engine,
+    container: &Container,
+    end: &End,
+) -> Result<bool> {
+    if !api.recreations.contains(container.id()) {
+        return ending::prepare(&api.services.inventories, engine, container, end).await;
+    } else if let End::Removal { .. } = end {
+        api.recreations.remove(container.id()).await;
+    }
+    Ok(container.place() != Place::Current || !container.is_running())
+}
+
+/// Whether a request is a step of a deploy, which must outlast a restart of the agent on its container's node.
+pub(super) fn is_part_of_deploy(
+    api: &DockerApi,
+    container: &dyn AnyContainer,
+    request: &Request,
+    action: &str,
+) -> bool {
+    match action {
+        "stop" | "" => api.recreations.contains(container.id()),
+        "json" | "rename" | "start" => [Place::Temporary, Place::Next].contains(&container.place()),
+        "archive" => container.place() == Place::Next && request.method == Method::PUT,
+        _ => false,
+    }
+}
+
+/// Gives an inspected successor its suffix in place of the name that Compose requests. Returns false for other containers.
+pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -> Result<bool> {
+    match container.place() {
+        _ if container.replica() != name => Ok(false),
+        Place::Temporary => {
+            members::rename(engine, &Member::live(engine.node, container), Place::Next)
+                .await
+                .map(|()| true)
+        }
+        // A repeated request finds the suffix already, if the first response was lost.
+        place => Ok(place == Place::Next),
+    }
+}
+
+/// Whether no engine has the container with this id, although it has a successor. Compose would give up if its removal failed.
+pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
+    let prefix = temporary_name(id, "");
+    labels::is_container_id(id)
+        && nodes
+            .containers()
+            .any(|known| known.name.starts_with(&prefix))
+        && !join_all(Vec::from_iter(
+            nodes.engines().map(|engine| engine.lacks(id)),
+        ))
+        .await
+        .contains(&false)
+}
+
+/// Notes it if the request for an exec runs a `post_start` hook, so that the plan of a move can warn of its loss.
+///
+/// Compose does not mark such a request. Unlike a person's command, it has the whole id and no input.
+pub(super) async fn note_hook(engine: &Engine, container: &Container, request: &mut Request) {
+    let has_whole_id = request.path == format!("/containers/{}/exec", container.id());
+    if has_whole_id
+        && container.unit().project().is_some()
+        && let Some(mut copy) = request.try_clone(uploads::MAX_BYTES).await
+        && copy
+            .take_json()
+            .await
+            .is_ok_and(|body| body.field("AttachStdin") != true)
+    {
+        let _ = engine.ask(NoteHook::with(container.id())).await;
+    }
+}

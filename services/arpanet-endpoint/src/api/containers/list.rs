@@ -1,0 +1,214 @@
+//! Merges the containers of all engines, in the order and with the filters of one engine.
+
+use std::cmp::Reverse;
+
+use arpanet_core::application::ServingState;
+
+use super::ports::{PortDisplay, PortFilter};
+use super::{original, vanished};
+use crate::api::DockerApi;
+use crate::api::compose::view::Viewer;
+use crate::api::images::containers::{translate_ancestors, translate_lists};
+use crate::api::networks::ids;
+use crate::docker::{Container, Json, labels};
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::inventory::lookup::Found;
+use crate::model::{AnyContainer, ContainerSummary};
+use crate::services::Services;
+use crate::transport::{Engine, Filters, Nodes, Request, Response, response};
+
+const NANOSECONDS: i128 = 1_000_000_000;
+
+/// The filters that the endpoint applies itself. An engine cannot apply them, because they refer to
+/// other engines or to values that the endpoint changes.
+#[derive(Debug)]
+struct ClusterFilters {
+    /// The creation times of the containers in `since` and `before`, in nanoseconds since 1970.
+    since: Option<i128>,
+    before: Option<i128>,
+    ports: Option<PortFilter>,
+    /// The values of `volume`, if one of them is a path.
+    volumes: Vec<String>,
+}
+
+impl ClusterFilters {
+    /// Removes the cluster filters from `filters`, so that the engines do not receive them.
+    async fn take(inventories: &Inventories, filters: &mut Filters) -> Result<Self> {
+        let mut times = [None; 2];
+        for (name, time) in ["since", "before"].iter().zip(&mut times) {
+            for reference in filters.0.remove(*name).unwrap_or_default() {
+                *time = match inventories.find(&reference).await? {
+                    Found::Live(_, inspected) => creation_time(&inspected),
+                    Found::Lost(lost) => Some(i128::from(lost.summary.created) * NANOSECONDS),
+                };
+            }
+        }
+        let is_path = |volume: &String| volume.starts_with('/');
+        let has_path = filters.get("volume").iter().any(is_path);
+        let volumes = has_path.then(|| filters.0.remove("volume")).flatten();
+        Ok(Self {
+            since: times[0],
+            before: times[1],
+            ports: PortFilter::take(filters),
+            volumes: volumes.unwrap_or_default(),
+        })
+    }
+
+    /// Whether a listed container passes these filters. `engine` is `None` for a lost container.
+    async fn allow(&self, engine: Option<&Engine>, Container { json: listed }: &Container) -> bool {
+        let seconds = i128::from(listed["Created"].as_i64().unwrap_or_default());
+        let mut created = seconds * NANOSECONDS;
+        // A list has only whole seconds, so a container from the same second as a limit is
+        // inspected for its exact time.
+        let mut limits = self.since.iter().chain(&self.before);
+        if let Some(engine) = engine.filter(|_| limits.any(|time| time / NANOSECONDS == seconds)) {
+            let inspected = engine
+                .inspect(listed["Id"].text())
+                .await
+                .unwrap_or_default();
+            created = creation_time(&inspected).unwrap_or(created);
+        }
+        let is_mounted = |name: &String| {
+            listed["Mounts"].items().iter().any(|mount| {
+                let source = mount.get("Name").unwrap_or(&mount["Source"]);
+                source == name || mount["Destination"] == **name
+            })
+        };
+        self.since.is_none_or(|since| created > since)
+            && self.before.is_none_or(|before| created < before)
+            && self.ports.as_ref().is_none_or(|ports| ports.allows(listed))
+            && (self.volumes.is_empty() || self.volumes.iter().any(is_mounted))
+    }
+}
+
+fn creation_time(inspected: &Container) -> Option<i128> {
+    Some(inspected.json["Created"].time()?.unix_timestamp_nanos())
+}
+
+/// Returns the sort key of a container. Engines list creation times in whole seconds, so the time
+/// of the placement orders the containers within one second.
+fn rank(listed: &Container) -> (Option<i64>, Option<u64>) {
+    (
+        listed.json["Created"].as_i64(),
+        labels::time_of_id(listed.key()),
+    )
+}
+
+/// Returns the status text of a listed container.
+///
+/// A successor passes its health check before the engine has run that check. The engine then still
+/// reports `starting`, which is shown as `healthy`.
+fn status_of(nodes: &Nodes, listed: &Container) -> String {
+    let is_ready = || {
+        (nodes.container(listed.id()))
+            .is_some_and(|(_, known)| known.state() == ServingState::Running)
+    };
+    let status = listed.json["Status"].text();
+    match listed.has_health("starting") && listed.generation().is_some() && is_ready() {
+        true => status.replace("(health: starting)", "(healthy)"),
+        false => status.to_owned(),
+    }
+}
+
+pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Response> {
+    let Services {
+        site,
+        inventories,
+        images,
+        ..
+    } = &*api.services;
+    ids::translate_filter(site, &mut request.query, "network");
+    translate_ancestors(images, &mut request.query).await;
+    let limit = request.query.get("limit").parse().ok();
+    let limit = limit.filter(|limit| *limit > 0);
+    let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
+    let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
+    let cluster_filters = ClusterFilters::take(inventories, &mut filters).await?;
+    // An engine would count hidden keepers towards the limit, so the endpoint applies the limit itself.
+    if filters.0.len() < count || limit.is_some() {
+        request.query.set_filters(&filters);
+        request.query.set("all", has_all || limit.is_some());
+        request.query.set("limit", 0);
+    }
+    let nodes = site.nodes();
+    let ask = || async {
+        Ok::<_, Error>(
+            nodes
+                .ask_all(&request)
+                .await?
+                .read(|list| Some(Container::all(list))),
+        )
+    };
+    let mut answers = ask().await?;
+    // Compose would not start a container that is missing from the list, because a prune has just removed it.
+    let is_expected = |known: &ContainerSummary| {
+        filters.has_only(&["label"]) && filters.allows_labels(&known.labels)
+    };
+    if viewer == Viewer::Compose
+        && inventories
+            .restore_pruned(&answers.found, is_expected)
+            .await
+    {
+        answers = ask().await?;
+    }
+    translate_lists(&mut answers.found).await;
+    let (removals, ports, mut containers) =
+        (inventories.removals(), PortDisplay::new(site), Vec::new());
+    for (engine, list) in answers.found {
+        let (mut latest, first) = ((None, None), containers.len());
+        // The sort below must keep each engine's own order, so no container gets a lower rank than an older container of its engine.
+        for mut container in list.into_iter().rev() {
+            latest = rank(&container).max(latest);
+            if removals.covers(&container) || container.is_keeper() {
+                continue;
+            }
+            ids::translate_container(site, &mut container.json);
+            ports.add_to_listed(engine.node, &mut container);
+            original::restore_listed(&mut container.json);
+            *container.json.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
+            container.json["Status"] =
+                format!("{} on {}", status_of(&nodes, &container), engine.name).into();
+            if cluster_filters.allow(Some(&engine), &container).await {
+                containers.push((latest, container));
+            }
+        }
+        containers[first..].reverse();
+    }
+    let mut absent = Vec::new();
+    if has_all || limit.is_some() || !filters.get("status").is_empty() {
+        let lost = answers
+            .unreachable
+            .iter()
+            .flat_map(|node| inventories.lost_on(node));
+        let views = lost.map(|lost| api.stopped.view(lost));
+        absent.extend(
+            views
+                .filter(|view| view.is_listed(&filters))
+                .map(|view| view.listed()),
+        );
+    }
+    if viewer == Viewer::Compose {
+        absent.extend(vanished::listed(inventories, &filters));
+    }
+    for container in absent {
+        if cluster_filters.allow(None, &container).await {
+            containers.push((rank(&container), container));
+        }
+    }
+    containers.sort_by_key(|(rank, _)| Reverse(*rank));
+    let mut containers = Vec::from_iter(containers.into_iter().map(|(_, container)| container));
+    if viewer == Viewer::Compose {
+        api.recreations
+            .expire(&Vec::from_iter(containers.iter().map(Container::id)))
+            .await;
+    }
+    viewer.apply(&mut containers);
+    containers.truncate(limit.unwrap_or(usize::MAX));
+    Ok(response::ok(
+        &containers
+            .into_iter()
+            .map(|container| container.json)
+            .collect(),
+    ))
+}

@@ -1,0 +1,220 @@
+//! Answers the requests for the containers of unreachable nodes.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::original;
+use crate::api::{DockerApi, compose};
+use crate::docker::{Container, labels};
+use crate::error::{Error, Result};
+use crate::inventory::lookup::LostContainer;
+use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, Vanished};
+use crate::services::relocation::failover;
+use crate::transport::response::{self, full_body};
+use crate::transport::{Filters, Node, Request, Response};
+
+/// How long a stop permits a removal. The node can have returned meanwhile.
+const STOP_LIFETIME: Duration = Duration::from_secs(300);
+
+/// The lost containers that clients of this endpoint have stopped. This only permits their removal, which Compose requests next.
+#[derive(Debug, Default)]
+pub(crate) struct StoppedContainers(Mutex<BTreeMap<String, Instant>>);
+
+impl StoppedContainers {
+    pub(crate) fn insert(&self, id: &str) {
+        let mut stopped = self.0.lock();
+        stopped.retain(|_, time| time.elapsed() < STOP_LIFETIME);
+        stopped.insert(id.to_owned(), Instant::now());
+    }
+
+    pub(super) fn remove(&self, id: &str) {
+        self.0.lock().remove(id);
+    }
+
+    pub(crate) fn view(&self, lost: LostContainer) -> LostView {
+        let time = self.0.lock().get(&lost.summary.id).copied();
+        LostView {
+            lost,
+            is_stopped: time.is_some_and(|time| time.elapsed() < STOP_LIFETIME),
+        }
+    }
+}
+
+/// A lost container, as the clients of this endpoint see it.
+#[derive(Debug)]
+pub(crate) struct LostView {
+    pub(crate) lost: LostContainer,
+    /// See [`StoppedContainers`].
+    pub(crate) is_stopped: bool,
+}
+
+/// The effect of a request for a lost container.
+#[derive(Debug, PartialEq, Eq)]
+enum Effect {
+    Inspect,
+    ReportExit,
+    ReportLoss,
+    MarkStopped,
+    Remove(Removal),
+}
+
+impl LostView {
+    /// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
+    pub(super) fn standing_for(vanished: &Vanished) -> Self {
+        let node = Node {
+            address: vanished.node,
+            name: vanished.node_name.clone(),
+            inventory: None,
+            engine: None,
+        };
+        let summary = ContainerSummary {
+            is_running: false,
+            data: None,
+            ..vanished.container.clone()
+        };
+        Self {
+            lost: LostContainer { node, summary },
+            is_stopped: true,
+        }
+    }
+
+    const fn can_run(&self) -> bool {
+        self.lost.summary.is_running && !self.is_stopped
+    }
+
+    /// With `restarting`, clients neither clean the container up as exited, nor count it as serving.
+    const fn state(&self) -> &'static str {
+        if self.can_run() {
+            "restarting"
+        } else {
+            "exited"
+        }
+    }
+
+    /// Whether a list with these filters has the container. Other filters need its engine.
+    pub(super) fn is_listed(&self, filters: &Filters) -> bool {
+        filters.has_only(&["id", "label", "name", "status"])
+            && filters.allows("id", |id| self.lost.summary.id.starts_with(id))
+            && filters.allows("status", |status| status == self.state())
+            && filters.allows_labels(&self.lost.summary.labels)
+            && filters.allows_name(&self.lost.summary.name)
+    }
+
+    /// A stateless container gets another configuration hash, so that `compose up` replaces it.
+    fn shown_labels(&self) -> Value {
+        let mut shown = self.lost.summary.labels.clone();
+        original::take_labels(&mut shown);
+        if self.lost.summary.data.is_none()
+            && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
+        {
+            *hash = compose::OUTDATED_HASH.into();
+        }
+        shown
+    }
+
+    pub(crate) fn listed(&self) -> Container {
+        let container = &self.lost.summary;
+        Container::new(json!({
+            "Id": container.id, "Names": [format!("/{}", container.name)],
+            "Image": container.image, "ImageID": "", "Command": "", "Created": container.created,
+            "State": self.state(), "Status": format!("Lost on {}", self.lost.node.name),
+            "Labels": self.shown_labels(), "Ports": [], "Mounts": [],
+            "HostConfig": {"NetworkMode": ""}, "NetworkSettings": {"Networks": {}},
+        }))
+    }
+
+    pub(super) fn inspected(&self) -> Value {
+        let (container, node) = (&self.lost.summary, &self.lost.node);
+        // Valid until the year 9999.
+        let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
+        let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let created = humantime::format_rfc3339(created).to_string();
+        json!({
+            "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
+            "State": {
+                "Status": self.state(), "Running": self.can_run(), "Restarting": self.can_run(), "ExitCode": Defect::LOST_EXIT_CODE,
+                "Error": format!("{} is unreachable", node.name),
+                "StartedAt": created, "FinishedAt": created,
+            },
+            "Config": {"Image": container.image, "Labels": self.shown_labels()},
+            "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
+            "Node": {"ID": node.address, "Name": node.name},
+        })
+    }
+
+    /// An empty action is the removal.
+    fn decide(&self, action: &str, is_forced: bool, with_volumes: bool) -> Result<Effect> {
+        let (container, node) = (&self.lost.summary, &self.lost.node.name);
+        // With data, a client must not believe that nothing writes any more.
+        let is_stateless = container.data.is_none() || self.is_stopped;
+        match action {
+            "json" => Ok(Effect::Inspect),
+            // An error would end `compose logs` for all containers.
+            "logs" => Ok(Effect::ReportLoss),
+            _ if self.lost.is_on_hidden_node() => Err(self.lost.unreachable()),
+            "wait" if is_stateless || !container.is_running => Ok(Effect::ReportExit),
+            // Compose stops a container before it replaces it.
+            "stop" if is_stateless => Ok(Effect::MarkStopped),
+            "" if self.can_run() && !is_forced => {
+                let name = &container.name;
+                let data = container.data.as_ref().map(|data| format!(" with {data}"));
+                let message = format!(
+                    "cannot remove container {name:?}: it can still be running{} on {node}, which is unreachable",
+                    data.unwrap_or_default()
+                );
+                Err(Error::conflict(message).with_hint(format!(
+                    "start {node}, or have it killed and removed when {node} returns: docker rm -f {name}"
+                )))
+            }
+            "" => Ok(Effect::Remove(Removal {
+                node: self.lost.node.address,
+                key: container.key().to_owned(),
+                with_volumes,
+                // `compose rm -f` forces the removal of the containers that it takes for stopped.
+                only_if_stopped: !(container.is_running
+                    || self.is_stopped
+                    || (is_forced && is_stateless)),
+            })),
+            _ => Err(self.lost.unreachable()),
+        }
+    }
+
+    pub(super) async fn respond(
+        &self,
+        api: &DockerApi,
+        action: &str,
+        request: &Request,
+    ) -> Result<Response> {
+        let (query, inventories, LostContainer { node, summary }) =
+            (&request.query, &api.services.inventories, &self.lost);
+        match self.decide(action, query.is_true("force"), query.is_true("v"))? {
+            Effect::Inspect => return Ok(response::ok(&self.inspected())),
+            Effect::ReportExit => {
+                return Ok(response::ok(&json!({"StatusCode": Defect::LOST_EXIT_CODE})));
+            }
+            Effect::ReportLoss => return Ok(log_line(&self.lost.unreachable())),
+            Effect::MarkStopped => {
+                failover::cancel(&inventories.site.nodes(), summary).await?;
+                api.stopped.insert(&summary.id);
+            }
+            Effect::Remove(removal) => {
+                inventories.remove_later(removal).await?;
+                inventories.settle_removed(node, summary).await?;
+            }
+        }
+        Ok(response::done())
+    }
+}
+
+/// Returns a log with one line on standard error.
+pub(super) fn log_line(error: &Error) -> Response {
+    let line = format!("arpanet2: {error}\n");
+    let length = u32::try_from(line.len()).unwrap_or_default().to_be_bytes();
+    Response::new(full_body(
+        [&[2, 0, 0, 0], &length, line.as_bytes()].concat(),
+    ))
+}

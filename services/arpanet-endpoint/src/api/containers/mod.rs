@@ -1,0 +1,261 @@
+//! The routes of containers. Lists are merged, and calls that name a container go to its engine.
+
+pub(super) mod create;
+mod list;
+pub(super) mod lost;
+pub(super) mod original;
+mod ports;
+mod prune;
+mod vanished;
+
+use std::sync::Arc;
+
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use self::ports::PortDisplay;
+use super::images::containers::translate_inspected;
+use super::networks::ids;
+use super::{DockerApi, compose};
+use crate::docker::{Container, Json};
+use crate::error::{Error, Result};
+use crate::files::{copies, uploads};
+use crate::inventory::lookup::Found;
+use crate::model::{AnyContainer, Place};
+use crate::services::replacement::driver;
+use crate::services::replacement::ending::End;
+use crate::services::replacement::readiness::IsMarkedReady;
+use crate::services::{addresses, start};
+use crate::transport::peer::Reply;
+use crate::transport::retry::{RETRY_INTERVAL, can_be_race};
+use crate::transport::{
+    ClusterLock, Engine, Parameters, RemovalOptions, Request, Response, Site, proxy, response,
+};
+
+/// Handles `/containers/PATH`.
+pub(super) async fn route(
+    api: &Arc<DockerApi>,
+    path: &str,
+    mut request: Request,
+) -> Result<Response> {
+    let (site, method) = (&api.services.site, request.method.clone());
+    let named = path
+        .strip_suffix("/attach/ws")
+        .map(|reference| (reference, "attach/ws"));
+    let named = named
+        .or_else(|| path.rsplit_once('/'))
+        .filter(|(_, action)| !action.is_empty());
+    match (method.as_str(), path, named) {
+        ("GET", "json", _) => list::list(api, request).await,
+        ("POST", "prune", _) => prune::prune(&site.nodes(), &request).await,
+        ("POST", "create", _) => {
+            let creation = create::create(
+                Arc::clone(api),
+                Parameters::of(&request),
+                request.take_json().await?,
+            );
+            Ok(response::json(
+                StatusCode::CREATED,
+                &site.complete(creation).await?,
+            ))
+        }
+        ("DELETE", ..) if !path.contains("/checkpoints/") => {
+            match call(api, path, "", request).await {
+                Err(error)
+                    if can_be_race(&error)
+                        && compose::is_missing_predecessor(&site.nodes(), path).await =>
+                {
+                    Ok(response::done())
+                }
+                result => result,
+            }
+        }
+        (_, _, Some((reference, action))) => call(api, reference, action, request).await,
+        _ => proxy::forward(site, &site.local, request).await,
+    }
+}
+
+/// Finds a container, and applies an action to it. An empty action is the removal.
+async fn call(
+    api: &DockerApi,
+    reference: &str,
+    action: &str,
+    mut request: Request,
+) -> Result<Response> {
+    let (site, inventories) = (&api.services.site, &api.services.inventories);
+    let inspection = if action == "json" {
+        Parameters::of(&request)
+    } else {
+        Parameters::default()
+    };
+    let is_reading = request.method == Method::GET || action == "exec";
+    let (since, mut reference) = (Instant::now(), reference.to_owned());
+    loop {
+        let found = match inventories.find_with(&reference, &inspection).await {
+            Err(error) if error.is_not_found() => {
+                let id = inventories.substitute(&reference, is_reading).await;
+                // A container knows only its recent ids.
+                let Some(id) = id.filter(|id| *id != reference) else {
+                    return (vanished::respond(inventories, &reference, action).await)
+                        .unwrap_or(Err(error));
+                };
+                request.path = format!("/containers/{id}/{action}")
+                    .trim_end_matches('/')
+                    .to_owned();
+                reference = id;
+                continue;
+            }
+            found => found?,
+        };
+        let (container, node) = (found.container(), found.node());
+        if request.method != Method::GET && action != "wait" {
+            inventories.check_not_moving(container.name(), |transfer| {
+                transfer.has_container(container.key())
+            })?;
+        }
+        let may_wait = compose::is_part_of_deploy(api, container, &request, action)
+            && site.can_return(node, since);
+        match found {
+            Found::Lost(lost) if !may_wait => {
+                return api.stopped.view(*lost).respond(api, action, &request).await;
+            }
+            Found::Lost(_) => {}
+            Found::Live(engine, inspected) => {
+                api.stopped.remove(inspected.id());
+                // A prune can remove a stopped container after the lookup. The next lookup then restores it.
+                let can_be_pruned =
+                    ["start", "rename", "archive"].contains(&action) && !inspected.is_running();
+                let copy = if may_wait || can_be_pruned {
+                    request.try_clone(uploads::MAX_BYTES).await
+                } else {
+                    None
+                };
+                let Some(copy) = copy else {
+                    return call_live(api, &engine, inspected, action, request).await;
+                };
+                let (id, is_deploying) = (
+                    inspected.id().to_owned(),
+                    inspected.place() == Place::Next && action == "start",
+                );
+                match call_live(api, &engine, inspected, action, copy).await {
+                    Err(error)
+                        if error.is_unavailable() && may_wait && site.can_return(node, since) => {}
+                    Err(_) if can_be_pruned && !is_deploying && engine.lacks(&id).await => {}
+                    result => return result,
+                }
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn call_live(
+    api: &DockerApi,
+    engine: &Engine,
+    container: Container,
+    action: &str,
+    mut request: Request,
+) -> Result<Response> {
+    let (site, inventories) = (&api.services.site, &api.services.inventories);
+    let (parameters, is_forced) = (Parameters::of(&request), request.query.is_true("force"));
+    match action {
+        "json" => Ok(response::ok(
+            &present(site, engine, container, &request).await,
+        )),
+        "start" | "restart" if container.place() == Place::Next => {
+            let deploy = driver::deploy(Arc::clone(inventories), container);
+            site.complete(deploy).await.map(|()| response::done())
+        }
+        "start" => {
+            let former = addresses::for_first_start(&container);
+            Ok(start::start(site, engine, &container, &former, &parameters)
+                .await?
+                .into_response())
+        }
+        "restart" => Ok(start::restart(site, engine, &container, &parameters)
+            .await?
+            .into_response()),
+        "exec" | "kill" => {
+            // Such a command often makes the program read its files again.
+            let _ = copies::refresh_on(site, engine, &container).await;
+            compose::note_hook(engine, &container, &mut request).await;
+            proxy::forward(site, engine, request).await
+        }
+        "stop" => {
+            match compose::prepare_end(api, engine, &container, &End::Stop(parameters.clone()))
+                .await?
+            {
+                true => Ok(start::stop(site, engine, &container, &parameters)
+                    .await?
+                    .into_response()),
+                false => Ok(response::done()),
+            }
+        }
+        "rename" => {
+            let name = request.query.get("name").trim_start_matches('/');
+            if compose::enlist(engine, &container, name).await? {
+                return Ok(response::done());
+            }
+            let _lease = site.lock(ClusterLock::Container(name.to_owned())).await?;
+            if container.name() != name {
+                inventories.check_name_is_free(name).await?;
+            }
+            proxy::forward(site, engine, request).await
+        }
+        "archive"
+            if request.method == Method::PUT
+                && !container.is_running()
+                && container.is_placed() =>
+        {
+            uploads::forward(site, engine, container.id(), request).await
+        }
+        "" if !request.query.is_true("link") => {
+            if compose::prepare_end(api, engine, &container, &End::Removal { is_forced }).await? {
+                let options = RemovalOptions {
+                    force: is_forced,
+                    with_volumes: request.query.is_true("v"),
+                    is_prune: false,
+                };
+                engine
+                    .remove(request.path.trim_start_matches("/containers/"), options)
+                    .await?;
+            }
+            Ok(response::done())
+        }
+        _ => proxy::forward(site, engine, request).await,
+    }
+}
+
+/// Returns an inspection as one engine would give it.
+async fn present(site: &Site, engine: &Engine, container: Container, request: &Request) -> Value {
+    let mut json = container.json.clone();
+    if container.has_health("starting")
+        && container.generation().is_some()
+        && engine.ask(IsMarkedReady::with(container.id())).await == Ok(true)
+    {
+        json["State"]["Health"]["Status"] = "healthy".into();
+    }
+    if container.place() == Place::Next {
+        json["Name"] = format!("/{}", container.replica()).into();
+    }
+    PortDisplay::new(site).add_to_inspected(engine.node, &container, &mut json);
+    original::restore_inspected(engine, &mut json, &request.headers).await;
+    ids::translate_container(site, &mut json);
+    translate_inspected(engine, &mut json).await;
+    *json.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
+    json
+}
+
+/// Handles `/exec/PATH`.
+pub(super) async fn route_exec(site: &Site, path: &str, request: Request) -> Result<Response> {
+    let id = path.split('/').next().unwrap_or_default();
+    let found = site
+        .nodes()
+        .ask_all(&Request::get(format!("/exec/{id}/json")))
+        .await?
+        .found;
+    let (engine, _) =
+        (found.first()).ok_or_else(|| Error::not_found(format!("No such exec instance: {id}")))?;
+    proxy::forward(site, engine, request).await
+}

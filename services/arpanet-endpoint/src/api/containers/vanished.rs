@@ -1,0 +1,52 @@
+//! Lets a client settle a [vanished](crate::inventory::vanished) container. Compose lists it, so that `up` replaces it and `down` removes it.
+
+use serde_json::json;
+
+use super::lost::{self, LostView};
+use crate::docker::Container;
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::model::{Defect, Vanished};
+use crate::transport::{Filters, Response, response};
+
+pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Container> {
+    let list = |vanished: &Vanished| {
+        let view = LostView::standing_for(vanished);
+        let mut listed = view.listed();
+        listed.json["Status"] = format!("Vanished from {}", vanished.node_name).into();
+        view.is_listed(filters).then_some(listed)
+    };
+    inventories.vanished().iter().filter_map(list).collect()
+}
+
+/// Returns `None` unless the reference means a vanished container. Its name does so only in a removal, and is otherwise free.
+pub(super) async fn respond(
+    inventories: &Inventories,
+    reference: &str,
+    action: &str,
+) -> Option<Result<Response>> {
+    let mut all = inventories.vanished();
+    all.retain(|Vanished { container, .. }| {
+        (reference.len() >= 12 && container.id.starts_with(reference))
+            || (action.is_empty() && container.name == reference)
+    });
+    let (vanished, done) = (all.first()?, response::done());
+    let (name, node) = (&vanished.container.name, &vanished.node_name);
+    let error = Error::conflict(format!("the container {name} no longer exists on {node}"))
+        .with_hint("restore its data if necessary, and create it again, as docker compose up does");
+    Some(match action {
+        "" => (inventories
+            .settle(all.iter().map(|report| report.id.clone()).collect())
+            .await)
+            .map(|()| done),
+        "stop" => Ok(done),
+        "json" => {
+            let mut inspected = LostView::standing_for(vanished).inspected();
+            inspected["State"]["Error"] = error.to_string().into();
+            Ok(response::ok(&inspected))
+        }
+        "wait" => Ok(response::ok(&json!({"StatusCode": Defect::LOST_EXIT_CODE}))),
+        "logs" => Ok(lost::log_line(&error)),
+        _ => Err(error),
+    })
+}

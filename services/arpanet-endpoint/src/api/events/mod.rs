@@ -1,0 +1,234 @@
+//! Merges the events of all engines. A node that fails or returns causes `die` and `start` events for its containers.
+
+mod view;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::task::JoinSetExt;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use self::view::EventView;
+use super::compose::view::handover_event;
+use super::containers::lost::LostView;
+use crate::docker::{Container, Json, labels};
+use crate::error::Result;
+use crate::inventory::Inventories;
+use crate::model::Defect;
+use crate::transport::history::{self, now, timestamp};
+use crate::transport::response::{self, json_line};
+use crate::transport::retry::RETRY_INTERVAL;
+use crate::transport::{BodySender, Engine, JsonLines, Request, Response};
+
+/// If an engine is unreachable for longer than this, its containers are reported as ended.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Responds when all engines have accepted the subscription, so that the client misses no later event.
+pub(crate) async fn stream(
+    inventories: &Arc<Inventories>,
+    mut request: Request,
+) -> Result<Response> {
+    let site = &inventories.site;
+    let view = EventView::new(site, &mut request.query);
+    let (mut changes, nodes) = (site.nodes.subscribe(), site.nodes());
+    let opened = join_all(nodes.engines().map(|engine| engine.call(request.head()))).await;
+    let (sender, response) = response::json_stream();
+    let subscription = Arc::new(Subscription {
+        inventories: Arc::clone(inventories),
+        request: request.head(),
+        view,
+        sender,
+    });
+    let mut streams = Vec::new();
+    for (engine, opened) in nodes.engines().zip(opened) {
+        match opened {
+            Ok(events) => streams.push((engine.clone(), JsonLines::new(events))),
+            Err(error) if error.is_unavailable() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    site.spawn(async move {
+        let merge = async {
+            subscription.send_history(&mut streams).await;
+            let (mut followers, mut followed) = (JoinSet::new(), BTreeSet::new());
+            for (engine, events) in streams {
+                let (node, opened) = (engine.node, Some((engine, events)));
+                followers.spawn_boxed(Arc::clone(&subscription).follow(node, opened));
+                followed.insert(node);
+            }
+            if subscription.has_end() {
+                return drop(followers.join_all().await);
+            }
+            loop {
+                let nodes = subscription.inventories.site.nodes();
+                for node in nodes.engines().map(|engine| engine.node) {
+                    if followed.insert(node) {
+                        followers.spawn_boxed(Arc::clone(&subscription).follow(node, None));
+                    }
+                }
+                let _ = changes.changed().await;
+            }
+        };
+        tokio::select! {
+            () = merge => {}
+            () = subscription.sender.closed() => {}
+        }
+    });
+    Ok(response)
+}
+
+/// The stream of one client.
+#[derive(Debug)]
+struct Subscription {
+    inventories: Arc<Inventories>,
+    /// The request for the engines.
+    request: Request,
+    view: EventView,
+    sender: BodySender,
+}
+
+impl Subscription {
+    fn has_end(&self) -> bool {
+        !self.request.query.get("until").is_empty()
+    }
+
+    /// Sends the past events of all engines in the order of their times.
+    async fn send_history(&self, streams: &mut [(Engine, JsonLines)]) {
+        let mut reads = Vec::new();
+        for (engine, events) in &mut *streams {
+            reads.push(history::read(engine, &self.request, events));
+        }
+        let (histories, mut merged) = (join_all(reads).await, Vec::new());
+        for ((engine, _), history) in streams.iter().zip(histories) {
+            merged.extend(history.into_iter().map(|event| (engine.clone(), event)));
+        }
+        merged.sort_by_key(|(_, event)| history::time_of(event));
+        for (engine, event) in merged {
+            self.send(engine.node, &engine.name, event).await;
+        }
+    }
+
+    async fn follow(self: Arc<Self>, node: NodeAddr, mut opened: Option<(Engine, JsonLines)>) {
+        let mut since = now();
+        loop {
+            let (engine, mut events) = match opened {
+                Some(opened) => opened,
+                None => self.wait_for_return(node).await,
+            };
+            while let Ok(Some(event)) = events.next().await {
+                let time = history::time_of(&event);
+                since = time.map_or(since, |time| time + Duration::from_nanos(1));
+                self.send(engine.node, &engine.name, event).await;
+            }
+            if self.has_end() {
+                return;
+            }
+            let since_text = timestamp(since);
+            let reopened = timeout(RECONNECT_TIMEOUT, self.reopen(node, &since_text)).await;
+            opened = reopened.ok().flatten();
+            if opened.is_none() {
+                self.report_loss(node).await;
+                since = now();
+            }
+        }
+    }
+
+    /// Subscribes to the events of a node again, and retries until its engine responds. Returns
+    /// `None` while the node is down.
+    async fn reopen(&self, node: NodeAddr, since: &str) -> Option<(Engine, JsonLines)> {
+        loop {
+            let engine = self.inventories.site.nodes().engine(node)?.clone();
+            if let Ok(events) = engine.call(self.request.head().param("since", since)).await {
+                return Some((engine, JsonLines::new(events)));
+            }
+            let _ = engine.down.run_until_cancelled(sleep(RETRY_INTERVAL)).await;
+        }
+    }
+
+    async fn report_loss(&self, address: NodeAddr) {
+        let nodes = self.inventories.site.nodes();
+        let Some(node) = nodes.get(address) else {
+            return;
+        };
+        for lost in self.inventories.lost_on(node) {
+            if lost.summary.is_running {
+                let container = LostView {
+                    lost,
+                    is_stopped: false,
+                }
+                .listed();
+                self.synthesize("die", address, &node.name, &container)
+                    .await;
+            }
+        }
+    }
+
+    async fn wait_for_return(&self, node: NodeAddr) -> (Engine, JsonLines) {
+        let mut changes = self.inventories.site.nodes.subscribe();
+        let (engine, events) = loop {
+            match self.reopen(node, "").await {
+                Some(opened) => break opened,
+                None => drop(changes.changed().await),
+            }
+        };
+        let running = engine.json(Request::get("/containers/json")).await;
+        let removed = self.inventories.removals();
+        for container in &Container::all(running.unwrap_or_default()) {
+            if !removed.covers(container) {
+                self.synthesize("start", node, &engine.name, container)
+                    .await;
+            }
+        }
+        (engine, events)
+    }
+
+    /// Sends an event for a listed container, if it passes the client's filters.
+    async fn synthesize(
+        &self,
+        action: &str,
+        node: NodeAddr,
+        node_name: &str,
+        container: &Container,
+    ) {
+        let (id, image) = (container.id(), container.image_name());
+        let (name, filters) = (container.name(), &self.view.filters);
+        let is_selected = filters.has_only(&["type", "event", "container", "image", "label"])
+            && filters.allows("type", |kind| kind == "container")
+            && filters.allows("event", |event| event == action)
+            && filters.allows("container", |text| id.starts_with(text) || name == text)
+            && filters.allows("image", |text| image.starts_with(text))
+            && filters.allows_labels(container.labels().0);
+        if !is_selected {
+            return;
+        }
+        let (mut attributes, time) = (container.labels().0.clone(), now());
+        let fields = attributes.object_mut();
+        fields.extend([("name".into(), name.into()), ("image".into(), image.into())]);
+        if action == "die" {
+            let exit_code = Defect::LOST_EXIT_CODE.to_string();
+            fields.insert("exitCode".into(), exit_code.into());
+        }
+        let event = json!({
+            "status": action, "id": id, "from": image,
+            "Type": "container", "Action": action, "Actor": {"ID": id, "Attributes": attributes},
+            "scope": "local", "time": time.as_secs(), "timeNano": time.as_nanos(),
+        });
+        self.send(node, node_name, event).await;
+    }
+
+    async fn send(&self, node: NodeAddr, node_name: &str, event: Value) {
+        let handover = handover_event(&event);
+        for event in [event].into_iter().chain(handover) {
+            if let Some(mut event) = self.view.present(&self.inventories.site, node, event).await {
+                let attributes = event.field_mut("Actor").field_mut("Attributes");
+                *attributes.field_mut(labels::NODE) = node_name.into();
+                let _ = self.sender.send(Ok(json_line(&event))).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Docker's API for the whole cluster. This layer translates requests into calls of the layers below, and merges the engines' responses.
+//!
+//! Only [`compose`] knows in which order Compose sends its requests, and what it must see meanwhile.
+
+mod compose;
+mod containers;
+mod events;
+pub(crate) mod images;
+mod networks;
+mod prune_filters;
+mod system;
+mod volumes;
+
+use std::sync::Arc;
+
+use self::compose::recreations::Recreations;
+use self::containers::lost::StoppedContainers;
+use crate::error::Result;
+use crate::services::Services;
+use crate::transport::{Request, Response, proxy, response};
+
+pub(crate) use self::containers::create::create;
+
+/// The state of this node's clients.
+#[derive(Debug)]
+pub(crate) struct DockerApi {
+    pub(crate) services: Arc<Services>,
+    recreations: Recreations,
+    stopped: StoppedContainers,
+}
+
+impl DockerApi {
+    pub(crate) async fn open(services: Arc<Services>) -> arpanet_core::Result<Arc<Self>> {
+        let recreations = Recreations::open(&services.site.config.state_dir).await?;
+        Ok(Arc::new(Self {
+            services,
+            recreations,
+            stopped: StoppedContainers::default(),
+        }))
+    }
+}
+
+/// Selects the handler of a client's request. Everything that concerns no other engine goes to the entry node's.
+pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<Response> {
+    let Services {
+        site,
+        inventories,
+        images: catalog,
+        ..
+    } = &*api.services;
+    let (method, path) = (request.method.clone(), request.path.clone());
+    let relative = path.trim_start_matches('/');
+    let (kind, rest) = relative.split_once('/').unwrap_or((relative, ""));
+    match (method.as_str(), path.as_str(), kind) {
+        ("GET" | "HEAD", "/_ping", _) => system::ping(site, request).await,
+        ("GET", "/version", _) => system::version(site, request).await,
+        ("GET", "/info", _) => system::info(site, request).await,
+        ("GET", "/events", _) => events::stream(inventories, request).await,
+        // The containers of a transfer are stopped only for the time being.
+        ("POST", "/containers/prune" | "/volumes/prune", _)
+            if let Err(error) =
+                inventories.check_not_moving("nothing is pruned while data", |_| true) =>
+        {
+            Err(error)
+        }
+        ("GET", "/system/df", _) => system::disk_usage(site, &request).await,
+        ("POST", "/build/prune", _) => {
+            // Versions before 1.48 would ignore this limit, and delete the whole build cache.
+            let bytes = request.query.get("reserved-space").to_owned();
+            if !bytes.is_empty() {
+                request.query.set("keep-storage", bytes);
+            }
+            Ok(response::ok(&site.nodes().ask_all(&request).await?.total()))
+        }
+        ("POST", "/commit", _) => {
+            let engine = inventories
+                .find(request.query.get("container"))
+                .await?
+                .into_engine()?;
+            proxy::forward(site, &engine, request).await
+        }
+        (_, _, "containers") => containers::route(api, rest, request).await,
+        (_, _, "exec") => containers::route_exec(site, rest, request).await,
+        (_, _, "networks") => networks::route(inventories, rest, request).await,
+        (_, _, "volumes") => volumes::route(inventories, rest, request).await,
+        (_, _, "images") => images::route(catalog, rest, request).await,
+        ("POST", "/build" | "/grpc", _) => images::build(catalog, request).await,
+        _ => proxy::forward(site, &site.local, request).await,
+    }
+}

@@ -1,0 +1,271 @@
+//! Decides on which node a container is created, and what must happen before and after that.
+
+use arpanet_core::replacement::Suffix;
+use arpanet_core::{ErrorKind, NodeAddr};
+
+use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
+use super::occupants::{self, Creation, Occupant};
+use super::overlap::Succession;
+use super::placement::{Candidate, Needs, Placement, place};
+use super::publication::Publication;
+use super::request::ContainerRequest;
+use super::rewrite::Rewrite;
+use super::survey::Survey;
+use super::ties::Ties;
+use crate::docker::mounts::is_anonymous;
+use crate::docker::{Settings, Volume};
+use crate::error::Result;
+use crate::files::copies::CopiedFiles;
+use crate::inventory::duplicates;
+use crate::inventory::lookup::Found;
+use crate::model::{DataKind, Stamp, data_of};
+use crate::volumes::VolumeLocation;
+
+/// What the client of a creation must know about the container that it replaces.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Predecessor {
+    /// There is none, or it stops before the new container starts.
+    Ordinary,
+    /// The container with this id is lost, and has no data. It can be removed.
+    Lost(String),
+    /// The container whose id starts with this must keep running until its successor is ready.
+    Overlapping(String),
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// The new container, with its node.
+    pub(crate) occupant: Occupant,
+    /// It differs from the requested one for a further replica that starts during a deploy.
+    pub(crate) name: String,
+    pub(crate) settings: Settings,
+    /// The files that its node must copy first.
+    pub(crate) files: Option<CopiedFiles>,
+    /// The volumes that its node must create first.
+    pub(crate) volumes: Vec<Volume>,
+    /// Whether it needs protection from a prune until its start, because it replaces a container that runs.
+    pub(crate) is_kept: bool,
+    /// Whether all nodes must know its data or itself before the client continues, so that a failure of its host cannot hide that.
+    pub(crate) is_announced: bool,
+    pub(crate) predecessor: Predecessor,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Plans a container that gets this [key](AnyContainer::key).
+///
+/// # Errors
+/// If no node fits, or the container would not get its data.
+pub(crate) fn plan(
+    request: &ContainerRequest,
+    survey: &Survey,
+    creations: &[Creation],
+    key: &str,
+) -> Result<Plan> {
+    let lost_predecessor = check_predecessor(request, survey)?;
+    check_no_second_writer(request, survey)?;
+    let occupants = occupants::with_creations(request, survey, creations);
+    let hosts = describe_hosts(request, survey, &occupants, creations);
+    let candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
+    let publication = Publication::new(request, survey, &occupants)?;
+    let Succession {
+        generation,
+        warning,
+    } = Succession::decide(request, survey, &publication)?;
+    let ties = Ties::find(request, survey, &publication, &candidates)?;
+    let needs = Needs {
+        constraint: request.constraint.clone(),
+        ties: ties.all.clone(),
+        preferences: ties.preferences(publication.home, &hosts, &occupants),
+        memory: request.settings.memory().max(ASSUMED_MEMORY_BYTES),
+    };
+    let Placement { node, reason } =
+        place(&needs, &candidates).map_err(|error| match ties.remedy() {
+            Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
+            _ => error,
+        })?;
+    let (node_name, ports) = (
+        survey.nodes.name(node),
+        publication.plan(node, key, generation.is_some())?,
+    );
+    let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
+        id: key.to_owned(),
+        source: survey.entry,
+        originals: ties.copies.clone(),
+    });
+    let rewrite = Rewrite {
+        request,
+        survey,
+        target: node,
+        bindings: ports.bindings,
+        files: files.as_ref(),
+        volumes: &ties.volumes,
+    };
+    let settings = rewrite.apply(Stamp {
+        key: key.to_owned(),
+        node: node_name.clone(),
+        reason,
+        group: request.group.clone(),
+        project_home: (!request.project.is_empty()).then_some(publication.project_home),
+        generation,
+        former_addresses: survey.former_addresses.clone(),
+        published: ports.published,
+        bound: ports.bound,
+        ..Stamp::default()
+    });
+    let mut occupant = Occupant::new(node, key, request.shown_name(), settings.labels());
+    occupant.has_volume = ties
+        .volumes
+        .iter()
+        .any(|volume| !is_anonymous(&volume.name));
+
+    // Compose shows only one warning for each container, so the first one has all clauses.
+    let mut clauses = Vec::new();
+    if survey.nodes.engines().count() > 1 && !ties.causes.is_empty() {
+        clauses.push(format!(
+            "runs on {node_name}, because it {}",
+            ties.causes.join(", and it ")
+        ));
+    }
+    clauses.extend(ports.warnings.into_iter().chain(warning));
+    clauses.extend(warn_about_memory(request, &candidates, node));
+    let warning = (!clauses.is_empty())
+        .then(|| format!("{} {}", request.shown_name(), clauses.join(". It ")));
+
+    let is_kept = generation.is_some()
+        || (survey.live_predecessor()).is_some_and(|(_, old)| old.is_running());
+    let has_new_data = ties.volumes.iter().any(|volume| volume.is_new())
+        || survey.paths.iter().any(|path| path.is_writable);
+    let overlapping = request.predecessor.clone().filter(|_| generation.is_some());
+    Ok(Plan {
+        occupant,
+        name: match generation.is_some() && request.predecessor.is_none() {
+            true => Suffix::Next.append(&request.name, key),
+            false => request.name.clone(),
+        },
+        settings,
+        files,
+        volumes: Vec::from_iter(
+            ties.volumes
+                .iter()
+                .filter_map(|volume| volume.missing_on(node)),
+        ),
+        is_kept,
+        is_announced: is_kept || has_new_data,
+        predecessor: match (lost_predecessor, overlapping) {
+            (Some(id), _) => Predecessor::Lost(id),
+            (None, Some(id)) => Predecessor::Overlapping(id),
+            (None, None) => Predecessor::Ordinary,
+        },
+        warnings: Vec::from_iter(
+            warning
+                .into_iter()
+                .chain(warn_about_new_data(request, survey, &ties)),
+        ),
+    })
+}
+
+/// Returns all nodes, each with its obstacle for this container, and with its number of the container's replicas.
+fn describe_hosts(
+    request: &ContainerRequest,
+    survey: &Survey,
+    occupants: &[Occupant],
+    creations: &[Creation],
+) -> Vec<Host> {
+    let recent = Vec::from_iter(creations.iter().map(|creation| creation.occupant.node));
+    let mut hosts = Host::all(&survey.nodes, &survey.statuses, occupants, &recent);
+    // The replicas of a service that is no longer tied are all placed again, so those of the earlier version do not count.
+    let (is_freed, demands) = (survey.is_freed(), Demands::of_request(request));
+    let is_instance = |other: &&Occupant| {
+        other.group == request.group
+            && !other.is_replaced
+            && (!is_freed || other.config_hash == request.config_hash())
+    };
+    let instances = Vec::from_iter(occupants.iter().filter(is_instance));
+    for (host, node) in hosts.iter_mut().zip(survey.nodes.iter()) {
+        host.candidate.obstacle = match survey.is_unreachable(node.address) {
+            true => Some(node.absence().to_owned()),
+            false => host
+                .exclusion(&demands)
+                .or_else(|| survey.image.obstacle(node)),
+        };
+        host.candidate.instances = instances
+            .iter()
+            .filter(|other| other.node == node.address)
+            .count();
+        // The entry node gets the project's containers with paths in any case.
+        host.candidate.containers +=
+            usize::from(node.address == survey.entry && !request.project.is_empty());
+    }
+    hosts
+}
+
+/// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
+fn check_predecessor(request: &ContainerRequest, survey: &Survey) -> Result<Option<String>> {
+    if let Some((node, old)) = survey.live_predecessor() {
+        duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
+    }
+    let Some(Found::Lost(lost)) = &survey.predecessor else {
+        return Ok(None);
+    };
+    let is_given_up = request.is_disposable() && lost.summary.has_only_anonymous_volumes();
+    match (lost.summary.data.is_none() || is_given_up) && !lost.is_on_hidden_node() {
+        true => Ok(Some(lost.summary.id.clone())),
+        false => Err(lost.unreachable()),
+    }
+}
+
+/// A container that was removed while its node is unreachable can still write to a volume of a file server.
+fn check_no_second_writer(request: &ContainerRequest, survey: &Survey) -> Result<()> {
+    for node in survey.unreachable_nodes() {
+        for old in node
+            .containers()
+            .filter(|old| old.is_running && survey.removals.covers(*old))
+        {
+            if let Some(name) = request
+                .volumes()
+                .iter()
+                .find(|name| old.has_data(DataKind::Volume, name))
+            {
+                let subject = format!(
+                    "the removed container {} can still use the volume {name}",
+                    old.name
+                );
+                return Err(node.unreachable(&subject));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn warn_about_memory(
+    request: &ContainerRequest,
+    candidates: &[Candidate],
+    node: NodeAddr,
+) -> Option<String> {
+    let Candidate {
+        name, free_memory, ..
+    } = candidates.iter().find(|other| other.address == node)?;
+    let is_known = candidates.iter().any(|other| other.free_memory > 0);
+    let [needed, free] = [request.settings.memory(), *free_memory].map(|bytes| bytes >> 20);
+    (free < needed && is_known)
+        .then(|| format!("can use {needed} MiB of memory, and {name} has only {free} MiB left"))
+}
+
+/// Both sides of a partition accept commands, so an unreachable node can have created the same data.
+fn warn_about_new_data(
+    request: &ContainerRequest,
+    survey: &Survey,
+    ties: &Ties<'_>,
+) -> Option<String> {
+    let absent = &survey.unreachable_nodes().next()?.name;
+    let mut mounts = survey.image.mounts_with(&request.settings);
+    mounts.retain(|mount| {
+        let is_existing = |volume: &VolumeLocation| volume.name == mount.source && !volume.is_new();
+        !survey.volumes.iter().any(is_existing) && !ties.path_homes.contains_key(&*mount.source)
+    });
+    let (data, name) = (data_of(&mounts, request.labels()), request.shown_name());
+    let data = data.first()?;
+    Some(format!(
+        "{data} of {name} is new; {absent} is unreachable, and can have created its own meanwhile"
+    ))
+}

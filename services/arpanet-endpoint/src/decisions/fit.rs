@@ -1,0 +1,280 @@
+//! The one rule for where a container may run, and for which of those nodes is best. Creations, moves and deputies all use it.
+//!
+//! A further constraint needs a field of [`Demands`], and a clause in [`Host::exclusion`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use arpanet_core::cluster::NodeStatus;
+use arpanet_core::{NodeAddr, label};
+use serde::{Deserialize, Serialize};
+
+use super::moves::Resident;
+use super::occupants::Occupant;
+use super::placement::{Candidate, Constraint};
+use super::request::ContainerRequest;
+use crate::docker::{ApiVersion, Settings, labels};
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo};
+use crate::transport::{Node, Nodes};
+use crate::volumes::disk::Disk;
+
+/// The memory that a new container is assumed to use, until its node has reported the real value.
+pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+
+/// What a container needs of any node. A node of version 0.1.3 sends only the first two fields.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Demands {
+    /// The value of its label `arpanet.node`.
+    pub(crate) constraint: String,
+    /// The larger one of its limit and its reservation, in bytes.
+    pub(crate) memory: u64,
+    cpus: u64,
+    /// The value of `--runtime`.
+    runtime: String,
+    /// The version of Docker's API without which an engine would ignore one of its settings.
+    min_version: Option<ApiVersion>,
+    /// The version in which a client requests it.
+    #[serde(skip)]
+    client_version: Option<ApiVersion>,
+    /// The architecture of its present node, because a successor keeps the image. Empty for a new container.
+    #[serde(skip)]
+    pub(crate) architecture: String,
+}
+
+impl Demands {
+    /// Describes an existing container, given the settings of its inspection.
+    pub(crate) fn of(settings: &Settings) -> Self {
+        Self {
+            constraint: settings.labels().get(label::NODE).trim().to_owned(),
+            memory: settings.memory(),
+            cpus: settings.cpus(),
+            runtime: settings.runtime().to_owned(),
+            min_version: settings.min_version(),
+            ..Self::default()
+        }
+    }
+
+    /// Describes a new container. As on one engine, an old engine may ignore its settings, unless these select its data.
+    pub(super) fn of_request(request: &ContainerRequest) -> Self {
+        Self {
+            min_version: request.settings.min_version_for_data(),
+            client_version: request.parameters.version,
+            ..Self::of(&request.settings)
+        }
+    }
+}
+
+/// How full a node would be with a further container. The lowest value is the best node.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Load {
+    /// The bytes of memory that the node lacks for the container.
+    pub(super) lack: u64,
+    pub(crate) instances: usize,
+    /// Whether another node already has something of the container: other volumes of its project.
+    pub(crate) is_apart: bool,
+    pub(crate) containers: usize,
+    free_memory: Reverse<u64>,
+    address: NodeAddr,
+}
+
+impl Candidate {
+    /// `memory` is what the container needs, in bytes.
+    pub(crate) fn load(&self, memory: u64) -> Load {
+        Load {
+            lack: memory.saturating_sub(self.free_memory),
+            instances: self.instances,
+            is_apart: false,
+            containers: self.containers,
+            free_memory: Reverse(self.free_memory),
+            address: self.address,
+        }
+    }
+}
+
+/// A node, with all that decides which containers it can get.
+#[derive(Debug)]
+pub(crate) struct Host {
+    /// Its obstacle applies to all containers.
+    pub(crate) candidate: Candidate,
+    pub(crate) info: Option<EngineInfo>,
+    /// Zero if the node has not reported its resources.
+    cpus: u64,
+    pub(super) free_disk: u64,
+    /// The runtimes that other engines list, and this one does not. An engine can also have runtimes that it does not list.
+    missing_runtimes: BTreeSet<String>,
+    /// Only collected for a move.
+    pub(crate) residents: Vec<Resident>,
+    /// Only measured for a move with volumes.
+    pub(crate) disk: Disk,
+}
+
+impl Host {
+    pub(crate) fn new(candidate: Candidate) -> Self {
+        Self {
+            candidate,
+            info: None,
+            cpus: 0,
+            free_disk: 0,
+            missing_runtimes: BTreeSet::new(),
+            residents: Vec::new(),
+            disk: Disk::default(),
+        }
+    }
+
+    /// Describes all nodes. `recent` has the node of each container whose memory is not part of that node's report yet.
+    pub(super) fn all(
+        nodes: &Nodes,
+        statuses: &[NodeStatus],
+        occupants: &[Occupant],
+        recent: &[NodeAddr],
+    ) -> Vec<Self> {
+        let infos = nodes.iter().filter_map(Node::info);
+        let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
+        let describe = |node: &Node| {
+            let mut host = Self::new(Candidate::new(node.address, &node.name));
+            let status = statuses
+                .iter()
+                .find(|status| status.address == node.address);
+            let resources = status
+                .and_then(|status| status.resources)
+                .unwrap_or_default();
+            let here = occupants
+                .iter()
+                .filter(|occupant| occupant.node == node.address);
+            let (replaced, others): (Vec<_>, Vec<_>) =
+                here.partition(|occupant| occupant.is_replaced);
+            let active = Vec::from_iter(others.into_iter().filter(|occupant| occupant.is_active));
+            let limits = |all: &[&Occupant]| {
+                all.iter()
+                    .map(|occupant| occupant.memory)
+                    .fold(0, u64::saturating_add)
+            };
+            let new = recent
+                .iter()
+                .filter(|other| **other == node.address)
+                .count() as u64;
+            let used = resources.memory_used_bytes + ASSUMED_MEMORY_BYTES * new;
+            let used = used.saturating_sub(limits(&replaced)).max(limits(&active));
+            host.candidate.free_memory = resources.memory_bytes.saturating_sub(used);
+            host.candidate.containers = active.len();
+            host.candidate.labels = status.map(|own| own.labels.clone()).unwrap_or_default();
+            host.candidate.obstacle = match node.engine {
+                None => Some(node.absence().to_owned()),
+                Some(_) => status
+                    .filter(|own| own.drained)
+                    .map(|_| "is drained".to_owned()),
+            };
+            host.cpus = resources.cpus.into();
+            host.free_disk = resources
+                .disk_bytes
+                .saturating_sub(resources.disk_used_bytes);
+            host.info = node.info().cloned();
+            if let Some(info) = node.info().filter(|info| !info.runtimes.is_empty()) {
+                host.missing_runtimes = &runtimes - &info.runtimes;
+            }
+            host
+        };
+        nodes.iter().map(describe).collect()
+    }
+
+    /// Describes all nodes as the targets of moves and as deputies. These must also take part in a replacement.
+    pub(crate) fn all_for_successors(
+        nodes: &Nodes,
+        statuses: &[NodeStatus],
+        occupants: &[Occupant],
+    ) -> Vec<Self> {
+        let mut hosts = Self::all(nodes, statuses, occupants, &[]);
+        for (host, node) in hosts.iter_mut().zip(nodes.iter()) {
+            let obstacle = match node.info().filter(|_| node.engine.is_some()) {
+                Some(info) if info.is_stopped || info.is_hidden => Some(node.absence()),
+                Some(info) if !info.replaces_containers => {
+                    Some("has an earlier version of arpanet2")
+                }
+                Some(info) if info.is_podman => Some("has Podman"),
+                _ => None,
+            };
+            let candidate = &mut host.candidate;
+            candidate.obstacle = obstacle.map(str::to_owned).or(candidate.obstacle.take());
+            // A move needs free memory, so it would be impossible to a node that reports none.
+            if host.cpus == 0 {
+                candidate.free_memory = u64::MAX;
+            }
+        }
+        hosts
+    }
+
+    /// Returns why the node cannot run a container, as the end of a sentence about the node.
+    pub(crate) fn exclusion(&self, demands: &Demands) -> Option<String> {
+        let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
+        let by_engine = |info: &EngineInfo| {
+            let too_new = demands
+                .min_version
+                .filter(|version| *version > info.api.max);
+            let unsupported =
+                (demands.client_version).filter(|version| !info.api.contains(*version));
+            if let Some(version) = too_new.or(unsupported) {
+                Some(format!(
+                    "accepts the API versions {}, not {version}",
+                    info.api
+                ))
+            } else if !demands.architecture.is_empty() && demands.architecture != info.architecture
+            {
+                Some(format!("has the architecture {}", info.architecture))
+            } else if self.missing_runtimes.contains(&demands.runtime) {
+                Some(format!("does not have the runtime {}", demands.runtime))
+            } else {
+                (1..demands.cpus)
+                    .contains(&self.cpus)
+                    .then(|| format!("has only {} CPUs", self.cpus))
+            }
+        };
+        (self.candidate.obstacle.clone())
+            .or_else(|| self.info.as_ref().and_then(by_engine))
+            .or_else(|| constraint.violation(&self.candidate))
+    }
+}
+
+/// Sorts hosts by how well they suit as the deputies of a container.
+///
+/// The containers that a node would get in the same failure count like its own. Among nodes with as many replicas, the present deputies
+/// stay first, because a change copies the images.
+pub(crate) fn sort_as_deputies(
+    hosts: &mut [Host],
+    nodes: &Nodes,
+    container: &ContainerSummary,
+    demands: &Demands,
+) {
+    let group = container.labels().get(labels::GROUP);
+    let is_sibling = |other: &&ContainerSummary| {
+        other.is_running && other.id != container.id && other.labels().get(labels::GROUP) == group
+    };
+    let own = nodes
+        .container(&container.id)
+        .into_iter()
+        .flat_map(|(node, _)| node.containers());
+    let neighbours = Vec::from_iter(own.filter(|other| other.id != container.id));
+    hosts.sort_by_cached_key(|Host { candidate, .. }| {
+        let planned = neighbours
+            .iter()
+            .copied()
+            .filter(|other| other.deputies().first() == Some(&candidate.address));
+        let present = nodes
+            .get(candidate.address)
+            .into_iter()
+            .flat_map(Node::containers);
+        let mut load = candidate.load(demands.memory);
+        load.containers += planned.clone().count();
+        load.instances = present.chain(planned).filter(is_sibling).count();
+        let turn = container
+            .deputies()
+            .iter()
+            .position(|node| *node == candidate.address);
+        (
+            load.lack > 0,
+            load.instances,
+            turn.unwrap_or(usize::MAX),
+            load,
+        )
+    });
+}

@@ -1,0 +1,27 @@
+//! The decisions about containers, as functions without I/O. The [services](crate::services) collect the facts, and apply the results.
+//!
+//! | question | answer |
+//! | --- | --- |
+//! | Can a node run a container, and which one is best? | [`fit`], with the public [`placement`] |
+//! | What holds a new container on a node? | [`ties`] |
+//! | Can a container leave its node? | [`portability`] |
+//! | Can it run beside its successor? | [`overlap`] |
+//! | Where do its ports open? | [`publication`] |
+//! | How is it created? | [`creation`] |
+//! | Which containers move, and where to? | [`moves`] |
+//! | What is the next step of a replacement? | [`steps`] |
+
+pub(crate) mod creation;
+pub(crate) mod fit;
+pub(crate) mod moves;
+pub(crate) mod occupants;
+pub(crate) mod overlap;
+pub mod placement;
+pub(crate) mod portability;
+pub(crate) mod ports;
+mod publication;
+pub(crate) mod request;
+mod rewrite;
+pub(crate) mod steps;
+pub(crate) mod survey;
+mod ties;

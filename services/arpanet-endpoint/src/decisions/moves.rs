@@ -1,0 +1,353 @@
+//! Decides which containers move, and where to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::NodeAddr;
+use serde::{Deserialize, Serialize};
+
+use super::fit::{Demands, Host};
+use super::placement::Candidate;
+use crate::error::{Error, Result};
+use crate::volumes::disk::Disk;
+
+/// The number of nodes that the reason of a refusal names.
+const MAX_NAMED_NODES: usize = 5;
+const JOB_OBSTACLE: &str = "it has neither a restart policy, nor ports, nor other replicas, so it can be a job that a move would repeat";
+
+/// A container, as the planning of moves needs it. A node of version 0.1.3 lacks the fields after `volumes`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Resident {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// See [`ServiceId::group`].
+    pub(crate) group: String,
+    #[serde(flatten)]
+    pub(crate) demands: Demands,
+    pub(crate) is_running: bool,
+    /// Why it cannot move, as a clause.
+    pub(crate) obstacle: Option<String>,
+    /// Whether its successor can run beside it.
+    pub(crate) can_overlap: bool,
+    /// Whether its labels request that, or `None` if the number of replicas decides.
+    pub(crate) starts_first: Option<bool>,
+    pub(crate) project: String,
+    /// Whether it needs a [transfer](crate::model::Transfer).
+    pub(crate) has_volumes: bool,
+    /// Those of its volumes that only its node has.
+    pub(crate) volumes: Vec<String>,
+    /// Whether its only obstacle is that the request moves no volumes.
+    pub(crate) needs_volumes: bool,
+    /// Whether it belongs to no service. Containers that merely have the same image are no replicas.
+    pub(crate) is_single: bool,
+    /// See [`Emigrant::can_be_job`](super::portability::Emigrant::can_be_job).
+    pub(crate) can_be_job: bool,
+    /// Whether a hook has changed it after its start. Its successor lacks the result.
+    pub(crate) has_hook: bool,
+}
+
+impl Host {
+    /// Returns a container, followed by those that must move with it, because they share volumes.
+    pub(crate) fn party<'a>(&'a self, first: &'a Resident) -> Vec<&'a Resident> {
+        let (mut party, mut checked) = (vec![first], 0);
+        while let Some(member) = party.get(checked).copied() {
+            for name in &member.volumes {
+                let users = self
+                    .residents
+                    .iter()
+                    .filter(|user| user.volumes.contains(name));
+                let is_new = |user: &&Resident| party.iter().all(|known| known.id != user.id);
+                party.extend(Vec::from_iter(users.filter(is_new)));
+            }
+            checked += 1;
+        }
+        party
+    }
+
+    /// Returns the size of the volumes of a party.
+    fn bytes(&self, party: &[&Resident]) -> u64 {
+        let names = BTreeSet::from_iter(party.iter().flat_map(|member| &member.volumes));
+        names
+            .iter()
+            .filter_map(|name| self.disk.volumes.get(*name))
+            .sum()
+    }
+}
+
+/// Containers with their node, and their new node or the reason why they have none.
+#[derive(Debug)]
+pub(crate) struct Move<'a> {
+    /// See [`Host::party`].
+    pub(crate) party: Vec<&'a Resident>,
+    /// The size of their volumes.
+    pub(crate) bytes: u64,
+    pub(crate) from: &'a Candidate,
+    /// The message of the error is a clause about the first container.
+    pub(crate) to: Result<&'a Candidate>,
+    pub(crate) starts_first: bool,
+}
+
+/// The nodes, as they are after the moves so far. It refers to each one by its index in `hosts`.
+#[derive(Debug)]
+pub(crate) struct Planner<'a> {
+    hosts: &'a [Host],
+    /// The ids of the containers that the operator has named. Only these move if they can be jobs.
+    named: &'a BTreeSet<String>,
+    /// The running containers and the free memory of each host.
+    nodes: Vec<Candidate>,
+    /// The bytes that further volumes can use on each host.
+    rooms: Vec<u64>,
+    /// The running containers of each group, by their host.
+    groups: BTreeMap<&'a str, BTreeMap<usize, Vec<&'a Resident>>>,
+    /// The host that has last got volumes of each project. A later container can need several of them.
+    projects: BTreeMap<&'a str, usize>,
+    /// The ids of the containers that have a plan.
+    planned: BTreeSet<&'a str>,
+    pub(crate) moves: Vec<Move<'a>>,
+}
+
+impl<'a> Planner<'a> {
+    pub(crate) fn new(hosts: &'a [Host], named: &'a BTreeSet<String>) -> Self {
+        let (mut groups, mut nodes) = (BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(), Vec::new());
+        for (index, host) in hosts.iter().enumerate() {
+            let mut node = host.candidate.clone();
+            node.containers = 0;
+            for resident in host.residents.iter().filter(|own| own.is_running) {
+                let group = groups.entry(resident.group.as_str()).or_default();
+                group.entry(index).or_default().push(resident);
+                node.containers += 1;
+            }
+            nodes.push(node);
+        }
+        Self {
+            hosts,
+            named,
+            nodes,
+            rooms: hosts.iter().map(|host| host.disk.room).collect(),
+            groups,
+            projects: BTreeMap::new(),
+            planned: BTreeSet::new(),
+            moves: Vec::new(),
+        }
+    }
+
+    fn instances(&self, group: &str, host: usize) -> usize {
+        let residents = self.groups.get(group).and_then(|hosts| hosts.get(&host));
+        residents.map_or(0, Vec::len)
+    }
+
+    fn has_replicas(&self, resident: &Resident) -> bool {
+        let hosts = self.groups.get(resident.group.as_str()).into_iter();
+        !resident.is_single && hosts.flat_map(BTreeMap::values).flatten().nth(1).is_some()
+    }
+
+    /// Returns why a container cannot move to any node. The message is a clause about it.
+    fn obstacle(&self, resident: &Resident) -> Option<Error> {
+        let is_job = || {
+            resident.can_be_job
+                && !self.named.contains(&resident.id)
+                && !self.has_replicas(resident)
+        };
+        match &resident.obstacle {
+            Some(obstacle) if resident.needs_volumes => Some(
+                Error::conflict(obstacle)
+                    .with_hint("add --volumes, which stops it during the copy"),
+            ),
+            Some(obstacle) => Some(Error::conflict(obstacle)),
+            None => is_job().then(|| {
+                let (name, flag) = (
+                    &resident.name,
+                    if resident.has_volumes {
+                        " --volumes"
+                    } else {
+                        ""
+                    },
+                );
+                Error::conflict(format!(
+                    "{JOB_OBSTACLE}; arpanet2 move {name}{flag} moves it"
+                ))
+            }),
+        }
+    }
+
+    /// Returns why a host cannot get a party with volumes of this size, as the end of a sentence about the host.
+    ///
+    /// Unlike a new container, a running one has a place already. So it moves only to a node with enough memory.
+    fn exclusion(&self, party: &[&Resident], bytes: u64, to: usize) -> Option<String> {
+        let (host, free) = (&self.hosts[to], self.nodes[to].free_memory);
+        let running = party.iter().filter(|member| member.is_running);
+        let memory = running
+            .map(|member| member.demands.memory)
+            .fold(0, u64::saturating_add);
+        (party
+            .iter()
+            .find_map(|member| host.exclusion(&member.demands)))
+        .or_else(|| (free < memory).then(|| format!("has only {} MiB of memory left", free >> 20)))
+        .or_else(|| Disk::shortage(self.rooms[to], bytes))
+    }
+
+    /// Returns the fitting host with the lowest load.
+    fn best_host(&self, party: &[&Resident], from: usize, only: Option<NodeAddr>) -> Result<usize> {
+        let (first, bytes) = (party[0], self.hosts[from].bytes(party));
+        for member in party {
+            if let Some(mut obstacle) = self.obstacle(member) {
+                if member.id != first.id {
+                    obstacle.message = format!(
+                        "it shares a volume with {}, and {}",
+                        member.name, obstacle.message
+                    );
+                }
+                return Err(obstacle);
+            }
+        }
+        let with_project = self
+            .projects
+            .get(first.project.as_str())
+            .filter(|_| first.has_volumes);
+        let is_offered =
+            |to: &usize| *to != from && only.is_none_or(|node| node == self.nodes[*to].address);
+        let offered = (0..self.hosts.len()).filter(is_offered);
+        let fitting = offered
+            .clone()
+            .filter(|to| self.exclusion(party, bytes, *to).is_none());
+        let best = fitting.min_by_key(|to| {
+            let mut load = self.nodes[*to].load(0);
+            (load.instances, load.is_apart) =
+                (self.instances(&first.group, *to), with_project != Some(to));
+            load
+        });
+        best.ok_or_else(|| {
+            let cause = |to: usize| {
+                Some(format!(
+                    "{} {}",
+                    self.nodes[to].name,
+                    self.exclusion(party, bytes, to)?
+                ))
+            };
+            match Vec::from_iter(offered.filter_map(cause).take(MAX_NAMED_NODES)) {
+                causes if causes.is_empty() => Error::conflict("the cluster has no other node"),
+                causes => Error::conflict(causes.join(", and ")),
+            }
+        })
+    }
+
+    fn add(&mut self, party: Vec<&'a Resident>, from: usize, to: Result<usize>) {
+        let (first, bytes) = (party[0], self.hosts[from].bytes(&party));
+        let starts_first =
+            first.can_overlap && first.starts_first.unwrap_or(self.has_replicas(first));
+        self.planned
+            .extend(party.iter().map(|member| member.id.as_str()));
+        if let Ok(to) = to {
+            self.rooms[to] -= bytes;
+            if first.has_volumes && !first.project.is_empty() {
+                self.projects.insert(&first.project, to);
+            }
+            for resident in party.iter().filter(|member| member.is_running) {
+                let group = self.groups.entry(&resident.group).or_default();
+                (group.entry(from).or_default()).retain(|other| other.id != resident.id);
+                group.entry(to).or_default().insert(0, resident);
+                let (source, memory) = (&mut self.nodes[from], resident.demands.memory);
+                source.containers -= 1;
+                source.free_memory = source.free_memory.saturating_add(memory);
+                self.nodes[to].containers += 1;
+                self.nodes[to].free_memory -= memory;
+            }
+        }
+        let (from, to) = (
+            &self.hosts[from].candidate,
+            to.map(|to| &self.hosts[to].candidate),
+        );
+        self.moves.push(Move {
+            party,
+            bytes,
+            from,
+            to,
+            starts_first,
+        });
+    }
+
+    /// Moves the selected containers off their nodes. One that is already on the node `to` stays.
+    pub(crate) fn relocate(
+        &mut self,
+        to: Option<NodeAddr>,
+        is_selected: impl Fn(NodeAddr, &Resident) -> bool,
+    ) {
+        for (from, host) in self.hosts.iter().enumerate() {
+            let node = host.candidate.address;
+            for resident in &host.residents {
+                if Some(node) != to
+                    && is_selected(node, resident)
+                    && !self.planned.contains(&*resident.id)
+                {
+                    let mut party = host.party(resident);
+                    let target = self.best_host(&party, from, to);
+                    // Each container of a refused party gets its own reason.
+                    party.truncate(if target.is_ok() { party.len() } else { 1 });
+                    self.add(party, from, target);
+                }
+            }
+        }
+    }
+
+    /// Spreads each group, and then all containers. Each move reduces a difference of at least two, and no container moves twice.
+    pub(crate) fn rebalance(&mut self) {
+        for group in Vec::from_iter(self.groups.keys().copied()) {
+            while self.spread_group(group) {}
+        }
+        let mut remaining = Vec::from_iter(self.hosts.iter().map(|host| host.residents.iter()));
+        let mut open = Vec::from_iter(0..self.hosts.len());
+        while let Some(&from) = open.iter().max_by_key(|host| self.nodes[**host].containers) {
+            let mut usable = self.nodes.iter().filter(|node| node.obstacle.is_none());
+            if usable.all(|node| node.containers + 1 >= self.nodes[from].containers) {
+                break;
+            }
+            match remaining[from]
+                .find_map(|resident| Some((resident, self.lighter_host(resident, from)?)))
+            {
+                Some((resident, to)) => self.add(vec![resident], from, Ok(to)),
+                None => open.retain(|host| *host != from),
+            }
+        }
+    }
+
+    /// Moves one container of a group from its most crowded host, if that helps. Returns whether it has done so.
+    fn spread_group(&mut self, group: &str) -> bool {
+        let mut crowded =
+            Vec::from_iter(self.groups[group].iter().filter(|(_, all)| all.len() > 1));
+        crowded.sort_by_key(|(host, all)| {
+            std::cmp::Reverse((all.len(), self.nodes[**host].containers))
+        });
+        for (&from, all) in crowded {
+            for &resident in all.iter().rev() {
+                if !self.planned.contains(&*resident.id)
+                    && let Ok(to) = self.best_host(&[resident], from, None)
+                    && self.instances(group, to) + 1 < all.len()
+                {
+                    self.add(vec![resident], from, Ok(to));
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns a host with at least two containers less, on which the group is no more crowded than before.
+    fn lighter_host(&self, resident: &Resident, from: usize) -> Option<usize> {
+        if !resident.is_running
+            || self.planned.contains(&*resident.id)
+            || self.obstacle(resident).is_some()
+        {
+            return None;
+        }
+        let lighter = (0..self.hosts.len()).filter(|to| {
+            self.nodes[*to].containers + 1 < self.nodes[from].containers
+                && self.instances(&resident.group, *to) < self.instances(&resident.group, from)
+                && self.exclusion(&[resident], 0, *to).is_none()
+        });
+        lighter.min_by_key(|to| self.nodes[*to].load(0))
+    }
+}
+
+pub(crate) mod example;
+#[cfg(test)]
+mod tests;

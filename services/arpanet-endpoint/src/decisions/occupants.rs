@@ -1,0 +1,136 @@
+//! The containers that affect the placement of another one. Clients create several at once, before any engine lists them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use arpanet_core::application::ServingState;
+use arpanet_core::ingress::PublicPort;
+use arpanet_core::runtime::PublishedPort;
+use arpanet_core::{NodeAddr, label};
+use tokio::time::Instant;
+
+use super::request::ContainerRequest;
+use super::survey::Survey;
+use crate::docker::{Labels, labels};
+use crate::model::{AnyContainer, DataKind, Removals};
+use crate::transport::Nodes;
+
+/// Time until the inventories have a new container.
+const INVENTORY_DELAY: Duration = Duration::from_secs(1);
+
+/// A container that occupies a place on a node.
+#[derive(Debug, Clone)]
+pub(crate) struct Occupant {
+    /// See [`AnyContainer::key`].
+    pub(crate) key: String,
+    pub(super) name: String,
+    pub(crate) node: NodeAddr,
+    pub(crate) group: String,
+    pub(crate) project: String,
+    /// See [`ContainerRequest::config_hash`].
+    pub(super) config_hash: String,
+    /// Whether it runs, or waits for its first start.
+    pub(crate) is_active: bool,
+    /// Whether the new container replaces it.
+    pub(crate) is_replaced: bool,
+    pub(crate) has_volume: bool,
+    /// Its limit or reservation, in bytes.
+    pub(super) memory: u64,
+    pub(crate) project_home: Option<NodeAddr>,
+    /// The node on which its ports open.
+    pub(crate) port_home: Option<NodeAddr>,
+    pub(super) has_home_label: bool,
+    pub(super) ports: BTreeSet<PublicPort>,
+    /// Whether the home node can forward its ports to further containers.
+    pub(super) shares_ports: bool,
+}
+
+impl Occupant {
+    /// Returns an active container without a volume.
+    pub(crate) fn new(node: NodeAddr, key: &str, name: &str, labels: Labels<'_>) -> Self {
+        let published = labels.home_ports();
+        let forwarded = published.iter().flat_map(|home| &home.ports);
+        let ports = BTreeSet::from_iter(
+            labels
+                .bound_ports()
+                .chain(forwarded.map(PublishedPort::public)),
+        );
+        let home = published.as_ref().map_or(node, |ports| ports.home);
+        Self {
+            key: key.to_owned(),
+            name: name.to_owned(),
+            node,
+            group: labels.get(labels::GROUP).to_owned(),
+            project: labels.get(labels::PROJECT).to_owned(),
+            config_hash: labels.get(labels::CONFIG_HASH).to_owned(),
+            is_active: true,
+            is_replaced: false,
+            has_volume: false,
+            memory: labels.parse(labels::MEMORY).unwrap_or_default(),
+            project_home: labels.parse(labels::HOME),
+            port_home: (!ports.is_empty()).then_some(home),
+            has_home_label: labels.is_set(label::HOME),
+            shares_ports: published.is_some(),
+            ports,
+        }
+    }
+
+    /// Returns the containers of all inventories. `is_replaced` gets the id of each.
+    pub(crate) fn all(
+        nodes: &Nodes,
+        removals: &Removals,
+        is_replaced: impl Fn(&str) -> bool,
+    ) -> Vec<Self> {
+        let mut all = Vec::new();
+        for node in nodes.iter() {
+            for known in node.containers().filter(|known| !removals.covers(*known)) {
+                all.push(Self {
+                    is_active: known.is_running || known.state() == ServingState::Created,
+                    is_replaced: is_replaced(&known.id),
+                    has_volume: known.data_of_kind(DataKind::Volume).next().is_some(),
+                    ..Self::new(node.address, known.key(), &known.name, known.labels())
+                });
+            }
+        }
+        all
+    }
+
+    /// Whether it belongs to the service of a new container that does not replace it. The same image alone does not count.
+    pub(super) fn is_replica_of(&self, request: &ContainerRequest) -> bool {
+        !self.is_replaced
+            && self.group == request.group
+            && request.group != request.settings.image()
+    }
+}
+
+/// A container that this endpoint is creating, or has just created.
+#[derive(Debug)]
+pub(crate) struct Creation {
+    pub(crate) occupant: Occupant,
+    /// `None` while it is under way.
+    pub(crate) completed: Option<Instant>,
+}
+
+/// Returns the containers of a survey, and the creations that were too late for it.
+pub(super) fn with_creations(
+    request: &ContainerRequest,
+    survey: &Survey,
+    creations: &[Creation],
+) -> Vec<Occupant> {
+    // The survey for a container with ports asks the engines, which have no delay.
+    let delay = INVENTORY_DELAY * u32::from(request.ports.is_empty());
+    let mut all = BTreeMap::from_iter(&survey.occupants);
+    for Creation {
+        occupant,
+        completed,
+    } in creations
+    {
+        let is_replaced = all
+            .get(&occupant.key)
+            .is_some_and(|found| found.is_replaced);
+        if !is_replaced && completed.is_none_or(|time| time + delay >= survey.started) {
+            all.insert(&occupant.key, occupant);
+        }
+    }
+    all.into_values().cloned().collect()
+}

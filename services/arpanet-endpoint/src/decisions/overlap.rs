@@ -1,0 +1,184 @@
+//! The one rule for whether a container starts before its predecessor stops. Deploys and moves both use it.
+
+use arpanet_core::label;
+use arpanet_core::replacement::MAX_NAME_LENGTH;
+
+use super::publication::Publication;
+use super::request::ContainerRequest;
+use super::survey::Survey;
+use crate::docker::{Labels, Settings, labels};
+use crate::error::{Error, Result};
+use crate::model::{
+    AnyContainer, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Dependencies, Generation,
+    Order, Place, ServiceId, data_of, policy,
+};
+
+/// Everything of a container that its successor could collide with.
+#[derive(Debug)]
+pub(crate) struct Footprint<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) settings: &'a Settings,
+    pub(crate) dependencies: &'a Dependencies,
+    pub(crate) data: &'a [Data],
+    pub(crate) has_cluster_network: bool,
+    /// Why it cannot share a port, as the end of "it publishes a port …".
+    pub(crate) exclusive_port: Option<&'a str>,
+}
+
+impl Footprint<'_> {
+    /// Returns why two such containers must not run at the same time, as a clause.
+    pub(crate) fn collision(&self) -> Option<String> {
+        let (labels, requests_address) = (self.settings.labels(), self.settings.requests_address());
+        let is_fixed_by_label =
+            labels.has(label::IP) || (requests_address && !labels.has(label::NET));
+        let mut features = self.dependencies.host_features.iter();
+        Some(if let Some(data) = self.data.first() {
+            format!("both would use {data}")
+        } else if is_fixed_by_label || self.settings.has_fixed_endpoint_address() {
+            "it has a fixed address".to_owned()
+        } else if let Some(feature) = features.find(|feature| feature.is_exclusive) {
+            format!("it uses {}", feature.name)
+        } else if let Some(other) = self.dependencies.joined.first() {
+            format!("it uses a namespace or the volumes of the container {other:.12}")
+        } else if !self.has_cluster_network && !requests_address {
+            "it has no cluster network".to_owned()
+        } else if let Some(feature) = self.exclusive_port {
+            format!("it publishes a port {feature}")
+        } else {
+            return name_obstacle(self.name);
+        })
+    }
+}
+
+/// A container that is replaced gets a suffix, for which its name must have room.
+pub(super) fn name_obstacle(name: &str) -> Option<String> {
+    (name.len() > MAX_NAME_LENGTH)
+        .then(|| format!("its name has more than {MAX_NAME_LENGTH} characters"))
+}
+
+/// Returns whether the labels of a container request that it starts first. With `None`, it does so if its service has several replicas.
+pub(crate) fn requested_order(labels: Labels<'_>) -> Option<bool> {
+    let has_ingress = labels.is_set(label::INGRESS).then_some(true);
+    policy::starts_first(labels).ok().flatten().or(has_ingress)
+}
+
+/// How a new container takes over from the earlier ones of its service.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    /// `None` unless it starts first.
+    pub(super) generation: Option<Generation>,
+    /// The end of a sentence about the container.
+    pub(super) warning: Option<String>,
+}
+
+impl Succession {
+    /// # Errors
+    /// [`Fault::Invalid`] if its label requests `start-first`, and it could never run beside a successor.
+    pub(super) fn decide(
+        request: &ContainerRequest,
+        survey: &Survey,
+        ports: &Publication<'_>,
+    ) -> Result<Self> {
+        let (labels, name) = (request.labels(), request.shown_name());
+        let service = ServiceId::of(name, labels);
+        if service.project().is_none() || !may_overlap(request, survey, ports)? {
+            return Ok(Self::default());
+        }
+        let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
+        for node in survey.nodes.iter() {
+            let is_reachable = node.engine.is_some() && !survey.is_unreachable(node.address);
+            for known in node
+                .containers()
+                .filter(|known| known.unit() == service && !survey.removals.covers(*known))
+            {
+                members.push(known);
+                replicas += usize::from(known.is_serving());
+                serving.extend((known.is_serving() && is_reachable).then_some(known));
+            }
+        }
+        let is_same_version = |other: &&ContainerSummary| {
+            [labels::CONFIG_HASH, labels::IMAGE]
+                .iter()
+                .all(|name| other.labels().get(name) == labels.get(name))
+        };
+        let has_predecessor = serving.iter().any(|other| other.name == name);
+        let is_new_version = has_predecessor || !serving.iter().all(is_same_version);
+        if !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
+            return Ok(Self::default());
+        }
+        let outdated = survey
+            .nodes
+            .iter()
+            .find(|node| node.is(|info| !info.replaces_containers));
+        let cause =
+            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
+        if let Some(cause) = cause.or_else(|| serving.into_iter().find_map(obstacle_of_earlier)) {
+            let warning = has_predecessor
+                .then(|| format!("stops before its successor starts, because {cause}"));
+            return Ok(Self {
+                generation: None,
+                warning,
+            });
+        }
+        // The other replicas of the same command can exist already, and the container then joins their generation.
+        let numbers = members.iter().map(|member| {
+            let is_waiting =
+                [Place::Temporary, Place::Next].contains(&member.place()) && !member.is_running;
+            let number = member.generation().unwrap_or_default().number;
+            number.saturating_add((!is_waiting || !is_same_version(member)).into())
+        });
+        let number = numbers.max().unwrap_or_default();
+        let order = if has_predecessor {
+            Order::Deploy
+        } else {
+            Order::DeployAdded
+        };
+        Ok(Self {
+            generation: Some(Generation { number, order }),
+            warning: None,
+        })
+    }
+}
+
+/// Whether two containers with the requested settings can run at the same time. Fails if they cannot, although the label requests it.
+fn may_overlap(
+    request: &ContainerRequest,
+    survey: &Survey,
+    ports: &Publication<'_>,
+) -> Result<bool> {
+    let (name, labels) = (request.shown_name(), request.labels());
+    let data = data_of(&survey.image.mounts_with(&request.settings), labels);
+    let footprint = Footprint {
+        name,
+        settings: &request.settings,
+        dependencies: &request.dependencies,
+        data: &data,
+        has_cluster_network: !survey.cluster_networks.is_empty(),
+        exclusive_port: ports.engine_feature.as_deref(),
+    };
+    let collision = footprint.collision();
+    let Some(cause) = collision
+        .as_ref()
+        .filter(|_| policy::starts_first(labels) == Ok(Some(true)))
+    else {
+        return Ok(collision.is_none());
+    };
+    let (label, order) = (label::UPDATE, policy::START_FIRST);
+    let error = Error::invalid(format!(
+        "{name} cannot run beside its successor, as {label}={order} requests, because {cause}"
+    ));
+    Err(match data.first().map(|data| data.kind) {
+        Some(DataKind::Anonymous) => error.with_hint(DISPOSABLE_HINT),
+        _ => error.with_hint(format!("remove the label, or use {}", policy::STOP_FIRST)),
+    })
+}
+
+/// Returns why a running container cannot stay beside one of a later version.
+fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
+    let (name, labels) = (&earlier.name, earlier.labels());
+    match &earlier.data {
+        Some(data) => Some(format!("{name} uses {data}")),
+        None => (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
+            .then(|| format!("{name} does not share its ports")),
+    }
+}

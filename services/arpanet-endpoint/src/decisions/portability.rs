@@ -1,0 +1,142 @@
+//! Decides whether an existing container can leave its node. A successor must be the same container, so each doubt refuses that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arpanet_core::ingress::HomePorts;
+use arpanet_core::network::Network;
+use arpanet_core::{NodeAddr, label};
+use serde_json::json;
+
+use super::overlap::{Footprint, name_obstacle};
+use super::ports;
+use crate::docker::{Container, Settings, Status};
+use crate::error::Result;
+use crate::model::{AnyContainer, DataKind, Dependencies, Place};
+
+/// A container on the node of the one that should leave.
+#[derive(Debug)]
+pub(crate) struct Neighbour {
+    pub(crate) listed: Container,
+    pub(crate) dependencies: Arc<Dependencies>,
+}
+
+/// A container that should leave its node.
+#[derive(Debug)]
+pub(crate) struct Emigrant {
+    pub(crate) node: NodeAddr,
+    pub(crate) inspected: Container,
+    /// What its successor would be created with.
+    pub(crate) settings: Settings,
+    /// See [`Settings::refusal`].
+    pub(crate) refusal: Option<String>,
+    pub(crate) dependencies: Dependencies,
+    /// Those of its networks that all engines have.
+    pub(crate) cluster_networks: Vec<Network>,
+}
+
+impl Emigrant {
+    /// Returns the ports of its successor, or else why it cannot leave even with its volumes, as a clause.
+    pub(crate) fn check(&self, neighbours: &[Neighbour]) -> Result<Option<HomePorts>, String> {
+        match self.obstacle(neighbours) {
+            Some(obstacle) => Err(obstacle),
+            None => self
+                .ports()
+                .map_err(|feature| format!("it publishes a port {feature}")),
+        }
+    }
+
+    fn obstacle(&self, neighbours: &[Neighbour]) -> Option<String> {
+        let (container, dependencies) = (&self.inspected, &self.dependencies);
+        let mut others = neighbours
+            .iter()
+            .filter(|other| other.listed.id() != container.id());
+        let is_shared = |name: &&String| {
+            self.cluster_networks
+                .iter()
+                .any(|network| network.name == **name)
+        };
+        Some(if !container.is_placed() {
+            "it was not created through the cluster endpoint".to_owned()
+        } else if let Some(path) = container
+            .data()
+            .iter()
+            .find(|data| data.kind == DataKind::Path)
+        {
+            format!("it uses {path}")
+        } else if container.labels().is_one_off() {
+            "it runs only once".to_owned()
+        } else if container.place() != Place::Current {
+            "it is in the middle of a deploy or a move".to_owned()
+        } else if container.status() == Status::Paused {
+            "it is paused".to_owned()
+        } else if let Some(feature) = dependencies.host_features.first() {
+            format!("it uses {}", feature.name)
+        } else if let Some(other) = others
+            .clone()
+            .find(|other| dependencies.needs_container(&other.listed))
+        {
+            format!("it needs the container {} on its node", other.listed.name())
+        } else if let Some(other) = dependencies.joined.first() {
+            format!("it needs the container {other:.12} on its node")
+        } else if let Some(other) =
+            others.find(|other| other.dependencies.needs_container(container))
+        {
+            format!("{} needs it on its node", other.listed.name())
+        } else if let Some(network) = dependencies.networks.iter().find(|name| !is_shared(name)) {
+            format!("it uses the network {network}, which not all nodes have")
+        } else {
+            return (self.refusal.clone()).or_else(|| name_obstacle(container.name()));
+        })
+    }
+
+    /// The present node forwards the ports that its engine has bound. The error is the end of "it publishes a port …".
+    fn ports(&self) -> Result<Option<HomePorts>, String> {
+        let bindings = self.settings.bindings();
+        if let Some(feature) =
+            ports::engine_feature(&self.settings, &bindings, &self.cluster_networks, &[])
+        {
+            return Err(feature);
+        }
+        let none = || HomePorts::new(self.node, Vec::new(), BTreeSet::new());
+        let mut all = self.inspected.labels().home_ports().unwrap_or_else(none);
+        for binding in bindings {
+            let assigned = || binding.with_number(self.inspected.assigned_port(&binding.port));
+            let port = binding.fixed().or_else(assigned);
+            let port = port.ok_or("that has no number while it is stopped")?;
+            all.ports.retain(|other| *other != port);
+            all.ports.push(port);
+        }
+        all.bound.clear();
+        // The cluster logic would ignore a label that it cannot parse.
+        let all = json!(all).to_string().parse::<HomePorts>();
+        let all = all.map_err(|_| "at several addresses, or beside too many others")?;
+        Ok(Some(all).filter(|all| !all.ports.is_empty()))
+    }
+
+    /// Whether its successor can run beside it, given the ports of that.
+    pub(crate) fn can_overlap(&self, ports: Option<&HomePorts>) -> bool {
+        let shared = self.inspected.labels().home_ports();
+        let is_shared = |port| shared.iter().any(|own| own.ports.contains(port));
+        let shares_all = ports.is_none_or(|all| all.ports.iter().all(is_shared));
+        let footprint = Footprint {
+            name: self.inspected.name(),
+            settings: &self.settings,
+            dependencies: &self.dependencies,
+            data: &self.inspected.data(),
+            has_cluster_network: !self.cluster_networks.is_empty(),
+            exclusive_port: (!shares_all).then_some("that its engine does not share"),
+        };
+        footprint.collision().is_none()
+    }
+
+    /// Whether nothing but further replicas would show that it is a server. A move would make a job, such as a migration, begin again.
+    pub(crate) fn can_be_job(&self) -> bool {
+        let labels = self.inspected.labels();
+        let has_ports = !self.settings.bindings().is_empty()
+            || [label::PUBLISHED, label::INGRESS, label::PORT]
+                .iter()
+                .any(|name| labels.is_set(name));
+        self.inspected.is_running() && !self.settings.has_restart_policy() && !has_ports
+    }
+}

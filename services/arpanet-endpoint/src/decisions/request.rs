@@ -1,0 +1,93 @@
+//! The request for a new container, with everything that decides its node.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::label;
+
+use super::placement::Constraint;
+use super::ports::RequestedPorts;
+use crate::docker::{Labels, Mount, Settings, labels};
+use crate::error::Result;
+use crate::model::{Dependencies, ServiceId, policy, split_temporary};
+use crate::transport::Parameters;
+
+#[derive(Debug)]
+pub(crate) struct ContainerRequest {
+    /// Empty if the engine chooses it.
+    pub(crate) name: String,
+    pub(crate) settings: Settings,
+    pub(crate) parameters: Parameters,
+    /// The start of the id of the container that this one replaces. This one then has a [temporary name](temporary_name).
+    pub(crate) predecessor: Option<String>,
+    /// Empty outside of a project.
+    pub(crate) project: String,
+    /// See [`ServiceId::group`].
+    pub(crate) group: String,
+    pub(crate) mounts: Vec<Mount>,
+    pub(crate) dependencies: Dependencies,
+    pub(crate) constraint: Constraint,
+    pub(crate) ports: RequestedPorts,
+}
+
+impl ContainerRequest {
+    /// # Errors
+    /// [`Fault::Invalid`] for an invalid label.
+    pub(crate) fn new(name: &str, settings: Settings, parameters: Parameters) -> Result<Self> {
+        let labels = settings.labels();
+        policy::validate(labels)?;
+        Ok(Self {
+            name: name.trim_start_matches('/').to_owned(),
+            predecessor: None,
+            project: labels.get(labels::PROJECT).trim().to_owned(),
+            group: ServiceId::group(labels, settings.image()),
+            mounts: settings.mounts(),
+            dependencies: Dependencies::of(&settings),
+            ports: RequestedPorts::parse(&settings)?,
+            constraint: labels.get(label::NODE).parse()?,
+            settings,
+            parameters,
+        })
+    }
+
+    pub(crate) fn labels(&self) -> Labels<'_> {
+        self.settings.labels()
+    }
+
+    pub(crate) fn is_disposable(&self) -> bool {
+        policy::is_disposable(self.labels()) == Ok(true)
+    }
+
+    /// Returns the names of its volumes.
+    pub(crate) fn volumes(&self) -> BTreeSet<&str> {
+        let volumes = self.mounts.iter().filter(|mount| !mount.is_bind());
+        let names = volumes.map(|mount| mount.source.as_str());
+        names.filter(|name| !name.is_empty()).collect()
+    }
+
+    /// Returns the bind mounts whose content differs between hosts. Writable ones are first.
+    pub(crate) fn paths(&self) -> Vec<Mount> {
+        let mut paths = self.mounts.clone();
+        paths.retain(Mount::is_host_path);
+        paths.sort_by_key(|mount| !mount.is_writable);
+        paths
+    }
+
+    /// Identifies the version of its service. Empty outside of a project.
+    pub(crate) fn config_hash(&self) -> &str {
+        self.labels().get(labels::CONFIG_HASH)
+    }
+
+    /// Whether the container with this id is its predecessor.
+    pub(crate) fn replaces(&self, id: &str) -> bool {
+        (self.predecessor.as_ref()).is_some_and(|start| id.starts_with(start))
+    }
+
+    /// Returns the name for messages, which is that of its replica.
+    pub(crate) fn shown_name(&self) -> &str {
+        match split_temporary(&self.name).filter(|_| self.predecessor.is_some()) {
+            Some((_, replica)) => replica,
+            None if self.name.is_empty() => "the container",
+            None => &self.name,
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Turns a client's request into the one for the engine of the chosen node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use arpanet_core::{NodeAddr, label};
+
+use super::request::ContainerRequest;
+use super::survey::Survey;
+use crate::docker::{Binding, Settings};
+use crate::files::copies::CopiedFiles;
+use crate::model::{Stamp, policy};
+use crate::volumes::VolumeLocation;
+
+const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// The decisions of a plan that change the request.
+#[derive(Debug)]
+pub(super) struct Rewrite<'a> {
+    pub(super) request: &'a ContainerRequest,
+    pub(super) survey: &'a Survey,
+    pub(super) target: NodeAddr,
+    /// The bindings for the engine, if they differ from the requested ones.
+    pub(super) bindings: Option<Vec<Binding>>,
+    pub(super) files: Option<&'a CopiedFiles>,
+    /// The volumes that the container must get. It gets new ones in place of its other volumes on other nodes.
+    pub(super) volumes: &'a [&'a VolumeLocation],
+}
+
+impl Rewrite<'_> {
+    /// Returns the settings for the engine. The stamp gets what is needed to show the client its own request.
+    pub(super) fn apply(&self, mut stamp: Stamp) -> Settings {
+        let (mut settings, image) = (self.request.settings.clone(), &self.survey.image);
+        stamp.original.sources = self.replace_sources(&mut settings);
+        stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
+        if let Some(bindings) = &self.bindings {
+            stamp.original.ports = settings.replace_bindings(bindings);
+        }
+        for volume in &self.survey.volumes {
+            let is_required = self.volumes.iter().any(|own| own.name == volume.name);
+            if !is_required && volume.node() != Some(self.target) {
+                settings.renew_volume(&volume.name);
+            }
+        }
+        if let Some(id) = image.alias_on(self.target) {
+            settings.set_image(id);
+        }
+        for (name, mounted) in &self.survey.mounted_images {
+            settings.rename_mounted_image(name, mounted.alias_on(self.target).unwrap_or(name));
+        }
+        stamp.apply(&mut settings, |name| image.has_label(name));
+        // Only the creator of a container can give up its data.
+        if image.has_label(label::DISPOSABLE) && !self.request.is_disposable() {
+            settings.set_label(label::DISPOSABLE, false);
+        }
+        settings
+    }
+
+    /// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.
+    fn replace_sources(&self, settings: &mut Settings) -> BTreeMap<String, String> {
+        let (info, own_socket) = (self.survey.nodes.info(self.target), &self.survey.socket);
+        let mut sockets = vec![own_socket.as_path()];
+        if policy::keeps_engine_socket(self.request.labels()) != Ok(true) {
+            sockets.extend(ENGINE_SOCKETS.map(Path::new));
+        }
+        let originals = self.files.iter().flat_map(|files| &files.originals);
+        let originals: Vec<PathBuf> = originals.map(|original| original.path.clone()).collect();
+        settings.replace_sources(|mount| {
+            let new = match sockets.contains(&Path::new(&mount.source)) {
+                true => info.map_or(own_socket, |info| &info.socket).clone(),
+                false => self
+                    .files?
+                    .copy_of(&mount.source, &originals, info?.files.as_ref()?)?,
+            };
+            Some(new.to_string_lossy().into_owned())
+        })
+    }
+}

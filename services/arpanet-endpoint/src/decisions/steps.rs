@@ -1,0 +1,220 @@
+//! Decides the next step in the replacement of a service's containers, without I/O.
+//!
+//! A step follows from the names and states of the containers. So any node can continue after an interruption at any point.
+
+use std::collections::BTreeMap;
+
+use crate::error::Result;
+use crate::model::{Member, Order, Place};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Starts the container unless it runs, waits until it is ready, and gives it traffic.
+    Launch,
+    Rename(Place),
+    /// Waits for the end of its connections, and stops it.
+    Retire,
+    Remove,
+}
+
+pub(crate) type Step<'a> = (&'a Member, Action);
+
+/// The containers of a service, and the state of the replacement that only the caller has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Situation<'a> {
+    pub(crate) members: &'a [Member],
+    /// The key of the successor whose start a client has requested. Other successors must not start
+    /// yet: they may lack their secrets, or wait for a migration.
+    pub(crate) requested: Option<&'a str>,
+    /// The ids of the launched containers, with the reason if they have not become ready.
+    pub(crate) verdicts: &'a BTreeMap<String, Result<(), String>>,
+}
+
+/// The containers that belong to one name, in ascending order of their generations.
+struct Replica<'a> {
+    members: Vec<&'a Member>,
+}
+
+impl<'a> Replica<'a> {
+    /// Returns the latest container in a place.
+    fn find(&self, place: Place) -> Option<&'a Member> {
+        self.members
+            .iter()
+            .copied()
+            .rfind(|member| member.place == place)
+    }
+
+    /// Returns the container that takes over the name next.
+    fn successor(&self) -> Option<&'a Member> {
+        let (next, current) = (self.find(Place::Next)?, self.find(Place::Current));
+        let is_earlier = |current: &Member| current.generation.number < next.generation.number;
+        current.is_none_or(is_earlier).then_some(next)
+    }
+
+    /// Returns the step for a container that is ready.
+    fn hand_over(&self, ready: &'a Member) -> Step<'a> {
+        match self.find(Place::Current) {
+            Some(current) => (current, Action::Rename(Place::Old)),
+            None => (ready, Action::Rename(Place::Current)),
+        }
+    }
+}
+
+/// Returns the step that leads to the removal of a container, without a failed request.
+fn discard(member: &Member) -> Step<'_> {
+    match member.place {
+        _ if !member.is_running => (member, Action::Remove),
+        Place::Old | Place::Failed => (member, Action::Retire),
+        _ => (member, Action::Rename(Place::Old)),
+    }
+}
+
+/// Selects a step. Steps that need an unreachable node come last, so that they do not delay the
+/// other replicas.
+fn select<'a>(steps: impl Iterator<Item = Step<'a>>) -> Option<Step<'a>> {
+    steps.min_by_key(|(member, action)| (member.is_lost, *action == Action::Retire))
+}
+
+impl<'a> Situation<'a> {
+    /// Returns `None` if the service is settled, or waits for a client.
+    pub(crate) fn next_step(&self) -> Option<Step<'a>> {
+        let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
+        let members = self.members.iter();
+        for member in members.filter(|member| member.place != Place::Temporary) {
+            by_name.entry(&member.replica).or_default().push(member);
+        }
+        let replicas = Vec::from_iter(by_name.into_values().map(|mut all| {
+            let rank = |member: &Member| (member.generation.number, self.is_requested(member));
+            all.sort_by_key(|member| (rank(member), &member.id));
+            Replica { members: all }
+        }));
+        let failed = self.in_place(Place::Failed);
+        match failed.map(|member| member.generation.number).max() {
+            Some(generation) => self.roll_back(&replicas, generation),
+            None => self.roll_forward(&replicas),
+        }
+    }
+
+    fn in_place(&self, place: Place) -> impl Iterator<Item = &'a Member> {
+        let members = self.members.iter();
+        members.filter(move |member| member.place == place)
+    }
+
+    fn is_requested(&self, member: &Member) -> bool {
+        self.requested == Some(&member.key)
+    }
+
+    fn verdict(&self, member: &Member) -> Option<bool> {
+        self.verdicts.get(&member.id).map(Result::is_ok)
+    }
+
+    /// Returns the next step while no container has failed. The predecessors stay until all
+    /// replicas have passed, so that a rollback can restore each of them.
+    fn roll_forward(&self, replicas: &[Replica<'a>]) -> Option<Step<'a>> {
+        let broken = replicas.iter().filter_map(|replica| {
+            let current = replica.find(Place::Current)?;
+            let has_predecessor = |old: &&Member| old.place == Place::Old && current.succeeds(old);
+            let is_on_trial =
+                replica.successor().is_none() && replica.members.iter().any(has_predecessor);
+            (current.is_broken && is_on_trial).then_some(current)
+        });
+        if let Some(step) = select(broken.map(|member| (member, Action::Rename(Place::Failed)))) {
+            return Some(step);
+        }
+        select(replicas.iter().filter_map(|replica| self.advance(replica))).or_else(|| {
+            let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
+            let old = || self.in_place(Place::Old).filter(|_| is_complete);
+            let running = old().filter(|member| member.is_running && !member.is_lost);
+            select(running.map(discard)).or_else(|| select(old().map(discard)))
+        })
+    }
+
+    fn advance(&self, replica: &Replica<'a>) -> Option<Step<'a>> {
+        let (successor, current) = (replica.successor(), replica.find(Place::Current));
+        let mut next = replica
+            .members
+            .iter()
+            .filter(|next| next.place == Place::Next);
+        if let Some(superseded) = next.find(|member| Some(**member) != successor) {
+            // If the successor of a move is lost, another node can have given up the move and be
+            // restoring this container. It must then not be discarded.
+            let is_lost_move =
+                successor.is_some_and(|next| next.is_lost && next.generation.order.is_move());
+            return (!is_lost_move).then(|| discard(superseded));
+        }
+        let Some(successor) = successor else {
+            let abandoned = replica.find(Place::Old).filter(|_| current.is_none());
+            return abandoned.map(|old| (old, Action::Rename(Place::Current)));
+        };
+        let order = successor.generation.order;
+        let is_requested = self.is_requested(successor) || (order.is_move() && !successor.is_lost);
+        match self.verdict(successor) {
+            None if order == Order::MoveStopped && is_requested => {
+                Some(replica.hand_over(successor))
+            }
+            None if order == Order::MoveStopFirst && is_requested => {
+                let running = replica.find(Place::Old).filter(|old| old.is_running);
+                Some(match current {
+                    Some(current) => (current, Action::Rename(Place::Old)),
+                    None => running.map_or((successor, Action::Launch), discard),
+                })
+            }
+            Some(true) => Some(replica.hand_over(successor)),
+            None if !is_requested && (successor.is_lost || !successor.has_started) => None,
+            None if is_requested || successor.is_running => {
+                // An interrupted deploy can have left an old container. It is discarded first,
+                // because it can have the successor's address.
+                let earlier = replica.find(Place::Old).filter(|_| current.is_some());
+                Some(earlier.map_or((successor, Action::Launch), discard))
+            }
+            _ => Some((successor, Action::Rename(Place::Failed))),
+        }
+    }
+
+    /// Returns the next step of a rollback. The failed container is removed last, because its name
+    /// records the decision to roll back.
+    fn roll_back(&self, replicas: &[Replica<'a>], generation: u64) -> Option<Step<'a>> {
+        let restore = |replica| self.restore(replica, generation);
+        let restorations = replicas.iter().filter_map(restore);
+        let surplus = self.members.iter().filter(|member| match member.place {
+            Place::Old => true,
+            Place::Next => member.generation.number <= generation,
+            Place::Current => {
+                member.generation.number == generation
+                    && member.generation.order == Order::DeployAdded
+            }
+            Place::Temporary | Place::Failed => false,
+        });
+        let failed = || self.in_place(Place::Failed);
+        let mut running = failed().filter(|member| member.is_running);
+        let exclusive = running.find(|member| member.generation.order == Order::MoveStopFirst);
+        (exclusive.map(discard))
+            .or_else(|| select(restorations))
+            .or_else(|| select(surplus.map(discard)))
+            .or_else(|| select(failed().map(discard)))
+    }
+
+    /// Returns the step that gives the name back to the predecessor of a failed generation.
+    fn restore(&self, replica: &Replica<'a>, generation: u64) -> Option<Step<'a>> {
+        let current = replica.find(Place::Current);
+        if current.is_some_and(|current| current.generation.number != generation) {
+            return None;
+        }
+        let is_earlier =
+            |other: &&&Member| other.generation.number < generation && other.place != Place::Failed;
+        let earlier = *replica.members.iter().rfind(is_earlier)?;
+        let should_run = current.is_none_or(|current| current.is_running || current.is_broken);
+        match (earlier.place, self.verdict(earlier)) {
+            // The predecessor has not become ready, but the later version is serving, so the later
+            // version keeps the name.
+            (_, Some(false)) if current.is_some() => None,
+            (Place::Old, None) if earlier.is_running => Some((earlier, Action::Retire)),
+            (Place::Old, None) => Some((earlier, Action::Rename(Place::Next))),
+            (_, None) if should_run => Some((earlier, Action::Launch)),
+            _ => Some(replica.hand_over(earlier)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

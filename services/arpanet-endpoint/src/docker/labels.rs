@@ -1,0 +1,159 @@
+//! The labels that the endpoint writes, and those of Compose that it reads.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use arpanet_core::ingress::{HomePorts, PublicPort};
+use arpanet_core::label;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::Json;
+
+/// A value that differs for each creation; see [`new_id`].
+pub(crate) const ID: &str = "arpanet.placement.id";
+/// The name of the container's node.
+pub(crate) const NODE: &str = "arpanet.placement.node";
+/// Containers with the same value are spread over the nodes.
+pub(crate) const GROUP: &str = "arpanet.placement.group";
+/// The fixed ports that the engine binds. Engines list only those of running containers.
+pub(crate) const PORTS: &str = "arpanet.placement.ports";
+/// The address of the home node of the container's project.
+pub(crate) const HOME: &str = "arpanet.placement.home";
+/// The larger one of the container's memory limit and reservation, in bytes.
+pub(crate) const MEMORY: &str = "arpanet.placement.memory";
+/// The [originals](crate::files::CopiedFiles) of the files that the container mounts as copies.
+pub(crate) const FILES: &str = "arpanet.placement.files";
+/// The [generation](crate::replacement::Generation) of a container that starts before its predecessor stops.
+pub(crate) const GENERATION: &str = "arpanet.placement.generation";
+/// The parts of the client's request that the engine has not received.
+pub(crate) const REQUEST: &str = "arpanet.placement.request";
+/// The ids by which clients can still know a container that has moved or was restored, separated by commas.
+pub(crate) const FORMER_IDS: &str = "arpanet.placement.former-ids";
+/// Marks a [keeper](crate::pruning::keepers). It lacks the usual prefix, so that runtimes ignore the container.
+pub(crate) const KEEPER: &str = "arpanet2.keeper";
+/// The start of the name of each keeper.
+pub(crate) const KEEPER_PREFIX: &str = "arpanet2-keeper-";
+/// Marks a [staging volume](crate::volumes::disk::LocalVolume::stage).
+pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
+
+/// The settings of a container of `arpanet2 run`, as JSON.
+pub(crate) const SPEC: &str = "arpanet.spec";
+
+pub(crate) const PROJECT: &str = "com.docker.compose.project";
+pub(crate) const SERVICE: &str = "com.docker.compose.service";
+pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
+/// The project's directory on the host of the client.
+pub(crate) const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
+/// The paths of the project's compose files, separated by commas.
+pub(crate) const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
+/// `True` for a container of `compose run`.
+pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
+/// Compose recreates a container whose value differs from that of its file.
+pub(crate) const CONFIG_HASH: &str = "com.docker.compose.config-hash";
+/// The same, for the id of its image.
+pub(crate) const IMAGE: &str = "com.docker.compose.image";
+
+/// Returns a value for [`ID`]: the nanoseconds since 1970 and a random number, in hexadecimal digits.
+pub(crate) fn new_id() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    format!("{:016x}{:08x}", now.as_nanos(), rand::random::<u32>())
+}
+
+/// Returns `None` for an id of version 0.1.2, which has 16 random digits.
+pub(crate) fn time_of_id(id: &str) -> Option<u64> {
+    u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
+}
+
+pub(crate) fn is_container_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether the `Labels` or the `Env` of a container give it an address in the cluster, without a network of Docker.
+pub(super) fn requests_address(config: &Value) -> bool {
+    let (labels, mut variables) = (Labels(config.field("Labels")), config.field("Env").texts());
+    labels.has(label::NET)
+        || labels.has(label::IP)
+        || variables.any(|variable| variable.starts_with(label::WEAVE_CIDR))
+}
+
+/// The labels of a container, a volume or an event.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Labels<'a>(pub(crate) &'a Value);
+
+impl<'a> Labels<'a> {
+    /// Returns the value of a label, or an empty text.
+    pub(crate) fn get(self, name: &str) -> &'a str {
+        self.0[name].text()
+    }
+
+    /// Returns a value that a user has typed, without the spaces and quotes around it.
+    pub(crate) fn setting(self, name: &str) -> &'a str {
+        self.get(name).trim().trim_matches(['"', '\''])
+    }
+
+    pub(crate) fn has(self, name: &str) -> bool {
+        self.0[name].is_string()
+    }
+
+    /// Whether a label exists, and is not blank.
+    pub(crate) fn is_set(self, name: &str) -> bool {
+        !self.get(name).trim().is_empty()
+    }
+
+    pub(crate) fn parse<T: FromStr>(self, name: &str) -> Option<T> {
+        self.get(name).parse().ok()
+    }
+
+    /// Reads a value in JSON.
+    pub(crate) fn decode<T: DeserializeOwned>(self, name: &str) -> Option<T> {
+        serde_json::from_str(self.get(name)).ok()
+    }
+
+    pub(crate) fn to_map(self) -> BTreeMap<String, String> {
+        let labels = self.0.entries();
+        BTreeMap::from_iter(labels.map(|(name, value)| (name.clone(), value.text().to_owned())))
+    }
+
+    /// Returns the labels with these names that have a value, for the parser of the cluster logic.
+    pub(crate) fn select(self, names: &[&str]) -> BTreeMap<String, String> {
+        let names = names.iter().filter(|name| self.is_set(name));
+        BTreeMap::from_iter(names.map(|name| ((*name).to_owned(), self.get(name).to_owned())))
+    }
+
+    /// Whether the container with this name is a keeper. An image can give it the label, but not the name.
+    pub(crate) fn mark_keeper(self, name: &str) -> bool {
+        name.starts_with(KEEPER_PREFIX) && self.has(KEEPER)
+    }
+
+    pub(crate) fn is_one_off(self) -> bool {
+        self.get(ONE_OFF) == "True"
+    }
+
+    /// Returns the name with which a container is registered in discovery, by its label or by `arpanet2 run`.
+    pub(crate) fn service(self) -> Option<String> {
+        let spec: Value = self.decode(SPEC).unwrap_or_default();
+        let name = spec["spec"]["service"]["name"].as_str();
+        let name = name.unwrap_or(self.setting(label::SERVICE));
+        (!name.is_empty()).then(|| name.to_owned())
+    }
+
+    /// Returns the ports of a container on its home node.
+    pub(crate) fn home_ports(self) -> Option<HomePorts> {
+        self.parse(label::PUBLISHED)
+    }
+
+    /// Iterates over the ports in [`PORTS`].
+    pub(crate) fn bound_ports(self) -> impl Iterator<Item = PublicPort> {
+        self.get(PORTS).split(',').flat_map(str::parse)
+    }
+
+    /// Reads the labels that define the public ports of a container.
+    pub(crate) fn public_ports(self) -> label::LabelConfig {
+        label::parse(
+            &self.select(&[label::INGRESS, label::PUBLISHED, ONE_OFF]),
+            None,
+        )
+    }
+}

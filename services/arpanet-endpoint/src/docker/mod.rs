@@ -1,0 +1,21 @@
+//! Docker's types. They keep the JSON of an engine or a client, so that unknown fields pass through, and read it for the layers above.
+
+mod container;
+pub(crate) mod fields;
+mod json;
+pub(crate) mod labels;
+pub(crate) mod mounts;
+mod settings;
+mod version;
+mod volume;
+
+pub(crate) use self::container::{Container, Status};
+pub(crate) use self::json::{Json, add_report};
+pub(crate) use self::labels::Labels;
+pub(crate) use self::mounts::Mount;
+pub(crate) use self::settings::{Binding, Endpoints, Settings};
+pub(crate) use self::version::{ApiVersion, ApiVersions};
+pub(crate) use self::volume::{PENDING_SUFFIX, Volume};
+
+/// The name of the network driver of arpanet2, and of its IPAM driver.
+pub(crate) const NETWORK_DRIVER: &str = "arpanet";

@@ -1,0 +1,134 @@
+//! A writable path stays with the node on which it was first used, until it is deleted there.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use arpanet_core::NodeAddr;
+use futures_util::future::join_all;
+
+use crate::docker::Mount;
+use crate::model::UsedPath;
+use crate::transport::{Node, Site, peer_requests};
+
+peer_requests! {
+    /// Returns whether a node [still has](is_present) a path.
+    GET "path" since MOVES: HasPath(path: String) -> bool;
+}
+
+/// Whether a container of this node mounts a path, or the host can still have it.
+pub(crate) async fn is_present(site: &Site, path: &str) -> bool {
+    site.inventory().is_mounted(path) || site.host.has_path(path).await != Some(false)
+}
+
+/// How closely an earlier use of a path is related to a new container. The closest one is first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Relation {
+    SameOwner,
+    SameProject,
+    SamePath,
+}
+
+/// A requested bind mount, with the nodes that have used its path, or one above or below it.
+#[derive(Debug)]
+pub(crate) struct PathLocation {
+    pub(crate) path: String,
+    pub(crate) is_writable: bool,
+    pub(crate) is_on_entry_node: bool,
+    pub(crate) uses: Vec<(NodeAddr, UsedPath)>,
+}
+
+impl PathLocation {
+    /// Leaves out the nodes that confirm that they no longer have the path.
+    pub(crate) async fn find(site: &Site, mount: &Mount) -> Self {
+        let (nodes, path) = (site.nodes(), Path::new(&mount.source));
+        let is_related = |used: &&UsedPath| {
+            path.starts_with(&used.path) || Path::new(&used.path).starts_with(path)
+        };
+        let mut uses = Vec::new();
+        for node in nodes.iter() {
+            let paths = node.inventory.iter().flat_map(|known| known.paths.values());
+            uses.extend(paths.filter(is_related).map(|used| confirm(node, used)));
+        }
+        let uses = Vec::from_iter(join_all(uses).await.into_iter().flatten());
+        Self {
+            path: mount.source.clone(),
+            is_writable: mount.is_writable,
+            is_on_entry_node: uses.is_empty() || is_present(site, &mount.source).await,
+            uses,
+        }
+    }
+
+    /// Returns the nodes whose copy of the path a container must get. Without any, it gets that of the entry node.
+    ///
+    /// The owner's own paths always count. With a constraint, those of other owners do not: services on different hosts can each have
+    /// their `/data`. The path of another project counts only if the container would otherwise get an empty directory.
+    pub(crate) fn homes(&self, owner: &str, has_constraint: bool) -> BTreeSet<NodeAddr> {
+        let project = |owner: &str| Some(owner.split_once('/')?.0.to_owned());
+        let relation = |used: &UsedPath| {
+            let is_equal = used.path == self.path;
+            let is_related = is_equal || self.is_writable || !self.is_on_entry_node;
+            let mut services = used.services();
+            if is_related && used.owners.contains(owner) {
+                Some(Relation::SameOwner)
+            } else if has_constraint {
+                None
+            } else if is_related && services.any(|service| project(service) == project(owner)) {
+                Some(Relation::SameProject)
+            } else {
+                (is_equal && !self.is_on_entry_node).then_some(Relation::SamePath)
+            }
+        };
+        let closest = self
+            .uses
+            .iter()
+            .filter_map(|(_, used)| relation(used))
+            .min();
+        let uses = self
+            .uses
+            .iter()
+            .filter(|(_, used)| closest.is_some() && relation(used) == closest);
+        uses.map(|(node, _)| *node).collect()
+    }
+}
+
+async fn confirm(node: &Node, used: &UsedPath) -> Option<(NodeAddr, UsedPath)> {
+    let is_gone = match &node.engine {
+        Some(engine) => engine.ask(HasPath::with(&used.path)).await == Ok(false),
+        None => false,
+    };
+    (!is_gone).then(|| (node.address, used.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn follows_a_path_unless_the_entry_node_has_its_own() {
+        let used = UsedPath {
+            path: "/srv/shop".to_owned(),
+            owners: ["shop/db".to_owned()].into(),
+        };
+        // The path, whether it is writable and on the entry node, the owner, whether it has a constraint, and the result.
+        for (path, is_writable, is_on_entry_node, owner, has_constraint, follows) in [
+            ("/srv/shop", true, true, "shop/db", true, true),
+            ("/srv/shop/db", true, true, "shop/db", false, true),
+            ("/srv/shop", false, true, "shop/backup", false, true),
+            ("/srv/shop", true, false, "shop/second", true, false),
+            ("/srv/shop/a.conf", false, true, "shop/proxy", false, false),
+            ("/srv/shop/public", false, false, "shop/proxy", false, true),
+            ("/srv/shop", true, false, "", false, true),
+            ("/srv/shop", true, true, "blog/db", false, false),
+            ("/srv/shop/new", true, false, "tool", false, false),
+        ] {
+            let location = PathLocation {
+                path: path.to_owned(),
+                is_writable,
+                is_on_entry_node,
+                uses: vec![("0.2".parse().unwrap(), used.clone())],
+            };
+            let homes = location.homes(owner, has_constraint);
+            assert_eq!(!homes.is_empty(), follows, "{location:?} for {owner}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The archives that a client has copied into a container before its start. Compose sends inline configs and secrets in this way.
+//!
+//! A successor gets them again, except for the files that have gone [into a mount](super::upload_filter).
+
+use std::path::Path;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use http_body_util::BodyExt;
+use hyper::Method;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::upload_filter::{self, UploadFilter};
+use crate::docker::{Container, Json, Status, labels};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::model::AnyContainer;
+use crate::transport::response::full_body;
+use crate::transport::store::{self, Stored};
+use crate::transport::{Engine, LocalLock, Query, Request, Response, Site, peer_requests, proxy};
+
+/// The limit of all uploads of a container.
+pub(crate) const MAX_BYTES: usize = 4 << 20;
+/// The field of a tar header that has the name of its file.
+const NAME_BYTES: usize = 100;
+/// The number of changed files that are examined in a container from version 0.1.2.
+const MAX_CHANGES: usize = 500;
+/// The bits of Go's `FileMode` for everything but an ordinary file.
+const GO_MODE_TYPE: u64 = 0x8f28_0000;
+
+peer_requests! {
+    /// Stores an upload that a container of the node has received.
+    POST "relocation/upload" since MOVES: StoreUpload(container: String; upload: Upload) -> ();
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Upload {
+    query: String,
+    /// The archive in Base64, or `None` if it exceeds [`MAX_BYTES`].
+    archive: Option<String>,
+}
+
+impl Upload {
+    fn new(query: String, archive: &[u8]) -> Self {
+        let archive = (archive.len() <= MAX_BYTES).then(|| BASE64_STANDARD.encode(archive));
+        Self { query, archive }
+    }
+
+    /// Whether this upload repeats an earlier one, judged by the query, the first file name and the
+    /// size. Compose repeats its uploads before each start.
+    fn replaces(&self, earlier: &Self) -> bool {
+        let name_length = NAME_BYTES / 3 * 4;
+        let name = |upload: &Self| Some(upload.archive.as_ref()?.get(..name_length)?.to_owned());
+        let size = |upload: &Self| upload.archive.as_ref().map(String::len);
+        (&self.query, name(self), size(self)) == (&earlier.query, name(earlier), size(earlier))
+    }
+
+    /// Returns the part that does not write into a mount, or `None` if nothing remains.
+    ///
+    /// # Errors
+    /// 409 if it cannot be determined which files go into a mount. The message is a clause about
+    /// the container.
+    async fn outside_of_mounts(&self, filter: &mut UploadFilter<'_>) -> Result<Option<Self>> {
+        let query = Query::parse(&self.query);
+        let Some(archive) = &self.archive else {
+            return match filter.is_mounted(query.get("path")).await? {
+                true => Ok(None),
+                false => Err(Error::conflict(format!(
+                    "clients have copied more than {} MiB into it before its start",
+                    MAX_BYTES >> 20
+                ))),
+            };
+        };
+        let archive = BASE64_STANDARD.decode(archive).unwrap_or_default();
+        let remaining = filter.apply(query.get("path"), archive).await?;
+        Ok(remaining.map(|archive| Self {
+            query: self.query.clone(),
+            archive: Some(BASE64_STANDARD.encode(archive)),
+        }))
+    }
+
+    async fn apply(&self, engine: &Engine, id: &str) -> Result<()> {
+        let archive = BASE64_STANDARD.decode(self.archive.as_deref().unwrap_or_default());
+        let mut request = Request::new(Method::PUT, format!("/containers/{id}/archive"));
+        request.query = Query::parse(&self.query);
+        let body = full_body(archive.unwrap_or_default());
+        let request = request.body("application/x-tar", body);
+        engine.json(request).await.map(drop)
+    }
+}
+
+/// Repeats uploads for a new container of this node, and stores them. This writes into none of its mounts.
+///
+/// The predecessor's node has already filtered the uploads, unless it runs version 0.1.3. That
+/// filter is needed, too, because only that node sees the links that a program has created.
+pub(crate) async fn replay(site: &Site, id: &str, all: &[Upload]) -> Result<()> {
+    if all.is_empty() {
+        return Ok(());
+    }
+    let (engine, mut applied) = (&site.local, Vec::new());
+    let inspected = engine.inspect(id).await?;
+    for upload in all {
+        // An upload can create or replace links, so each upload gets a new filter.
+        let mut filter = UploadFilter::new(engine, &inspected).await?;
+        if let Some(upload) = upload.outside_of_mounts(&mut filter).await? {
+            upload.apply(engine, id).await?;
+            applied.push(upload);
+        }
+    }
+    save(site, id, &applied).await
+}
+
+/// Returns the stored uploads of a removed container of this node, except for those that exceeded
+/// the limit.
+pub(crate) async fn stored(site: &Site, id: &str) -> Result<Vec<Upload>> {
+    let stored = store::read::<Vec<Upload>>(site, Stored::Uploads, id).await?;
+    let mut all = stored.unwrap_or_default();
+    all.retain(|upload| upload.archive.is_some());
+    Ok(all)
+}
+
+/// Passes an upload to a container that does not run, and makes its node store a copy.
+pub(crate) async fn forward(
+    site: &Site,
+    engine: &Engine,
+    id: &str,
+    mut request: Request,
+) -> Result<Response> {
+    let (copy, query) = (Arc::new(Mutex::new(Vec::new())), request.query.encode());
+    let shared = Arc::clone(&copy);
+    let body = std::mem::take(&mut request.body).map_frame(move |frame| {
+        let (mut copy, data) = (shared.lock(), frame.data_ref().map_or(&[][..], |data| data));
+        let room = (MAX_BYTES + 1 - copy.len()).min(data.len());
+        copy.extend(&data[..room]);
+        drop(copy);
+        frame
+    });
+    request.body = body.boxed();
+    let response = proxy::forward(site, engine, request).await?;
+    let call = StoreUpload::with(id, &Upload::new(query, &copy.lock()));
+    engine.ask(call).await.unless(Fault::Unsupported)?;
+    Ok(response)
+}
+
+/// Stores an upload of a container of this node.
+pub(crate) async fn add(site: &Site, id: &str, mut upload: Upload) -> Result<()> {
+    let _guard = site.lock_locally(LocalLock::Uploads(id)).await;
+    let stored = store::read::<Vec<Upload>>(site, Stored::Uploads, id).await?;
+    let mut all = stored.unwrap_or_default();
+    all.retain(|earlier| !upload.replaces(earlier));
+    let uploads = all.iter().chain([&upload]);
+    let archives = uploads.flat_map(|upload| &upload.archive);
+    let bytes: usize = archives.map(String::len).sum();
+    upload.archive.take_if(|_| bytes / 4 * 3 > MAX_BYTES);
+    all.push(upload);
+    save(site, id, &all).await
+}
+
+async fn save(site: &Site, id: &str, all: &[Upload]) -> Result<()> {
+    store::write(site, Stored::Uploads, id, &all).await
+}
+
+/// Returns the uploads of an inspected container of this node, without the files in its mounts.
+///
+/// # Errors
+/// 409 if they exceed the limit, or cannot be read. Its message is a clause about the container.
+pub(crate) async fn of_container(site: &Site, inspected: &Container) -> Result<Vec<Upload>> {
+    let id = inspected.id();
+
+    let all = match store::read::<Vec<Upload>>(site, Stored::Uploads, id).await? {
+        Some(all) => all,
+        None if labels::time_of_id(inspected.key()).is_some() => Vec::new(),
+        None => {
+            let found = find_earlier_files(&site.local, inspected).await?;
+            save(site, id, &found).await.map(|()| found)?
+        }
+    };
+    if all.is_empty() {
+        return Ok(all);
+    }
+    let mut filter = UploadFilter::new(&site.local, inspected).await?;
+    let mut remaining = Vec::new();
+    for upload in &all {
+        remaining.extend(upload.outside_of_mounts(&mut filter).await?);
+    }
+    Ok(remaining)
+}
+
+/// Reconstructs the uploads of a container from version 0.1.2, which stored none. They are the
+/// files that the container had in addition to its image when it started.
+async fn find_earlier_files(engine: &Engine, inspected: &Container) -> Result<Vec<Upload>> {
+    let id = inspected.id();
+    let started = inspected.started_at();
+    let started = started.filter(|_| inspected.status() != Status::Created);
+    let changes = engine.get(&format!("/containers/{id}/changes")).await?;
+    let (mut uploads, mut bytes) = (Vec::new(), 0);
+    let mounts = inspected.json["Mounts"].items();
+    let is_mounted = |path: &str| {
+        let mut targets = mounts.iter().map(|mount| mount["Destination"].text());
+        targets.any(|target| Path::new(path).starts_with(target))
+    };
+    // A change of the kind 2 is a deletion.
+    let changes = changes.items().iter().filter(|change| change["Kind"] != 2);
+    let paths = changes.map(|change| change["Path"].text());
+    let paths = paths.filter(|path| !path.ends_with("/docker-init") && !is_mounted(path));
+    let mut paths = Vec::from_iter(paths);
+    // Only the first paths are examined. Secrets and short paths come first, because caches and
+    // temporary files are deep in the tree.
+    let is_secret = |path: &str| path.starts_with("/run/secrets/");
+    paths.sort_by_key(|path| (!is_secret(path), path.matches('/').count()));
+    for path in paths.into_iter().take(MAX_CHANGES) {
+        let request = Request::get(format!("/containers/{id}/archive")).param("path", path);
+        let stat = match upload_filter::stat(engine, id, path).await {
+            Err(error) if !error.is_unavailable() => continue,
+            stat => stat?,
+        };
+        let (mode, size) = (stat["mode"].as_u64(), stat["size"].as_u64());
+        let size = size.and_then(|size| usize::try_from(size).ok());
+        let modified = stat["mtime"].time();
+        if mode.is_some_and(|mode| mode & GO_MODE_TYPE == 0)
+            && started.is_none_or(|started| modified.is_some_and(|modified| modified <= started))
+            && size.is_some_and(|size| bytes + size < MAX_BYTES / 2)
+        {
+            let archive = engine.read_body(engine.call(request).await?).await?;
+            bytes += archive.len();
+            let mut query = Query::default();
+            query.set("path", "/");
+            let archive = with_full_name(&archive, path)?;
+            uploads.push(Upload::new(query.encode(), &archive));
+        }
+    }
+    Ok(uploads)
+}
+
+/// Renames the file in an archive to its full path. An engine exports a file without its directory,
+/// and a new container can lack that directory.
+fn with_full_name(archive: &[u8], path: &str) -> Result<Vec<u8>> {
+    let convert = || {
+        let mut builder = tar::Builder::new(Vec::new());
+        for entry in tar::Archive::new(archive).entries()?.take(1) {
+            let entry = entry?;
+            let mut header = entry.header().clone();
+            builder.append_data(&mut header, path.trim_start_matches('/'), entry)?;
+        }
+        builder.into_inner()
+    };
+    convert().map_err(|error| Error::internal(format!("could not read {path}: {error}")))
+}

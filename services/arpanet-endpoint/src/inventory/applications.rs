@@ -1,0 +1,458 @@
+//! Derives the applications of the cluster from the inventories, and the containers that must get no traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::application::{
+    ApplicationService, Applications, Cause, Deploy, DeployKind, DeployState, Duplicate,
+    DuplicateKind, ServiceContainer, ServingState,
+};
+use arpanet_core::relocation::FailoverObstacle;
+use arpanet_core::{Cluster, NodeAddr};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::duplicates::{self, Contender, UNRANKED};
+use super::tracker::Discovered;
+use super::{Inventories, records, vanished};
+use crate::error::{Error, Result};
+use crate::model::{
+    AnyContainer, Condition, ContainerSummary, Generation, Inventory, Order, Place, Removals,
+    Transfer, Transfers, VolumeSummary,
+};
+use crate::transport::peer_requests;
+
+/// Changes within this time are handled together on a node without an endpoint.
+const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
+/// Time in which a restored node gets the current cluster key, and reaches the endpoint of another node.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
+
+peer_requests! {
+    /// Returns the data that a node has, or had before it lost its state.
+    GET "data" since MOVES: KnownData(node: NodeAddr) -> Vec<String>;
+}
+
+/// Containers by their node and name.
+pub(crate) type ContainerSet = BTreeSet<(NodeAddr, String)>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Up,
+    Down,
+    /// The node was removed. If it joins again, its containers must not serve before its new inventory has arrived.
+    Former,
+}
+
+#[derive(Debug, Clone, Copy, derive_more::Constructor)]
+struct Source<'a> {
+    node: NodeAddr,
+    presence: Presence,
+    inventory: &'a Inventory,
+}
+
+impl<'a> Source<'a> {
+    fn member(node: NodeAddr, is_up: bool, inventory: &'a Inventory) -> Self {
+        let presence = if is_up { Presence::Up } else { Presence::Down };
+        Self::new(node, presence, inventory)
+    }
+
+    fn condition_of(self, container: &ContainerSummary) -> Condition {
+        let (own, is_down) = (container.condition(), self.presence == Presence::Down);
+        let is_stopped = self.inventory.info.iter().any(|info| info.is_stopped);
+        match own.state {
+            ServingState::Stopped => own,
+            _ if is_down && !container.deputies().is_empty() => {
+                Condition::caused(ServingState::Lost, Cause::AwaitsFailover)
+            }
+            _ if is_down => Condition::failed(ServingState::Lost, "is lost with its node"),
+            _ if is_stopped => {
+                Condition::failed(ServingState::Lost, "has an engine that does not respond")
+            }
+            _ => own,
+        }
+    }
+}
+
+/// A container of a service, with the condition that it would have without a deploy.
+#[derive(Debug, derive_more::Constructor)]
+struct Entry<'a> {
+    node: NodeAddr,
+    container: &'a ContainerSummary,
+    condition: Condition,
+}
+
+/// Reports each change to the cluster, and the hidden containers to `hidden`.
+pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<ContainerSet>) {
+    let site = &inventories.site;
+    let mut changes = site.nodes.subscribe();
+    loop {
+        let nodes = site.nodes();
+        let members = Vec::from_iter(nodes.iter().filter_map(|node| {
+            Some(Source::member(
+                node.address,
+                node.engine.is_some(),
+                node.inventory.as_ref()?,
+            ))
+        }));
+        let absent = inventories.absent(&nodes);
+        let former = absent
+            .iter()
+            .map(|(node, inventory)| Source::new(*node, Presence::Former, inventory));
+        let current = apply(
+            &site.cluster,
+            &members,
+            &Vec::from_iter(former),
+            &inventories.removals(),
+        );
+        hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
+        let _ = changes.changed().await;
+    }
+}
+
+/// Provides [`Cluster::applications`] on a node without an [`Endpoint`](crate::Endpoint), until its discovery stops.
+///
+/// Such a node stores nothing, so it lacks the applications of nodes that are stopped.
+///
+/// # Errors
+/// If discovery cannot be watched.
+pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> {
+    let mut discovered = Discovered::watch(&cluster).await?;
+    while discovered.update().is_some() {
+        let publishers = BTreeSet::from_iter(discovered.records.keys().map(|(node, _)| *node));
+        let published = |node| (node, records::published_by(node, &discovered.records));
+        let inventories = BTreeMap::from_iter(publishers.into_iter().map(published));
+        let members = inventories
+            .iter()
+            .map(|(node, inventory)| Source::member(*node, discovered.is_up(*node), inventory));
+        let pending = inventories
+            .values()
+            .flat_map(|inventory| inventory.removals.clone())
+            .collect();
+        apply(
+            &cluster,
+            &Vec::from_iter(members),
+            &[],
+            &Removals { pending },
+        );
+        sleep(OBSERVER_INTERVAL).await;
+        discovered.changed().await;
+    }
+    Ok(())
+}
+
+fn apply(
+    cluster: &Cluster,
+    members: &[Source<'_>],
+    former: &[Source<'_>],
+    removals: &Removals,
+) -> ContainerSet {
+    let (applications, hidden) = summarize(members, former, removals);
+    let names = hidden
+        .iter()
+        .filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
+    cluster.set_hidden_containers(names.collect());
+    cluster.set_applications(applications);
+    let networks = members
+        .iter()
+        .flat_map(|member| member.inventory.kept_networks.clone());
+    cluster.set_kept_networks(networks.collect());
+    hidden
+}
+
+fn summarize(
+    members: &[Source<'_>],
+    former: &[Source<'_>],
+    removals: &Removals,
+) -> (Applications, ContainerSet) {
+    let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
+    let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
+    let transfers = Transfers::new(
+        members
+            .iter()
+            .map(|member| (member.node, &member.inventory.transfers)),
+    );
+    for &source in members.iter().chain(former) {
+        let (node, inventory) = (source.node, source.inventory);
+        let is_former = source.presence == Presence::Former;
+        let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
+        for container in inventory.containers.values() {
+            let is_arriving = |transfer: &Transfer| {
+                transfer.to == node && transfer.has_container(container.key())
+            };
+            if transfers.open.iter().any(is_arriving) {
+                continue;
+            } else if applies_removals && removals.covers(container) {
+                hidden.insert((node, container.name.clone()));
+                continue;
+            }
+            let rank = if is_former {
+                UNRANKED
+            } else {
+                container.rank()
+            };
+            if container.data.is_some() {
+                contenders.push(Contender {
+                    node,
+                    container,
+                    rank,
+                });
+            }
+            remaining.extend((!is_former).then_some((source, container)));
+        }
+    }
+    for Source {
+        node, inventory, ..
+    } in members
+    {
+        let data = Some(inventory.local_data()).filter(|data| !data.is_empty());
+        applications.data.extend(data.map(|data| (*node, data)));
+        (applications.stuck_removals).extend(inventory.stuck_removals.values().cloned());
+    }
+    let found = &mut applications.duplicates;
+    for mut group in duplicates::find(contenders) {
+        let describe = |copy: &Contender<'_>| (copy.node, copy.container.name.clone());
+        hidden.extend(group[1..].iter().map(describe));
+        group.retain(|copy| copy.rank != UNRANKED);
+        let copies = Vec::from_iter(group.iter().map(describe));
+        found.extend((copies.len() > 1).then(|| Duplicate::new(DuplicateKind::Data, copies)));
+    }
+    found.extend(duplicate_volumes(members, &transfers).chain(duplicate_paths(members)));
+
+    let mut entries = Vec::new();
+    for (source, container) in remaining {
+        let (node, name) = (source.node, &container.name);
+        if let Some(reason) = container.protection().and_then(|own| own.obstacle.clone()) {
+            (applications.failover_obstacles).push(FailoverObstacle::new(
+                node,
+                name.clone(),
+                reason,
+            ));
+        }
+        let condition = match hidden.contains(&(node, name.clone())) {
+            true => Condition::new(ServingState::Hidden),
+            false => source.condition_of(container),
+        };
+        entries.push(Entry::new(node, container, condition));
+    }
+    found.extend(duplicate_names(&entries));
+    let inventories = Vec::from_iter(members.iter().map(|member| member.inventory));
+    for vanished in vanished::unsettled_in(&inventories) {
+        let cause = if vanished.is_given_up {
+            Cause::GivenUp
+        } else {
+            Cause::Vanished
+        };
+        let condition = Condition::caused(ServingState::Lost, cause);
+        entries.push(Entry::new(vanished.node, &vanished.container, condition));
+    }
+    let mut services = BTreeMap::<_, Vec<_>>::new();
+    for entry in entries {
+        if let Some(service) = entry.container.service() {
+            let key = (service.to_string(), service.project().map(str::to_owned));
+            services.entry(key).or_default().push(entry);
+        }
+    }
+    for ((name, project), entries) in services {
+        let mut service = ApplicationService::new(name, project, describe_containers(&entries));
+        service.deploy =
+            describe_transfer(&entries, &transfers, members).or_else(|| describe_deploy(&entries));
+        applications.services.push(service);
+    }
+    (applications, hidden)
+}
+
+fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
+    let describe = |Entry {
+                        node,
+                        container,
+                        condition,
+                    }: &Entry<'_>| {
+        let has = |place| {
+            let mut others = entries.iter().map(|other| other.container);
+            others.any(|other| other.place() == place && other.replica() == container.replica())
+        };
+        let state = match container.place() {
+            Place::Current => condition.state,
+            // It has the traffic between the two renamings.
+            Place::Next if has(Place::Old) && !has(Place::Current) => condition.state,
+            Place::Temporary | Place::Next => ServingState::Standby,
+            Place::Old | Place::Failed => ServingState::Replaced,
+        };
+        let mut described = ServiceContainer::new(
+            *node,
+            container.name.clone(),
+            state,
+            condition.reason.clone(),
+        );
+        described.cause = condition.cause;
+        described
+    };
+    entries.iter().map(describe).collect()
+}
+
+fn describe_transfer(
+    entries: &[Entry<'_>],
+    transfers: &Transfers,
+    members: &[Source<'_>],
+) -> Option<Deploy> {
+    let concerns = |transfer: &&Transfer| {
+        entries
+            .iter()
+            .any(|entry| transfer.has_container(entry.container.key()))
+    };
+    let transfer = transfers.open.iter().find(concerns)?;
+    let is_up = |node| {
+        members
+            .iter()
+            .any(|member| member.node == node && member.presence == Presence::Up)
+    };
+    let state = match is_up(transfer.from) && is_up(transfer.to) {
+        true => DeployState::Deploying,
+        false => DeployState::Stuck,
+    };
+    Some(Deploy::new(DeployKind::Move, state, 0, entries.len()))
+}
+
+fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
+    let (current, others): (Vec<_>, Vec<_>) = entries
+        .iter()
+        .partition(|entry| entry.container.place() == Place::Current);
+    others.first()?;
+    let in_place = |place| {
+        others
+            .iter()
+            .filter(move |entry| entry.container.place() == place)
+    };
+    let is_waiting = others.iter().all(|entry| !entry.container.is_running)
+        && in_place(Place::Next).next().is_some()
+        && in_place(Place::Next).all(|entry| entry.condition.state == ServingState::Crashed);
+    let is_lost = others
+        .iter()
+        .any(|entry| entry.condition.state == ServingState::Lost);
+    let state = match in_place(Place::Failed).next() {
+        _ if is_waiting || is_lost => DeployState::Stuck,
+        Some(_) => DeployState::RollingBack,
+        None => DeployState::Deploying,
+    };
+    let generations = entries
+        .iter()
+        .filter_map(|entry| entry.container.generation());
+    let latest = generations.max_by_key(|generation| generation.number);
+    let kind = match latest.unwrap_or_default().order {
+        Order::Deploy | Order::DeployAdded => DeployKind::Deploy,
+        Order::Failover => DeployKind::Failover,
+        _ => DeployKind::Move,
+    };
+    let number = |generation: Option<Generation>| generation.map(|own| own.number);
+    let replaced = current
+        .iter()
+        .filter(|entry| number(entry.container.generation()) == number(latest));
+    let replicas = BTreeSet::from_iter(entries.iter().map(|entry| entry.container.replica()));
+    Some(Deploy::new(kind, state, replaced.count(), replicas.len()))
+}
+
+/// Returns the names of several containers that get traffic. That is no problem unless an endpoint has created one of them.
+fn duplicate_names(entries: &[Entry<'_>]) -> Vec<Duplicate> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for entry in entries
+        .iter()
+        .filter(|entry| entry.condition.state != ServingState::Hidden)
+    {
+        by_name
+            .entry(&entry.container.name)
+            .or_default()
+            .push(entry);
+    }
+    by_name.retain(|_, all| all.len() > 1 && all.iter().any(|entry| entry.container.is_placed()));
+    let describe = |(name, all): (&String, Vec<&Entry<'_>>)| {
+        let copies = all.iter().map(|entry| (entry.node, name.clone()));
+        Duplicate::new(DuplicateKind::Name, copies.collect())
+    };
+    by_name.into_iter().map(describe).collect()
+}
+
+fn duplicate_volumes(
+    members: &[Source<'_>],
+    transfers: &Transfers,
+) -> impl Iterator<Item = Duplicate> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for Source {
+        node, inventory, ..
+    } in members
+    {
+        for (name, volume) in &inventory.volumes {
+            if !transfers.hides_volume(*node, name) {
+                by_name.entry(name).or_default().push((*node, volume));
+            }
+        }
+    }
+    by_name.into_iter().filter_map(|(name, copies)| {
+        let are_all =
+            |has: fn(&VolumeSummary) -> bool| copies.iter().all(|(_, volume)| has(volume));
+        let is_conflict = copies.len() > 1
+            && !are_all(|volume| volume.is_shared)
+            && !are_all(|volume| volume.is_private);
+        let copies = copies.iter().map(|(node, _)| (*node, name.clone()));
+        is_conflict.then(|| Duplicate::new(DuplicateKind::Volume, copies.collect()))
+    })
+}
+
+fn duplicate_paths(members: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
+    let mut by_use = BTreeMap::<_, Vec<_>>::new();
+    for Source {
+        node, inventory, ..
+    } in members
+    {
+        for (path, used) in &inventory.paths {
+            for service in used.services() {
+                let copies = by_use.entry((path, service)).or_default();
+                copies.push((*node, path.clone()));
+            }
+        }
+    }
+    let conflicts = BTreeSet::from_iter(by_use.into_values().filter(|copies| copies.len() > 1));
+    (conflicts.into_iter()).map(|copies| Duplicate::new(DuplicateKind::Path, copies))
+}
+
+impl Inventories {
+    /// Handles [`KnownData`].
+    pub(crate) fn known_data(&self, node: NodeAddr) -> Vec<String> {
+        let (nodes, former) = (self.site.nodes(), self.former.lock().get(&node).cloned());
+        let current = nodes.get(node).and_then(|node| node.inventory.as_ref());
+        let inventories = former.iter().chain(current);
+        inventories.flat_map(|known| known.local_data()).collect()
+    }
+
+    /// Returns the data that other nodes know of this one, and that its host does not have.
+    pub(crate) async fn missing_data(&self) -> Result<Vec<String>> {
+        let (local, deadline) = (&self.site.local, Instant::now() + CONTACT_TIMEOUT);
+        loop {
+            let nodes = self.site.nodes();
+            let answers = nodes.ask_each(KnownData::with(local.node)).await?;
+            let has_answer = nodes.count() == 1
+                || (answers.found.iter()).any(|(engine, _)| engine.node != local.node);
+            let is_late = Instant::now() >= deadline;
+            // Discovery can still return the records from before the restore, so only the engine counts.
+            let own = self.local.lock().await.inventory.clone();
+            match (&own.info, answers.unreachable.first()) {
+                (Some(_), unreachable) if has_answer || (is_late && unreachable.is_none()) => {
+                    let known = answers.found.into_iter().flat_map(|(_, data)| data);
+                    let missing = &known.collect() - &BTreeSet::from_iter(own.local_data());
+                    return Ok(missing.into_iter().collect());
+                }
+                (None, _) if is_late => {
+                    return Err(local.unreachable(&"it has not listed its volumes"));
+                }
+                (_, Some(node)) if is_late => {
+                    return Err(Error::unavailable(format!(
+                        "{} {}",
+                        node.name,
+                        node.absence()
+                    )));
+                }
+                _ => sleep(OBSERVER_INTERVAL).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Finds the engine of a container by its id, its name or the start of its id, in this order.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::NodeAddr;
+
+use super::Inventories;
+use crate::docker::{Container, labels};
+use crate::error::{Error, Result};
+use crate::model::{AnyContainer, ContainerSummary, DISPOSABLE_HINT, Place};
+use crate::transport::{Engine, Node, Nodes, Parameters};
+
+/// The last known state of a container whose engine is unreachable. It can still run, because its host can be only cut off.
+#[derive(Debug, Clone)]
+pub(crate) struct LostContainer {
+    pub(crate) node: Node,
+    pub(crate) summary: ContainerSummary,
+}
+
+impl LostContainer {
+    pub(crate) fn is_on_hidden_node(&self) -> bool {
+        self.node.is(|info| info.is_hidden)
+    }
+
+    /// Returns the error for a request that needs the container.
+    pub(crate) fn unreachable(&self) -> Error {
+        let (container, name, node) = (&self.summary, &self.summary.name, &self.node.name);
+        let error = self.node.unreachable(&format!("the container {name} is"));
+        match &container.data {
+            _ if self.is_on_hidden_node() => error.with_hint(format!(
+                "it has hidden its Docker API: run the command on {node}, or arpanet2 expose docker"
+            )),
+            Some(data) => {
+                let mut error = self
+                    .node
+                    .unreachable(&format!("the container {name} and {data} are"));
+                if container.has_only_anonymous_volumes() {
+                    error.hint = error.hint.map(|hint| format!("{hint}; {DISPOSABLE_HINT}"));
+                }
+                error
+            }
+            None if container.place() == Place::Next => {
+                let subject = format!("the successor of {} is", container.replica());
+                (self.node.unreachable(&subject))
+                    .with_hint("run docker compose up again, which uses the other nodes")
+            }
+            None => error.with_hint(format!(
+                "start {node}, or replace the container: docker compose up, or docker rm -f {name}"
+            )),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Found {
+    /// The engine's inspection.
+    Live(Engine, Container),
+    Lost(Box<LostContainer>),
+}
+
+impl Found {
+    pub(crate) fn container(&self) -> &(dyn AnyContainer + Sync) {
+        match self {
+            Self::Live(_, inspected) => inspected,
+            Self::Lost(lost) => &lost.summary,
+        }
+    }
+
+    pub(crate) fn node(&self) -> NodeAddr {
+        match self {
+            Self::Live(engine, _) => engine.node,
+            Self::Lost(lost) => lost.node.address,
+        }
+    }
+
+    /// Fails for a lost container.
+    pub(crate) fn into_engine(self) -> Result<Engine> {
+        match self {
+            Self::Live(engine, _) => Ok(engine),
+            Self::Lost(lost) => Err(lost.unreachable()),
+        }
+    }
+}
+
+impl Inventories {
+    /// Returns the last known containers of a node, except those that were removed since.
+    pub(crate) fn lost_on(&self, node: &Node) -> Vec<LostContainer> {
+        let removals = self.removals();
+        let remaining = node.containers().filter(|known| !removals.covers(*known));
+        let lost = |summary| LostContainer {
+            node: node.clone(),
+            summary,
+        };
+        remaining.cloned().map(lost).collect()
+    }
+
+    /// Returns all containers that a reference can mean. `parameters` are those of the inspections.
+    async fn find_all(&self, reference: &str, parameters: &Parameters) -> Result<Vec<Found>> {
+        let mut nodes = Nodes::clone(&self.site.nodes());
+        // An id never changes its node, so its requests need not wait for the others.
+        if let Some(owner) = nodes.container(reference).map(|(node, _)| node.address) {
+            nodes.by_address.retain(|address, _| *address == owner);
+        }
+        let (answers, removals) = (nodes.inspect(reference, parameters).await?, self.removals());
+        let mut live = answers.found;
+        live.retain(|(_, inspected)| !removals.covers(inspected));
+        let live = live
+            .into_iter()
+            .map(|(engine, inspected)| Found::Live(engine, inspected));
+        let mut lost = Vec::from_iter(
+            answers
+                .unreachable
+                .iter()
+                .flat_map(|node| self.lost_on(node)),
+        );
+        lost.retain(|lost| {
+            lost.summary.name == reference || lost.summary.id.starts_with(reference)
+        });
+        let lost = lost.into_iter().map(|lost| Found::Lost(lost.into()));
+        Ok(live.chain(lost).collect())
+    }
+
+    pub(crate) async fn find(&self, reference: &str) -> Result<Found> {
+        self.find_with(reference, &Parameters::default()).await
+    }
+
+    /// # Errors
+    /// [`Fault::NotFound`] if no node has the container, and a conflict if the reference is ambiguous, as a name can be after a partition.
+    pub(crate) async fn find_with(
+        &self,
+        reference: &str,
+        parameters: &Parameters,
+    ) -> Result<Found> {
+        let (reference, nodes) = (reference.trim_start_matches('/'), self.site.nodes());
+        let missing = || Error::not_found(format!("No such container: {reference}"));
+        if reference.is_empty() {
+            return Err(missing());
+        }
+        let mut found = self.find_all(reference, parameters).await?;
+        // Between the two renamings of a handover, no container has the name.
+        let is_successor = |known: &&ContainerSummary| {
+            known.replica() == reference && known.place() == Place::Next
+        };
+        let successor = found
+            .is_empty()
+            .then(|| self.site.nodes().containers().find(is_successor).cloned());
+        if let Some(successor) = successor.flatten() {
+            found = self.find_all(&successor.id, parameters).await?;
+        }
+        let rank = |found: &Found| {
+            (
+                found.container().id() == reference,
+                found.container().name() == reference,
+            )
+        };
+        let best = found.iter().map(rank).max();
+        found.retain(|found| Some(rank(found)) == best);
+        if found.len() > 1 {
+            let describe = |found: &Found| {
+                format!(
+                    "{:.12} on {}",
+                    found.container().id(),
+                    nodes.name(found.node())
+                )
+            };
+            let list = Vec::from_iter(found.iter().map(describe)).join(", ");
+            let message = format!("{reference} can mean several containers: {list}");
+            return Err(Error::conflict(message)
+                .with_hint("use one of these ids, and rename or remove the other containers"));
+        }
+        found.pop().ok_or_else(missing)
+    }
+
+    /// Returns the id of the container that stands for one that no engine has: a restored one, or a moved one with that host name.
+    ///
+    /// Programs use their host name to inspect their own container. It selects only for requests that are `reading`, never for a removal.
+    pub(crate) async fn substitute(&self, reference: &str, is_reading: bool) -> Option<String> {
+        let (nodes, removals) = (self.site.nodes(), self.removals());
+        let is_meant = |known: &&ContainerSummary| {
+            let mut former_ids = known.labels().get(labels::FORMER_IDS).split(',');
+            let is_former = (is_reading || labels::is_container_id(reference))
+                && former_ids.any(|id| id == reference);
+            (known.id == reference || known.name == reference || is_former)
+                && !removals.covers(*known)
+        };
+        let mut matches = Vec::new();
+        for node in nodes.iter().filter(|_| !reference.is_empty()) {
+            matches.extend(
+                node.containers()
+                    .filter(is_meant)
+                    .filter_map(|known| Some((node.engine.as_ref()?, known))),
+            );
+        }
+        let (engine, known) = matches
+            .into_iter()
+            .max_by_key(|(_, known)| known.is_running)?;
+        engine.restore(known.key()).await
+    }
+
+    /// Waits for the restoration of the known containers that `are_expected`, but that their engines have not listed. Returns whether there were any.
+    pub(crate) async fn restore_pruned(
+        &self,
+        lists: &[(Engine, Vec<Container>)],
+        is_expected: impl Fn(&ContainerSummary) -> bool,
+    ) -> bool {
+        let (nodes, mut has_restored) = (self.site.nodes(), false);
+        for (engine, list) in lists {
+            let listed = BTreeSet::from_iter(list.iter().map(AnyContainer::key));
+            let known = nodes
+                .get(engine.node)
+                .into_iter()
+                .flat_map(Node::containers);
+            for known in Vec::from_iter(
+                known.filter(|known| !listed.contains(known.key()) && is_expected(known)),
+            ) {
+                has_restored |= engine.restore(known.key()).await.is_some();
+            }
+        }
+        has_restored
+    }
+
+    /// Fails with the message of an engine if a container has this name, also a lost one. The caller holds the lock of the name.
+    pub(crate) async fn check_name_is_free(&self, name: &str) -> Result<()> {
+        if name.is_empty() {
+            return Ok(());
+        }
+        // An engine rejects a name that is the start of several ids.
+        let found = self.find_all(name, &Parameters::default()).await;
+        let mut found = found.into_iter().flatten();
+        let Some(holder) = found.find(|found| found.container().name() == name) else {
+            return Ok(());
+        };
+        let id = holder.container().id();
+        let message = format!(
+            "Conflict. The container name \"/{name}\" is already in use by container \"{id}\". \
+             You have to remove (or rename) that container to be able to reuse that name."
+        );
+        Err(Error::conflict(message).on_node(&self.site.nodes().name(holder.node())))
+    }
+}

@@ -1,0 +1,182 @@
+//! Describes a container of the local engine for the other nodes. Without I/O.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::application::ServingState;
+use arpanet_core::health::ContainerHealth;
+use arpanet_core::label;
+use arpanet_core::runtime::NetRequest;
+use serde_json::Value;
+use time::OffsetDateTime;
+
+use crate::docker::{Container, Json, Labels, labels};
+use crate::model::{
+    AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
+};
+
+/// The limits of a summary, so that it fits into a record.
+const MAX_LABELS: usize = 23;
+const MAX_LABEL_BYTES: usize = 600;
+const MAX_DATA_BYTES: usize = 2_000;
+/// The labels that a summary leaves out, because they are long, can be secret, or are added in a normal form.
+#[rustfmt::skip]
+const OMITTED_LABELS: [&str; 7] = [
+    label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST,
+];
+/// The labels that a summary keeps first, beside those of the placement.
+const NEEDED_LABELS: [&str; 5] = [
+    label::SERVICE,
+    label::INGRESS,
+    label::HOME,
+    label::FAILOVER,
+    label::NODE,
+];
+
+/// What the publisher knows about a container.
+#[derive(Debug)]
+pub(super) struct Observation<'a> {
+    pub(super) listed: &'a Container,
+    /// `None` unless it [needs one](needs_inspection).
+    pub(super) inspected: Option<&'a Container>,
+    pub(super) health: Option<&'a ContainerHealth>,
+    /// The time of the last command that has stopped it, in nanoseconds since 1970.
+    pub(super) stopped_at: Option<i64>,
+    /// Whether a client has just stopped it, although it was not running. Engines send no event for that.
+    pub(super) is_dismissed: bool,
+    /// Whether it has had enough time for its first start.
+    pub(super) is_overdue: bool,
+    pub(super) previous: Option<&'a ContainerSummary>,
+    /// Whether its events can have been missed.
+    pub(super) is_first_list: bool,
+}
+
+/// Whether the list lacks something that decides the state of a container.
+pub(super) fn needs_inspection(listed: &Container) -> bool {
+    !listed.is_running() && listed.exit_code() != Some(0) && listed.service().is_some()
+}
+
+impl Observation<'_> {
+    /// `cluster_networks` are the names of the engine's networks that have the driver of arpanet2.
+    pub(super) fn summarize(&self, cluster_networks: &BTreeSet<String>) -> ContainerSummary {
+        let (listed, mut data) = (self.listed, self.listed.data());
+        let (first, mut bytes) = (data.first().map(Data::to_string), 0);
+        data.retain(|data| {
+            bytes += data.name.len() + 32;
+            bytes <= MAX_DATA_BYTES
+        });
+        let networks = (listed.networks()).filter_map(|name| cluster_networks.get(name).cloned());
+        let networks = networks.chain(networks_of_labels(listed.labels()));
+        let created = listed.json["Created"].as_i64().unwrap_or_default();
+        ContainerSummary {
+            id: listed.id().to_owned(),
+            name: listed.name().to_owned(),
+            image: listed.image_name().to_owned(),
+            created,
+            is_running: listed.is_running(),
+            labels: summary_labels(listed.labels()),
+            details: Some(Details {
+                condition: self.condition(),
+                finished: self.finished(),
+                networks: networks.filter(|_| first.is_some()).collect(),
+                data,
+                rank: created.saturating_mul(1000),
+                protection: self.previous.and_then(|old| old.protection().cloned()),
+            }),
+            data: first,
+        }
+    }
+
+    /// A failed start does not change the time of the last end, so it gets a mark.
+    fn finished(&self) -> String {
+        match self.inspected {
+            Some(end) if end.start_error().is_empty() => end.finished_at().to_owned(),
+            Some(end) => format!("{} failed", end.finished_at()),
+            None => String::new(),
+        }
+    }
+
+    fn condition(&self) -> Condition {
+        let previous = self.previous.and_then(|old| old.details.as_ref());
+        let was = |state| previous.filter(|old| old.condition.state == state);
+        let was_stopped =
+            was(ServingState::Stopped).is_some_and(|old| old.finished == self.finished());
+        let Some(inspected) = self
+            .inspected
+            .filter(|_| !was_stopped && !self.is_dismissed)
+        else {
+            return self.condition_in_list();
+        };
+        match Defect::of(inspected, false) {
+            Some(defect) if !self.has_ended_on_purpose(inspected, defect) => defect.condition(),
+            // It has started since the list, and its event is on the way.
+            None if inspected.is_running() => Condition::new(ServingState::Created),
+            None if !self.has_moved_stopped() => {
+                match self.is_overdue || was(ServingState::Crashed).is_some() {
+                    true => Condition::failed(ServingState::Crashed, "has not been started"),
+                    false => Condition::new(ServingState::Created),
+                }
+            }
+            _ => Condition::new(ServingState::Stopped),
+        }
+    }
+
+    fn condition_in_list(&self) -> Condition {
+        let fails_check = matches!(self.health, Some(ContainerHealth::Failing { .. }));
+        let has_passed = matches!(self.health, Some(ContainerHealth::Passing));
+        match Defect::of(self.listed, fails_check) {
+            _ if !self.listed.is_running() => Condition::new(ServingState::Stopped),
+            Some(defect) => defect.condition(),
+            None if self.listed.has_health("starting") && !has_passed => {
+                Condition::new(ServingState::Starting)
+            }
+            None => Condition::new(ServingState::Running),
+        }
+    }
+
+    fn has_moved_stopped(&self) -> bool {
+        let order = self.listed.generation().map(|generation| generation.order);
+        order == Some(Order::MoveStopped) && self.listed.place() == Place::Current
+    }
+
+    /// Engines do not report whether a command has stopped a container, except by an event.
+    fn has_ended_on_purpose(&self, inspected: &Container, defect: Defect) -> bool {
+        let started = inspected.started_at();
+        let started = started.map_or(0, OffsetDateTime::unix_timestamp_nanos);
+        // For a container that ended before any agent followed it, the exit code must do.
+        let is_unknown = |old: &ContainerSummary| old.details.is_none() && !old.is_running;
+        let is_unobserved = self.is_first_list && self.previous.is_none_or(is_unknown);
+        let is_by_command = (is_unobserved && defect.can_be_stop())
+            || self.stopped_at.is_some_and(|at| i128::from(at) >= started)
+            // The engine would otherwise have started it again.
+            || inspected.settings().restarts_always();
+        let has_ended = !inspected.is_running() && defect != Defect::NotStarted;
+        has_ended && (is_by_command || inspected.exit_code() == Some(0))
+    }
+}
+
+fn networks_of_labels(labels: Labels<'_>) -> impl Iterator<Item = String> {
+    let config = label::parse(&labels.select(&[label::NET, label::IP]), None);
+    config.nets.into_iter().filter_map(|request| match request {
+        NetRequest::Addr(addr) => Some(addr.net()?.to_string()),
+        other => Some(other.to_string()),
+    })
+}
+
+/// Selects the labels that Compose and the endpoint need. Others can be large or secret.
+pub(super) fn summary_labels(labels: Labels<'_>) -> Value {
+    let mut selected = Vec::from_iter(labels.0.entries().filter(|(name, value)| {
+        (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
+            && !OMITTED_LABELS.contains(&name.as_str())
+            && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
+    }));
+    selected.sort_by_key(|(name, _)| {
+        let is_needed =
+            name.starts_with(label::PLACEMENT) || NEEDED_LABELS.contains(&name.as_str());
+        (!is_needed, name.starts_with("arpanet."))
+    });
+    let selected = selected.into_iter().take(MAX_LABELS);
+    let selected = selected.map(|(name, value)| (name.as_str(), value.clone()));
+    let service = labels.service().map(|name| (label::SERVICE, name.into()));
+    let generation = Generation::of(labels).map(|own| (labels::GENERATION, own.to_label().into()));
+    selected.chain(service).chain(generation).collect()
+}

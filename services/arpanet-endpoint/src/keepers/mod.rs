@@ -1,0 +1,293 @@
+//! A *keeper* is an idle container that keeps an image and volumes in use, so that no prune deletes them.
+//!
+//! Each keeper has one or more [owners](Owner), and is removed when its last owner is released.
+//! Clients of the endpoint do not see keepers.
+
+mod idle_program;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arpanet_core::blocking::run_blocking;
+use arpanet_util::file::replace_file_durably;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::docker::{Json, Settings, labels};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::inventory::Inventories;
+use crate::inventory::claims::{Claim, Owner};
+use crate::model::stable_hash;
+use crate::transport::response::full_body;
+use crate::transport::retry::outlast_prunes;
+use crate::transport::{
+    Engine, JsonLines, LocalHost, LocalLock, Parameters, RemovalOptions, Request, Route, Selection,
+};
+
+/// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed
+/// with the keeper.
+const OWN_IMAGE: &str = "own-image";
+/// The file name of the idle program in the state directory.
+///
+/// A prune can remove a keeper until it has started. Keepers mount the program, because an upload
+/// would make that time much longer.
+const PROGRAM_FILE: &str = "keeper-program";
+
+/// Makes all nodes keep these networks until the owner is released. Returns when the nodes have
+/// received the change.
+pub(crate) async fn keep_networks(
+    inventories: &Inventories,
+    owner: &Owner,
+    names: impl IntoIterator<Item = &String>,
+) -> Result<()> {
+    let is_shared = |name: &&String| inventories.site.is_cluster_network(name);
+    let names = Vec::from_iter(names.into_iter().filter(is_shared).cloned());
+    let add = |claim: &mut Claim| claim.networks.extend(names);
+    inventories.claims.change(owner, add).await?;
+    inventories.publish_claims().await
+}
+
+/// Keeps an image and volumes of this node until the owner is released. A second call only starts the keeper again if it has ended.
+///
+/// # Errors
+/// 404 if the image or a volume is missing, and any error of the engine. The caller must release
+/// the owner even after an error.
+pub(crate) async fn keep(
+    inventories: &Inventories,
+    owner: &Owner,
+    image: Option<&str>,
+    volumes: impl IntoIterator<Item = &str>,
+) -> Result<()> {
+    let Some(executable) = idle_program::executable() else {
+        return Ok(());
+    };
+    let (engine, mut prunable) = (&inventories.site.local, BTreeMap::new());
+    for name in Vec::from_iter(volumes) {
+        let mut volume = engine.volume(name).await?;
+        // A prune skips the volumes with a driver or options, so these need no keeper.
+        if volume.obstacle().is_none() {
+            prunable.insert(name, volume.json["Labels"].take());
+        }
+    }
+    let content = json!([image, Vec::from_iter(prunable.keys())]).to_string();
+    let keeper = Keeper {
+        engine,
+        name: format!("{}{:014x}", labels::KEEPER_PREFIX, stable_hash(&content)),
+        image,
+        volumes: prunable,
+        program: install_program(inventories, executable).await?,
+    };
+    let _lock = inventories
+        .site
+        .lock_locally(LocalLock::Keeper(&keeper.name))
+        .await;
+    let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
+    inventories.claims.change(owner, add).await?;
+    // A retry cannot bring back a missing image, so that error is wrapped in `Ok` to end the
+    // attempts.
+    let attempt = || async {
+        match keeper.image_settings().await {
+            Err(error) => Ok(Err(error)),
+            Ok(settings) => keeper.start(settings).await.map(Ok),
+        }
+    };
+    if !keeper.is_running().await? {
+        outlast_prunes(attempt).await??;
+    }
+    let names = keeper.volumes.keys().map(|name| (*name).to_owned());
+    let add = |claim: &mut Claim| claim.volumes.extend(names);
+    inventories.claims.change(owner, add).await
+}
+
+/// Returns the path of the program on the host.
+async fn install_program(inventories: &Inventories, executable: Vec<u8>) -> Result<PathBuf> {
+    let _lock = inventories
+        .site
+        .lock_locally(LocalLock::Keeper(PROGRAM_FILE))
+        .await;
+    let path = inventories.site.config.state_dir.join(PROGRAM_FILE);
+    let install = move || {
+        if std::fs::read(&path).is_ok_and(|stored| stored == executable) {
+            return Ok(path);
+        }
+        replace_file_durably(&path, &executable, 0o555).map(|()| path)
+    };
+    run_blocking(move || Ok(install())).await?.map_err(|error| {
+        Error::internal(format!("could not store the program of keepers: {error}"))
+            .on_node(&inventories.site.local.name)
+    })
+}
+
+/// Ends the keepers that no other owner needs. A second call does nothing.
+pub(crate) async fn release(inventories: &Inventories, owner: &Owner) -> Result<()> {
+    let Some(claim) = inventories.claims.claim(owner) else {
+        return Ok(());
+    };
+    for name in &claim.keepers {
+        let _lock = inventories.site.lock_locally(LocalLock::Keeper(name)).await;
+        let current = inventories.claims.claim(owner);
+        let is_claimed = current.is_some_and(|claim| claim.keepers.contains(name));
+        if inventories.claims.owners_of(name) == usize::from(is_claimed) {
+            remove(&inventories.site.local, name).await?;
+        }
+        let withdraw = |claim: &mut Claim| _ = claim.keepers.remove(name);
+        inventories.claims.change(owner, withdraw).await?;
+    }
+    inventories.claims.withdraw(owner).await?;
+    inventories.publish_claims().await
+}
+
+/// Removes the keepers without an owner, as after the loss of this node's files.
+pub(crate) async fn remove_orphans(inventories: &Inventories) -> Result<()> {
+    for name in names_on(&inventories.site.local).await? {
+        let _lock = inventories
+            .site
+            .lock_locally(LocalLock::Keeper(&name))
+            .await;
+        if inventories.claims.owners_of(&name) == 0 {
+            remove(&inventories.site.local, &name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the idle containers with which an endpoint protects images and volumes from a prune. That endpoint must have stopped.
+///
+/// Does nothing if the engine's socket does not exist. A second call does nothing.
+///
+/// # Errors
+/// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond, and the other errors of the engine.
+pub async fn remove_keepers(engine_socket: &Path) -> arpanet_core::Result<()> {
+    if !engine_socket.exists() {
+        return Ok(());
+    }
+    let route = Route::LocalEngine(Arc::new(LocalHost(engine_socket.to_owned())));
+    let closed = CancellationToken::new();
+    let routes = [route.clone(), route];
+    // Requests to a local engine do not use the address.
+    let engine = Engine::new("0.1".parse()?, "this host", routes, closed.clone());
+    let _close_on_return = closed.drop_guard();
+    for name in names_on(&engine).await? {
+        remove(&engine, &name).await?;
+    }
+    Ok(())
+}
+
+async fn names_on(engine: &Engine) -> Result<Vec<String>> {
+    let selection = Selection::Labels(&[labels::KEEPER.to_owned()]);
+    let containers = engine.containers(selection).await?;
+    let keepers = containers.iter().filter(|listed| listed.is_keeper());
+    Ok(keepers.map(|keeper| keeper.name().to_owned()).collect())
+}
+
+async fn remove(engine: &Engine, name: &str) -> Result<()> {
+    let Some(keeper) = engine.inspect(name).await.unless(Fault::NotFound)? else {
+        return Ok(());
+    };
+    if let Err(error) = engine.remove_in_engine(name, RemovalOptions::FORCED).await
+        && !engine.lacks(name).await
+    {
+        return Err(error);
+    }
+    if keeper.labels().get(labels::KEEPER) == OWN_IMAGE {
+        // Another keeper can still use an identical image, so a failed removal is ignored.
+        let request = Request::delete(format!("/images/{}", keeper.image_id()));
+        let _ = engine.json(request).await;
+    }
+    Ok(())
+}
+
+struct Keeper<'a> {
+    engine: &'a Engine,
+    name: String,
+    /// The id of the image to keep.
+    image: Option<&'a str>,
+    /// The labels of the volumes to keep, by their names.
+    volumes: BTreeMap<&'a str, Value>,
+    /// The path of the idle program on the host.
+    program: PathBuf,
+}
+
+impl Keeper<'_> {
+    async fn is_running(&self) -> Result<bool> {
+        let keeper = self
+            .engine
+            .inspect(&self.name)
+            .await
+            .unless(Fault::NotFound)?;
+        Ok(keeper.is_some_and(|keeper| keeper.is_running()))
+    }
+
+    /// Returns the settings of the image to keep, or null without one.
+    async fn image_settings(&self) -> Result<Value> {
+        let Some(image) = self.image else {
+            return Ok(Value::Null);
+        };
+        Ok(self.engine.image(image).await?["Config"].take())
+    }
+
+    /// Creates and starts the keeper, after removing a stopped one with the same name.
+    async fn start(&self, image_settings: Value) -> Result<()> {
+        let (engine, name) = (self.engine, &self.name);
+        remove(engine, name).await?;
+        let image = match self.image {
+            Some(id) => id.to_owned(),
+            None => self.import_image().await?,
+        };
+        let json = self.settings(&image, &image_settings);
+        engine
+            .create(name, &Parameters::default(), &Settings { json })
+            .await?;
+        match engine.start(name).await {
+            // An engine reports various errors for a container that disappears during its start, so
+            // all of them become one conflict.
+            Err(error) if engine.lacks(name).await => Err(error.with_fault(Fault::Conflict)),
+            result => result,
+        }
+    }
+
+    /// Returns the id of a new image without a name.
+    async fn import_image(&self) -> Result<String> {
+        let request = Request::post("/images/create").param("fromSrc", "-");
+        let archive = full_body(idle_program::archive().unwrap_or_default());
+        let request = request.body("application/x-tar", archive);
+        let mut lines = JsonLines::new(self.engine.call(request).await?);
+        let mut last = Value::Null;
+        while let Ok(Some(line)) = lines.next().await {
+            last = line;
+        }
+        let failed = |error| Error::internal(format!("could not import an image: {error}"));
+        match (last["status"].as_str(), last["error"].text()) {
+            (Some(id), "") => Ok(id.to_owned()),
+            (_, error) => Err(failed(error).on_node(&self.engine.name)),
+        }
+    }
+
+    /// Overrides all settings of the image that would run its code, create a volume, or make other programs notice the keeper.
+    fn settings(&self, image: &str, image_settings: &Value) -> Value {
+        let blank = |field: &str| {
+            Value::from_iter(image_settings[field].entries().map(|(key, _)| (key, "")))
+        };
+        let mut all_labels = blank("Labels");
+        all_labels[labels::KEEPER] = self.image.map_or(OWN_IMAGE, |_| "image").into();
+        // If a prune has just removed a volume, the engine creates it again for this mount. The
+        // mount therefore repeats the volume's labels.
+        let mounts = self.volumes.iter().map(|(name, all_labels)| {
+            json!({
+                "Type": "volume", "Source": name, "Target": format!("/arpanet2-volumes/{name}"), "ReadOnly": true,
+                "VolumeOptions": {"NoCopy": true, "Labels": all_labels},
+            })
+        });
+        let program = json!({"Type": "bind", "Source": self.program, "Target": idle_program::PATH, "ReadOnly": true});
+        json!({
+            "Image": image, "Entrypoint": [idle_program::PATH], "Cmd": [], "User": "0:0", "WorkingDir": "/",
+            "Labels": all_labels, "Healthcheck": {"Test": ["NONE"]}, "StopSignal": "SIGKILL", "NetworkDisabled": true,
+            "HostConfig": {
+                "Mounts": Value::from_iter(mounts.chain([program])), "Tmpfs": blank("Volumes"), "NetworkMode": "none", "Init": false,
+                "RestartPolicy": {"Name": "always"}, "LogConfig": {"Type": "none"},
+                "CapDrop": ["ALL"], "SecurityOpt": ["no-new-privileges", "label=disable"], "UsernsMode": "host",
+            },
+        })
+    }
+}

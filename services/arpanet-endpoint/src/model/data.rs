@@ -1,0 +1,130 @@
+//! The one rule for data: a container has data if it has a named volume of any driver, a writable bind mount, or an anonymous volume.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Debug};
+
+use serde::{Deserialize, Serialize};
+
+use super::policy;
+use crate::docker::{Container, Labels, Mount};
+
+/// The end of a hint for a refusal that an anonymous volume has caused.
+pub(crate) const DISPOSABLE_HINT: &str = "if its anonymous volumes are only a cache, give the container the label arpanet.disposable=true";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum DataKind {
+    Volume,
+    Path,
+    Anonymous,
+    /// A kind of a later version.
+    #[serde(other)]
+    Other,
+}
+
+/// Something that a container stores outside of its own file system.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Data {
+    pub(crate) kind: DataKind,
+    /// The volume's name or the host's path. For an anonymous volume, the path in the container.
+    pub(crate) name: String,
+}
+
+impl fmt::Display for Data {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let noun = match self.kind {
+            DataKind::Volume => "the volume",
+            DataKind::Path => "the path",
+            DataKind::Anonymous => "the anonymous volume at",
+            DataKind::Other => "the data at",
+        };
+        write!(f, "{noun} {}", self.name)
+    }
+}
+
+/// Returns the data of a container with these mounts and labels. Anonymous volumes are last.
+pub(crate) fn data_of(mounts: &[Mount], labels: Labels<'_>) -> Vec<Data> {
+    let data = mounts.iter().filter_map(|mount| {
+        let kind = DataKind::of(mount, labels)?;
+        let name = match kind {
+            DataKind::Anonymous => mount.target.clone(),
+            _ => mount.source.clone(),
+        };
+        Some(Data { kind, name })
+    });
+    BTreeSet::from_iter(data).into_iter().collect()
+}
+
+impl DataKind {
+    /// Returns `None` for a mount that is no data of a container with these labels.
+    fn of(mount: &Mount, labels: Labels<'_>) -> Option<Self> {
+        match mount {
+            _ if mount.is_anonymous() => {
+                (policy::is_disposable(labels) != Ok(true)).then_some(Self::Anonymous)
+            }
+            _ if mount.is_bind() => {
+                (mount.is_writable && mount.is_host_path()).then_some(Self::Path)
+            }
+            _ => Some(Self::Volume),
+        }
+    }
+}
+
+impl Container {
+    pub(crate) fn data(&self) -> Vec<Data> {
+        data_of(&self.mounts(), self.labels())
+    }
+
+    /// Returns the mounts of the volumes that are its data.
+    pub(crate) fn data_volumes(&self) -> Vec<Mount> {
+        let mut mounts = self.mounts();
+        mounts.retain(|mount| !mount.is_bind() && DataKind::of(mount, self.labels()).is_some());
+        mounts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arpanet_core::label;
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::Settings;
+
+    #[test]
+    fn finds_the_same_data_in_a_request_and_in_a_list() {
+        let anonymous = "a".repeat(64);
+        let request = json!({
+            "Volumes": {"/cache": {}, "/d": {}},
+            "HostConfig": {
+                "Binds": ["nfs:/n:ro", "/srv//db/./:/d:z", "/srv/a.conf:/a:z,ro", "/run/docker.sock:/s"],
+                "Mounts": [{"Type": "bind", "Source": "/r", "Target": "/r", "ReadOnly": true}, {"Type": "tmpfs", "Target": "/t"}],
+            },
+        });
+        let listed = json!({"Mounts": [
+            {"Type": "volume", "Name": anonymous, "Source": "/var/lib/docker/a", "Destination": "/cache", "RW": true},
+            {"Type": "volume", "Name": "nfs", "Destination": "/n", "RW": false},
+            {"Type": "bind", "Source": "/srv/db", "Destination": "/d", "RW": true},
+            {"Type": "bind", "Source": "/srv/a.conf", "Destination": "/a", "RW": false},
+            {"Type": "bind", "Source": "/run/docker.sock", "Destination": "/s", "RW": true},
+            {"Type": "tmpfs", "Destination": "/t", "RW": true},
+        ]});
+        let all = [
+            "the volume nfs",
+            "the path /srv/db",
+            "the anonymous volume at /cache",
+        ];
+        for mounts in [
+            Settings { json: request }.mounts(),
+            Container::new(listed).mounts(),
+        ] {
+            for (value, count) in [("", 3), ("'True'", 2), ("maybe", 3)] {
+                let data = data_of(&mounts, Labels(&json!({label::DISPOSABLE: value})));
+                assert_eq!(
+                    Vec::from_iter(data.iter().map(Data::to_string)),
+                    all[..count]
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Who a container is: its service, its replica, and its place among the containers of that replica.
+
+use arpanet_core::label;
+use arpanet_core::replacement::Suffix;
+
+use super::Generation;
+use crate::docker::{Container, Labels, labels};
+
+/// The service to which a container belongs.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(crate) enum ServiceId {
+    #[display("{project}/{name}")]
+    InProject { project: String, name: String },
+    /// The containers with one value of the label `arpanet.service`, outside of a project.
+    Labelled(String),
+    /// The containers with one name: a container, and its predecessors and successors.
+    Single(String),
+}
+
+impl ServiceId {
+    /// Returns the service of a project that labels name, also those of a command that runs once in that service.
+    pub(crate) fn declared(labels: Labels<'_>) -> Option<Self> {
+        let project = labels.get(labels::PROJECT).to_owned();
+        let name = labels.get(labels::SERVICE).to_owned();
+        (!name.is_empty()).then_some(Self::InProject { project, name })
+    }
+
+    pub(crate) fn of(name: &str, labels: Labels<'_>) -> Self {
+        // Each container of an image that Compose has built inherits the project and the service, but not the hash.
+        let is_in_project = labels.is_set(labels::PROJECT) && labels.is_set(labels::CONFIG_HASH);
+        match (
+            Self::declared(labels).filter(|_| is_in_project),
+            labels.service(),
+        ) {
+            _ if labels.is_one_off() => Self::Single(name.to_owned()),
+            (Some(service), _) => service,
+            (None, Some(service)) => Self::Labelled(service.to_lowercase()),
+            (None, None) => Self::Single(Place::of(name, labels, false).0.to_owned()),
+        }
+    }
+
+    /// Returns the name under which a container owns the paths that it writes: that of its declared service, or else its own.
+    pub(crate) fn owner_of_paths(name: &str, labels: Labels<'_>) -> String {
+        Self::declared(labels).map_or_else(|| name.to_owned(), |service| service.to_string())
+    }
+
+    /// Returns the name of the containers that are spread over the nodes together. Without a service, that is the name of their image.
+    pub(crate) fn group(labels: Labels<'_>, image: &str) -> String {
+        match Self::declared(labels).unwrap_or_else(|| Self::of("", labels)) {
+            Self::Single(_) => image.to_owned(),
+            service => service.to_string(),
+        }
+    }
+
+    pub(crate) fn project(&self) -> Option<&str> {
+        match self {
+            Self::InProject { project, .. } => Some(project),
+            _ => None,
+        }
+    }
+}
+
+/// The relation of a container to the name of its replica. The container's own name stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// It will start before its predecessor stops, and still has the [name](temporary_name) of its creation.
+    Temporary,
+    /// It gets the name as soon as it is ready.
+    Next,
+    /// It has the name.
+    Current,
+    /// It has had the name, and stays for a rollback.
+    Old,
+    /// It is rolled back, together with its generation.
+    Failed,
+}
+
+impl Place {
+    /// Returns the name of the container's replica, too.
+    pub(crate) fn of<'a>(name: &'a str, labels: Labels<'_>, is_running: bool) -> (&'a str, Self) {
+        if !labels.is_set(labels::CONFIG_HASH) && !labels.is_set(labels::ID) {
+            return (name, Self::Current);
+        }
+        match (Suffix::split(name), split_temporary(name)) {
+            ((replica, Some(Suffix::Next)), _) => (replica, Self::Next),
+            ((replica, Some(Suffix::Old)), _) => (replica, Self::Old),
+            ((replica, Some(_)), _) => (replica, Self::Failed),
+            (_, Some((_, replica))) if !is_running && Generation::of(labels).is_some() => {
+                (replica, Self::Temporary)
+            }
+            _ => (name, Self::Current),
+        }
+    }
+
+    pub(crate) const fn suffix(self) -> Option<Suffix> {
+        match self {
+            Self::Next => Some(Suffix::Next),
+            Self::Old => Some(Suffix::Old),
+            Self::Failed => Some(Suffix::Failed),
+            Self::Temporary | Self::Current => None,
+        }
+    }
+
+    /// Whether a container in this place gets no new connections, and can be stopped.
+    pub(crate) const fn is_retired(self) -> bool {
+        matches!(self, Self::Old | Self::Failed)
+    }
+}
+
+/// Returns the name under which a successor is created, while the container with this id still has the name of the replica.
+pub(crate) fn temporary_name(predecessor: &str, replica: &str) -> String {
+    format!("{predecessor:.12}_{replica}")
+}
+
+/// Returns the start of the predecessor's id and the name of the replica, if this is a [temporary name](temporary_name).
+pub(crate) fn split_temporary(name: &str) -> Option<(&str, &str)> {
+    let is_id = |text: &str| text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.split_once('_').filter(|(start, _)| is_id(start))
+}
+
+/// A container of an engine or of an inventory. Both have the same identity.
+pub(crate) trait AnyContainer {
+    fn id(&self) -> &str;
+    fn name(&self) -> &str;
+    fn labels(&self) -> Labels<'_>;
+    /// Whether it runs, is paused or restarts.
+    fn is_running(&self) -> bool;
+
+    /// Whether an endpoint has created it.
+    fn is_placed(&self) -> bool {
+        self.labels().has(labels::ID)
+    }
+
+    /// Returns the value of [`labels::ID`], which outlasts a restoration, or the id of a container that no endpoint has created.
+    fn key(&self) -> &str {
+        match self.is_placed() {
+            true => self.labels().get(labels::ID),
+            false => self.id(),
+        }
+    }
+
+    /// Returns its name without the marks of a replacement.
+    fn replica(&self) -> &str {
+        Place::of(self.name(), self.labels(), self.is_running()).0
+    }
+
+    fn place(&self) -> Place {
+        Place::of(self.name(), self.labels(), self.is_running()).1
+    }
+
+    fn generation(&self) -> Option<Generation> {
+        Generation::of(self.labels())
+    }
+
+    /// Returns its service if `arpanet2 status` shows that. A single container counts only with ingress ports.
+    fn service(&self) -> Option<ServiceId> {
+        let has_ingress = self.labels().is_set(label::INGRESS) && !self.labels().is_one_off();
+        let service = ServiceId::of(self.name(), self.labels());
+        (has_ingress || !matches!(service, ServiceId::Single(_))).then_some(service)
+    }
+
+    /// Returns the containers that are replaced and rolled back together with it. Outside of a project, each name is on its own.
+    fn unit(&self) -> ServiceId {
+        match ServiceId::of(self.name(), self.labels()) {
+            service @ ServiceId::InProject { .. } => service,
+            _ => ServiceId::Single(Place::of(self.name(), self.labels(), false).0.to_owned()),
+        }
+    }
+}
+
+impl AnyContainer for Container {
+    fn id(&self) -> &str {
+        self.id()
+    }
+
+    fn name(&self) -> &str {
+        self.name()
+    }
+
+    fn labels(&self) -> Labels<'_> {
+        self.labels()
+    }
+
+    fn is_running(&self) -> bool {
+        self.is_running()
+    }
+}

@@ -1,0 +1,126 @@
+//! The containers of a service, as far as their replacement depends on them.
+
+use arpanet_core::replacement::Suffix;
+use arpanet_core::{AppAddr, NodeAddr};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{AnyContainer, Place, addresses};
+use crate::docker::{Container, Json, Labels, Status, labels};
+
+/// Why a container replaces another one, and how.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Order {
+    /// It starts before its predecessor stops, as soon as a client requests its start.
+    #[default]
+    Deploy,
+    /// The same without a running predecessor, so that a rollback only removes it.
+    DeployAdded,
+    MoveStartFirst,
+    MoveStopFirst,
+    /// Neither container runs.
+    MoveStopped,
+    /// It need not become ready, because its predecessor is lost, and so can be the services that it needs.
+    Failover,
+}
+
+impl Order {
+    /// Whether the container is complete from its creation, so that any node can start it.
+    pub(crate) const fn is_move(self) -> bool {
+        !matches!(self, Self::Deploy | Self::DeployAdded)
+    }
+}
+
+/// The value of the label [`labels::GENERATION`], such as `3 deploy`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Generation {
+    /// The same for the containers of one deploy, and higher than for those before.
+    pub(crate) number: u64,
+    pub(crate) order: Order,
+}
+
+impl Generation {
+    pub(crate) fn after(earlier: impl IntoIterator<Item = Self>, order: Order) -> Self {
+        let latest = earlier.into_iter().map(|earlier| earlier.number).max();
+        let number = latest.unwrap_or_default().saturating_add(1);
+        Self { number, order }
+    }
+
+    pub(crate) fn of(labels: Labels<'_>) -> Option<Self> {
+        Self::parse(labels.get(labels::GENERATION))
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (number, order) = text.split_once(' ')?;
+        Some(Self {
+            number: number.parse().ok()?,
+            order: serde_json::from_value(order.into()).unwrap_or_default(),
+        })
+    }
+
+    pub(crate) fn to_label(self) -> String {
+        format!("{} {}", self.number, json!(self.order).text())
+    }
+}
+
+/// A container of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Member {
+    pub(crate) node: NodeAddr,
+    pub(crate) id: String,
+    /// See [`AnyContainer::key`].
+    pub(crate) key: String,
+    pub(crate) name: String,
+    /// The name without a suffix.
+    pub(crate) replica: String,
+    pub(crate) place: Place,
+    pub(crate) generation: Generation,
+    pub(crate) former_addresses: Vec<AppAddr>,
+    pub(crate) has_started: bool,
+    pub(crate) is_running: bool,
+    /// Whether it has a defect that [blames its version](super::Defect::blames_version). Only known while it has a predecessor.
+    pub(crate) is_broken: bool,
+    /// Whether its node is unreachable. Its state is then the last known one.
+    pub(crate) is_lost: bool,
+}
+
+impl Member {
+    /// Describes a container that an engine has just reported.
+    pub(crate) fn live(node: NodeAddr, container: &Container) -> Self {
+        Self {
+            has_started: container.status() != Status::Created,
+            is_lost: false,
+            ..Self::lost(node, container)
+        }
+    }
+
+    /// Describes the last known state of a container.
+    pub(crate) fn lost(node: NodeAddr, container: &dyn AnyContainer) -> Self {
+        Self {
+            node,
+            id: container.id().to_owned(),
+            key: container.key().to_owned(),
+            name: container.name().to_owned(),
+            replica: container.replica().to_owned(),
+            place: container.place(),
+            generation: container.generation().unwrap_or_default(),
+            former_addresses: addresses::of_label(container.labels()),
+            has_started: container.is_running(),
+            is_running: container.is_running(),
+            is_broken: false,
+            is_lost: true,
+        }
+    }
+
+    /// Whether it is a later container of the same replica.
+    pub(crate) fn succeeds(&self, other: &Self) -> bool {
+        self.replica == other.replica && self.generation.number > other.generation.number
+    }
+
+    /// Returns its name in another place.
+    pub(crate) fn name_in(&self, place: Place) -> String {
+        let with_suffix = |suffix: Suffix| suffix.append(&self.replica, &self.key);
+        (place.suffix()).map_or_else(|| self.replica.clone(), with_suffix)
+    }
+}

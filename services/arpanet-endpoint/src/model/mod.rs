@@ -1,0 +1,27 @@
+//! The model of containers, services and nodes. It has no I/O. `docs/architecture/services.md` explains it.
+
+pub(crate) mod addresses;
+mod capability;
+mod condition;
+mod data;
+mod identity;
+mod inventory;
+mod member;
+pub(crate) mod policy;
+mod stamp;
+mod summary;
+mod ties;
+mod transfer;
+
+pub(crate) use self::capability::Capability;
+pub(crate) use self::condition::{Condition, Defect};
+pub(crate) use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
+pub(crate) use self::identity::{AnyContainer, Place, ServiceId, split_temporary, temporary_name};
+pub(crate) use self::inventory::{
+    EngineInfo, Inventory, Removal, Removals, UsedPath, Vanished, VolumeSummary, stable_hash,
+};
+pub(crate) use self::member::{Generation, Member, Order};
+pub(crate) use self::stamp::{OriginalRequest, Stamp, published_label};
+pub(crate) use self::summary::{ContainerSummary, Details, Protection};
+pub(crate) use self::ties::{Dependencies, Pull};
+pub(crate) use self::transfer::{Transfer, Transfers};

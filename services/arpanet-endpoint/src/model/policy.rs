@@ -1,0 +1,81 @@
+//! The labels by which a user decides how a container is placed, replaced and failed over.
+
+use std::time::Duration;
+
+use arpanet_core::label;
+
+use crate::docker::Labels;
+use crate::error::{Error, Result};
+
+pub(crate) const START_FIRST: &str = "start-first";
+pub(crate) const STOP_FIRST: &str = "stop-first";
+
+/// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first two.
+fn choose(labels: Labels<'_>, name: &str, values: &[(&str, bool)]) -> Result<Option<bool>> {
+    let text = labels.setting(name);
+    let normal = text.to_lowercase().replace('_', "-");
+    match values.iter().find(|(value, _)| *value == normal) {
+        None if !text.is_empty() => {
+            let hint = format!("use {} or {}", values[0].0, values[1].0);
+            Err(Error::invalid(format!("{text:?} is not a valid value of {name}")).with_hint(hint))
+        }
+        found => Ok(found.map(|(_, meaning)| *meaning)),
+    }
+}
+
+fn flag(labels: Labels<'_>, name: &str) -> Result<Option<bool>> {
+    let values = [
+        ("true", true),
+        ("false", false),
+        ("yes", true),
+        ("no", false),
+        ("1", true),
+        ("0", false),
+    ];
+    choose(labels, name, &values)
+}
+
+/// Reads `arpanet.update`. Returns whether it requests `start-first`.
+pub(crate) fn starts_first(labels: Labels<'_>) -> Result<Option<bool>> {
+    choose(
+        labels,
+        label::UPDATE,
+        &[(START_FIRST, true), (STOP_FIRST, false)],
+    )
+}
+
+/// Reads `arpanet.socket`. Returns whether the container gets the socket of its engine in place of that of the endpoint.
+pub(crate) fn keeps_engine_socket(labels: Labels<'_>) -> Result<bool> {
+    Ok(choose(
+        labels,
+        label::SOCKET,
+        &[("cluster", false), ("engine", true)],
+    )? == Some(true))
+}
+
+/// Reads `arpanet.disposable`.
+pub(crate) fn is_disposable(labels: Labels<'_>) -> Result<bool> {
+    Ok(flag(labels, label::DISPOSABLE)? == Some(true))
+}
+
+/// Reads `arpanet.failover`.
+pub(crate) fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
+    flag(labels, label::FAILOVER)
+}
+
+/// Reads `arpanet.update.timeout`.
+pub(crate) fn update_timeout(labels: Labels<'_>) -> Result<Option<Duration>> {
+    let (name, text) = (label::UPDATE_TIMEOUT, labels.setting(label::UPDATE_TIMEOUT));
+    let parsed = (!text.is_empty()).then(|| label::parse_duration(text));
+    let context = format!("{text:?} is not a valid value of {name}");
+    Ok(parsed.transpose().map_err(|error| error.context(context))?)
+}
+
+/// Fails for the first of these labels that has an invalid value.
+pub(crate) fn validate(labels: Labels<'_>) -> Result<()> {
+    keeps_engine_socket(labels)?;
+    is_disposable(labels)?;
+    update_timeout(labels)?;
+    fails_over(labels)?;
+    starts_first(labels).map(drop)
+}

@@ -1,0 +1,115 @@
+//! The labels in which a container stores the result of its placement. Creations, moves and failover all write them here.
+
+use std::collections::BTreeMap;
+
+use arpanet_core::ingress::{HomePorts, PublicPort};
+use arpanet_core::{AppAddr, NodeAddr, label};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{Generation, addresses};
+use crate::docker::{Labels, Settings, labels};
+
+/// The parts of a client's request that its engine has not received. It is the value of the label [`labels::REQUEST`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OriginalRequest {
+    /// The container's key, which makes the value differ from one that an image has inherited.
+    pub(crate) id: String,
+    /// The value of `PortBindings`.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub(crate) ports: Value,
+    /// The name of the image, if a move has replaced it by the id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<String>,
+    /// The sources of bind mounts, by their targets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) sources: BTreeMap<String, String>,
+}
+
+impl OriginalRequest {
+    pub(crate) fn of(labels: Labels<'_>) -> Self {
+        labels.decode(labels::REQUEST).unwrap_or_default()
+    }
+
+    /// Returns the value of the label for the container with this key. It is empty if the engine gets the whole request.
+    pub(crate) fn into_label(self, key: &str) -> String {
+        let is_empty = self.ports.is_null() && self.sources.is_empty() && self.image.is_none();
+        match is_empty {
+            true => String::new(),
+            false => json!(Self {
+                id: key.to_owned(),
+                ..self
+            })
+            .to_string(),
+        }
+    }
+}
+
+/// The result of a placement. Each field is the value of a label in [`labels`].
+#[derive(Debug, Default)]
+pub(crate) struct Stamp {
+    pub(crate) key: String,
+    pub(crate) node: String,
+    /// Why the node was chosen.
+    pub(crate) reason: String,
+    pub(crate) group: String,
+    pub(crate) project_home: Option<NodeAddr>,
+    pub(crate) generation: Option<Generation>,
+    pub(crate) former_addresses: Vec<AppAddr>,
+    pub(crate) former_id: String,
+    pub(crate) files: String,
+    pub(crate) original: OriginalRequest,
+    /// The ports that open on the container's home node.
+    pub(crate) published: Option<HomePorts>,
+    /// The fixed ports that the engine binds.
+    pub(crate) bound: Vec<PublicPort>,
+}
+
+impl Stamp {
+    /// Replaces the labels of an earlier placement, which tools copy from a container to its replacement.
+    ///
+    /// An image of `docker commit` has such labels, too. So a label without a value is written as empty if the container `can_inherit` it.
+    pub(crate) fn apply(self, settings: &mut Settings, can_inherit: impl Fn(&str) -> bool) {
+        let published = self
+            .published
+            .map(|ports| published_label(&ports, &self.key));
+        let memory = Some(settings.memory()).filter(|bytes| *bytes > 0);
+        let bound = Vec::from_iter(self.bound.iter().map(PublicPort::to_string));
+        let values = [
+            (label::PLACEMENT, Some(self.reason)),
+            (labels::NODE, Some(self.node)),
+            (labels::GROUP, Some(self.group)),
+            (labels::HOME, self.project_home.map(|home| home.to_string())),
+            (labels::MEMORY, memory.map(|bytes| bytes.to_string())),
+            (
+                labels::GENERATION,
+                self.generation.map(Generation::to_label),
+            ),
+            (
+                label::FORMER_ADDRESSES,
+                Some(addresses::to_text(&self.former_addresses)),
+            ),
+            (labels::FORMER_IDS, Some(self.former_id)),
+            (labels::FILES, Some(self.files)),
+            (labels::REQUEST, Some(self.original.into_label(&self.key))),
+            (label::PUBLISHED, published),
+            (labels::PORTS, Some(bound.join(","))),
+            (labels::ID, Some(self.key)),
+        ];
+        settings.remove_labels(label::PLACEMENT);
+        for (name, value) in values {
+            let value = value.unwrap_or_default();
+            if !value.is_empty() || can_inherit(name) {
+                settings.set_label(name, value);
+            }
+        }
+    }
+}
+
+/// Returns the value of [`label::PUBLISHED`]. The container's key makes it differ from an inherited one, which the cluster logic ignores.
+pub(crate) fn published_label(ports: &HomePorts, key: &str) -> String {
+    let mut value = json!(ports);
+    value["id"] = key.into();
+    value.to_string()
+}

@@ -1,0 +1,162 @@
+//! A container as its node describes it to the other nodes.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::application::ServingState;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId, split_temporary};
+use crate::docker::{Labels, labels};
+
+/// A container of an [inventory](super::Inventory).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContainerSummary {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) image: String,
+    /// Seconds since 1970.
+    pub(crate) created: i64,
+    /// As in an inspection, this includes paused and restarting containers.
+    pub(crate) is_running: bool,
+    /// Only those that Compose and the endpoint need.
+    pub(crate) labels: Value,
+    /// A description of its first data. `None` for a stateless container.
+    pub(crate) data: Option<String>,
+    /// `None` from a node of version 0.1.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) details: Option<Details>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Details {
+    #[serde(flatten)]
+    pub(crate) condition: Condition,
+    /// Identifies the end of the run to which the condition refers.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) finished: String,
+    /// The list is cut if it would not fit into a record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) data: Vec<Data>,
+    /// Its cluster networks, if it has data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) networks: BTreeSet<String>,
+    /// Among [duplicates](crate::inventory::duplicates), the container with the lowest rank is established.
+    #[serde(rename = "since")]
+    pub(crate) rank: i64,
+    /// `None` unless failover was requested for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protection: Option<Protection>,
+}
+
+/// The state of a container for which failover was requested.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Protection {
+    /// The nodes that have its recipe and its image. The first live one acts.
+    pub(crate) deputies: Vec<NodeAddr>,
+    /// Why it has no deputy, as a clause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) obstacle: Option<String>,
+}
+
+impl AnyContainer for ContainerSummary {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn labels(&self) -> Labels<'_> {
+        Labels(&self.labels)
+    }
+
+    fn is_running(&self) -> bool {
+        self.is_running
+    }
+}
+
+impl ContainerSummary {
+    /// See [`Details::rank`].
+    pub(crate) fn rank(&self) -> i64 {
+        let by_creation = self.created.saturating_mul(1000);
+        (self.details.as_ref()).map_or(by_creation, |details| details.rank)
+    }
+
+    pub(crate) fn set_rank(&mut self, rank: i64) {
+        if let Some(details) = &mut self.details {
+            details.rank = rank;
+        }
+    }
+
+    pub(crate) fn condition(&self) -> Condition {
+        match &self.details {
+            Some(details) => details.condition.clone(),
+            None if self.is_running => Condition::new(ServingState::Running),
+            None => Condition::new(ServingState::Stopped),
+        }
+    }
+
+    pub(crate) fn state(&self) -> ServingState {
+        self.condition().state
+    }
+
+    pub(crate) fn protection(&self) -> Option<&Protection> {
+        self.details.as_ref()?.protection.as_ref()
+    }
+
+    pub(crate) fn deputies(&self) -> &[NodeAddr] {
+        (self.protection()).map_or(&[], |protection| &protection.deputies)
+    }
+
+    /// Whether it runs, and has the name of its replica.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.is_running && self.place() == Place::Current
+    }
+
+    /// Whether an endpoint has created it, or it has data and a cluster network.
+    pub(crate) fn is_in_cluster(&self) -> bool {
+        self.is_placed() || (self.details.iter()).any(|details| !details.networks.is_empty())
+    }
+
+    pub(crate) fn all_data(&self) -> &[Data] {
+        self.details.as_ref().map_or(&[], |details| &details.data)
+    }
+
+    /// Iterates over the [names](Data::name) of its data of one kind.
+    pub(crate) fn data_of_kind(&self, kind: DataKind) -> impl Iterator<Item = &str> {
+        let data = self.all_data().iter().filter(move |data| data.kind == kind);
+        data.map(|data| data.name.as_str())
+    }
+
+    pub(crate) fn has_data(&self, kind: DataKind, name: &str) -> bool {
+        self.data_of_kind(kind).any(|own| own == name)
+    }
+
+    /// Whether `arpanet.disposable` would make it stateless.
+    pub(crate) fn has_only_anonymous_volumes(&self) -> bool {
+        (self.all_data().first()).is_some_and(|data| data.kind == DataKind::Anonymous)
+    }
+
+    /// Whether it was created to replace the other container, and still has its temporary name.
+    pub(crate) fn replaces(&self, other: &Self) -> bool {
+        split_temporary(&self.name).is_some_and(|(id, _)| other.id.starts_with(id))
+    }
+
+    /// Whether both containers would be the same one on one engine. Replicas of a service count if they would share a path there.
+    pub(crate) fn has_same_role(&self, other: &Self) -> bool {
+        let is_same_service = || {
+            let declared = ServiceId::declared(self.labels());
+            let have_services = self.service().is_some() && other.service().is_some();
+            declared.is_some() && declared == ServiceId::declared(other.labels()) && have_services
+        };
+        let number = self.labels().get(labels::NUMBER);
+        let has_same_number = !number.is_empty() && number == other.labels().get(labels::NUMBER);
+        let mut paths = self.data_of_kind(DataKind::Path);
+        let shares_path = paths.any(|path| other.has_data(DataKind::Path, path));
+        self.name == other.name || ((has_same_number || shares_path) && is_same_service())
+    }
+}

@@ -1,0 +1,61 @@
+//! The moves of containers with their volumes, as all nodes know them.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::NodeAddr;
+use serde::{Deserialize, Serialize};
+
+/// A move of containers with their volumes. It is *open* while its source has published it, and its target has not.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Transfer {
+    pub(crate) id: String,
+    pub(crate) from: NodeAddr,
+    pub(crate) to: NodeAddr,
+    pub(crate) volumes: BTreeSet<String>,
+    /// The [keys](super::AnyContainer::key) of each container and its successor, in the order of their starts.
+    pub(crate) containers: Vec<[String; 2]>,
+}
+
+impl Transfer {
+    pub(crate) fn has_container(&self, key: &str) -> bool {
+        self.containers.iter().flatten().any(|own| own == key)
+    }
+}
+
+/// The transfers that their sources have not ended.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers {
+    pub(crate) open: Vec<Transfer>,
+    /// The transfers whose target has published its receipt.
+    received: Vec<Transfer>,
+}
+
+impl Transfers {
+    /// Pairs the transfers that each node has published.
+    pub(crate) fn new<'a>(
+        of_nodes: impl Iterator<Item = (NodeAddr, &'a BTreeSet<Transfer>)>,
+    ) -> Self {
+        let (mut sent, mut receipts) = (Vec::new(), BTreeSet::new());
+        for (node, transfers) in of_nodes {
+            sent.extend(transfers.iter().filter(|transfer| transfer.from == node));
+            receipts.extend(transfers.iter().filter(|transfer| transfer.to == node));
+        }
+        let (received, open) = sent
+            .into_iter()
+            .cloned()
+            .partition(|transfer| receipts.contains(transfer));
+        Self { open, received }
+    }
+
+    /// Whether a volume has arrived on its new node, and its old node still has to remove it.
+    pub(crate) fn has_leftover(&self, name: &str) -> bool {
+        (self.received.iter()).any(|transfer| transfer.volumes.contains(name))
+    }
+
+    /// Whether a node's volume does not count: the target's before the receipt, and the source's after it.
+    pub(crate) fn hides_volume(&self, node: NodeAddr, name: &str) -> bool {
+        let arriving = self.open.iter().filter(|transfer| transfer.to == node);
+        let departed = (self.received.iter()).filter(|transfer| transfer.from == node);
+        (arriving.chain(departed)).any(|transfer| transfer.volumes.contains(name))
+    }
+}

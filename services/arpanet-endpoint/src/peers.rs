@@ -1,0 +1,124 @@
+//! Gives each [typed request](crate::transport::peer) of another endpoint to its handler.
+
+use std::sync::Arc;
+
+use serde_json::json;
+
+use crate::api::images::push;
+use crate::error::{Error, Result};
+use crate::files::copies::{self, CopyFiles, ReadFiles};
+use crate::files::paths::{self, HasPath};
+use crate::files::uploads::{self, StoreUpload};
+use crate::images::lookup::require;
+use crate::images::{
+    Compare, Identify, Inherit, InspectImage, ListTags, LookUp, PullImage, SendImage, SetTag,
+    Share, local, origin, registry, transfer,
+};
+use crate::inventory::applications::KnownData;
+use crate::services::addresses::{self, TakeTurn};
+use crate::services::builder::{self, NoteHook, Remember};
+use crate::services::ports::{self, StartAtHome};
+use crate::services::recipe::{self, ListResidents};
+use crate::services::relocation::moves::{self, SendContainer};
+use crate::services::relocation::standby::{self, DiscardRecipe, HasRecipe, StoreRecipe};
+use crate::services::relocation::transfer::{
+    BeginTransfer, Fetch, HasEnded, Install, MeasureDisk, Reserve, source, target,
+};
+use crate::services::replacement::readiness::{self, IsMarkedReady, Verify};
+use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
+use crate::services::replacement::sockets::{self, ListListeners};
+use crate::services::successor::{Receive, Successor};
+use crate::services::{Services, removals, spares};
+use crate::transport::peer::{PeerRequest, Reply};
+use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
+use crate::transport::store::{self, Stored};
+use crate::transport::{Lock, Request, Response, TUNNEL_PATH, proxy};
+use crate::volumes::backup::{self, ExportVolume, ImportVolume};
+use crate::volumes::disk::Disk;
+
+/// Matches a request against `Type(pattern) => handler` arms. Each handler returns the reply that its type declares.
+macro_rules! dispatch {
+    ($request:ident; $($name:ident($typed:pat) => $handler:expr,)*) => {
+        match ($request.method.as_str(), $request.path.as_str()) {
+            $($name::ROUTE => Box::pin(async {
+                let $typed = $name::read(&mut $request).await?;
+                let reply: <$name as PeerRequest>::Reply = $handler;
+                Ok(reply.into_response())
+            }).await,)*
+            _ => Err(Error::not_found("page not found")),
+        }
+    };
+}
+
+/// A change with several steps runs in [`Site::complete`], so that it also ends if its sender disconnects.
+pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Result<Response> {
+    let Services {
+        site,
+        inventories,
+        images,
+        copies,
+        ..
+    } = &**services;
+    let (own_services, own_inventories, catalog) = (
+        Arc::clone(services),
+        Arc::clone(inventories),
+        Arc::clone(images),
+    );
+    match (request.method.as_str(), request.path.as_str()) {
+        ("POST", TUNNEL_PATH) => return proxy::tunnel(site, request).await,
+        ("POST", push::PATH) => return push::push(images, request).await,
+        _ => {}
+    }
+    dispatch! { request;
+        Lock(lock) => site.grant(lock).await,
+        Refresh(refresh) => inventories.refresh_on_request(refresh).await?,
+        KnownData(KnownData { node }) => inventories.known_data(node),
+
+        InspectImage(InspectImage { name }) => local::inspect(images, &name).await?,
+        ListTags(_) => local::tags(images).await?,
+        SetTag(SetTag { tag }) => site.complete(async move { local::set_tag(&catalog, tag).await.map(|()| json!({})) }).await?,
+        Compare(Compare { content }) => local::compare(images, &content).await?,
+        SendImage(SendImage { order }) => transfer::send(images, order),
+        Identify(Identify { names }) => origin::identify(images, &names),
+        Inherit(Inherit { inheritance }) => site.complete(async move { Ok(json!(origin::inherit(&catalog, inheritance).await)) }).await?,
+        Share(Share { name }) => json!(origin::share(&require(images, &name).await?).await),
+        LookUp(look_up) => registry::look_up(images, look_up).await?,
+        PullImage(pull) => registry::pull_for(images, pull).await?,
+
+        HasPath(HasPath { path }) => paths::is_present(site, &path).await,
+        ReadFiles(ReadFiles { wanted }) => copies::read_original(site, wanted).await?,
+        CopyFiles(copy) => copies::update_on_request(copies, copy).await?,
+        StoreUpload(StoreUpload { container, upload }) => uploads::add(site, &container, upload).await?,
+        ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,
+        ImportVolume(import) => site.complete(backup::receive_archive(own_inventories, import)).await?,
+
+        Remember(Remember { key, request }) => builder::remember(site, &key, request).await?,
+        NoteHook(NoteHook { container }) => store::write(site, Stored::Hook, &container, &true).await?,
+        StartAtHome(start) => ports::start_at_home(site, start).await?,
+        TakeTurn(turn) => addresses::grant(services, turn).await,
+        Remove(remove) => site.complete(removals::remove(own_inventories, remove)).await?,
+        Keep(Keep { container }) => site.complete(async move { spares::keep(&own_inventories, &container).await }).await?,
+        Restore(Restore { key }) => site.complete(async move { spares::find(&own_inventories, &key).await }).await?,
+        ReleaseKeepers(_) => site.complete(standby::release_unneeded(own_inventories)).await?,
+
+        ListListeners(ListListeners { container }) => sockets::listeners(site, &container).await?,
+        Verify(verify) => readiness::verify_here(site, verify).await?,
+        IsMarkedReady(IsMarkedReady { container }) => site.cluster.is_marked_ready(&container),
+        ConfirmHandover(handover) => retirement::confirm_handover(site, handover).await?,
+        Retire(Retire { container }) => retirement::retire(site, &container).await?,
+
+        ListResidents(ListResidents { volumes }) => recipe::residents(services, volumes).await?,
+        SendContainer(send) => moves::send(services, send).await?,
+        Receive(Receive { generation, arrival }) => site.complete(async move { Successor::new(generation).create(&own_services, arrival).await }).await?,
+        HasRecipe(check) => standby::has_recipe(inventories, check).await?,
+        StoreRecipe(recipe) => standby::store_recipe(inventories, recipe).await?,
+        DiscardRecipe(DiscardRecipe { container }) => store::remove(site, Stored::Recipe, &container).await?,
+
+        MeasureDisk(MeasureDisk { volume }) => Disk::measure(site, &volume).await?,
+        BeginTransfer(begin) => source::begin(services, begin),
+        Reserve(Reserve { reservation }) => site.complete(target::reserve(own_inventories, reservation)).await?,
+        Fetch(fetch) => target::fetch(inventories, fetch),
+        Install(install) => site.complete(target::install(own_services, install)).await?,
+        HasEnded(HasEnded { id }) => !store::contains(site, Stored::Departure, &id).await?,
+    }
+}

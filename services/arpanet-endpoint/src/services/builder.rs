@@ -1,0 +1,132 @@
+//! The one path on which a container comes into being: for a client, for a move, for a failover, and after a prune.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+
+use crate::docker::{ApiVersion, Container, Endpoints, Settings, labels};
+use crate::error::Result;
+use crate::files::uploads::{self, Upload};
+use crate::model::AnyContainer;
+use crate::networks;
+use crate::transport::store::{self, Stored};
+use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
+
+peer_requests! {
+    /// Stores the request for the container with this key, which the node is about to get.
+    POST "containers/remember" since KEEPERS: Remember(key: String; request: StoredRequest) -> ();
+    /// Records that a hook has run a command in the container with this id.
+    POST "containers/hook" since KEEPERS: NoteHook(container: String) -> ();
+}
+
+/// The request that has created a container, as its engine has received it.
+///
+/// A successor is created from this. An inspection would add the defaults of the old engine, and lacks the fields that it has ignored.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredRequest {
+    pub(super) version: Option<ApiVersion>,
+    pub(super) settings: Settings,
+    /// The ids of the images that the settings name. The container's node adds them.
+    #[serde(default)]
+    pub(super) images: BTreeMap<String, String>,
+}
+
+/// Handles [`Remember`].
+pub(crate) async fn remember(site: &Site, key: &str, mut request: StoredRequest) -> Result<()> {
+    let mut names = request.settings.mounted_images();
+    names.insert(request.settings.image().to_owned());
+    for name in names {
+        let id = site.local.image_id(&name).await?;
+        request.images.insert(name, id);
+    }
+    store::write(site, Stored::Request, key, &request).await
+}
+
+/// Returns the request of a container of this node, unless that is older than version 0.1.4.
+pub(super) async fn stored_request(site: &Site, container: &Container) -> Option<StoredRequest> {
+    let request: StoredRequest = store::read(site, Stored::Request, container.key())
+        .await
+        .ok()??;
+    // A container can inherit the key of another one from an image of `docker commit`.
+    (request.images.get(request.settings.image())? == container.image_id()).then_some(request)
+}
+
+/// Why a container is created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A client has requested it. If it `is_kept`, it is protected from a prune until its start.
+    Request { is_kept: bool },
+    /// It takes over from a container of another node.
+    Succession,
+    /// A prune has removed it. Its spare and its stored request still exist.
+    Restoration,
+}
+
+/// A container whose images, files and volumes are on its node.
+#[derive(Debug)]
+pub(super) struct Blueprint<'a> {
+    pub(super) purpose: Purpose,
+    pub(super) name: &'a str,
+    pub(super) parameters: &'a Parameters,
+    pub(super) settings: &'a Settings,
+    /// Only a container of this node can get uploads.
+    pub(super) uploads: &'a [Upload],
+}
+
+impl Blueprint<'_> {
+    /// Returns the engine's response, which has the id. After a failure, no incomplete container remains, unless the engine is unreachable.
+    pub(super) async fn build(&self, site: &Site, engine: &Engine) -> Result<Container> {
+        let networks = self.settings.networks();
+        let copies = networks
+            .iter()
+            .map(|name| networks::wait_on(site, engine, name));
+        try_join_all(Vec::from_iter(copies)).await?;
+        let mut settings = self.settings.clone();
+        let further = match self.purpose {
+            Purpose::Request { .. } => Endpoints::new(),
+            _ => settings.take_further_endpoints(),
+        };
+        let creation = engine.create(self.name, self.parameters, &settings);
+        let (created, ()) = tokio::join!(creation, self.remember(engine));
+        let (created, is_restoration) = (created?, self.purpose == Purpose::Restoration);
+        let completed = async {
+            for (network, endpoint) in &further {
+                engine.connect(created.id(), network, endpoint).await?;
+            }
+            uploads::replay(site, created.id(), self.uploads).await?;
+            match self.purpose {
+                // If this failed unnoticed, nothing would keep the volumes after the removal of the predecessor.
+                Purpose::Request { is_kept: true } | Purpose::Succession => {
+                    engine.keep(created.id()).await
+                }
+                _ => Ok(()),
+            }
+        };
+        let Err(error) = completed.await else {
+            return Ok(created);
+        };
+        let _ = match is_restoration {
+            true => {
+                engine
+                    .remove_in_engine(created.id(), RemovalOptions::PLAIN)
+                    .await
+            }
+            false => engine.remove(created.id(), RemovalOptions::PLAIN).await,
+        };
+        Err(error)
+    }
+
+    /// A full disk or an earlier release must not fail a creation. A move then uses the inspection.
+    async fn remember(&self, engine: &Engine) {
+        let request = StoredRequest {
+            version: self.parameters.version,
+            settings: self.settings.clone(),
+            images: BTreeMap::new(),
+        };
+        if self.purpose != Purpose::Restoration {
+            let key = self.settings.labels().get(labels::ID);
+            let _ = engine.ask(Remember::with(key, &request)).await;
+        }
+    }
+}

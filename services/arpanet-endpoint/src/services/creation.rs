@@ -1,0 +1,199 @@
+//! Creates a container for a client: a [`Survey`] has the facts, [`plan`] decides, and this file applies the plan.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::builder::{Blueprint, Purpose};
+use super::{Services, survey};
+use crate::decisions::creation::{Plan, Predecessor, plan};
+use crate::decisions::occupants::Creation;
+use crate::decisions::request::ContainerRequest;
+use crate::decisions::survey::Survey;
+use crate::docker::{Container, labels};
+use crate::error::{Error, Result};
+use crate::files::copies;
+use crate::images::copy;
+use crate::inventory::Inventories;
+use crate::inventory::lookup::Found;
+use crate::model::{AnyContainer, Place, Removal};
+use crate::networks;
+use crate::transport::retry::{RETRY_INTERVAL, retry_if_missing};
+use crate::transport::{ClusterLock, Engine, Lease, RemovalOptions, Site};
+
+/// Time until a node's reported memory includes a new container.
+const SETTLING_TIME: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(crate) struct Created {
+    /// The engine's response, which has the id and its own warnings.
+    pub(crate) container: Container,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) predecessor: Predecessor,
+}
+
+pub(crate) async fn create(services: &Services, request: &ContainerRequest) -> Result<Created> {
+    let (site, inventories) = (&*services.site, &*services.inventories);
+    for name in &request.dependencies.networks {
+        if let Err(error) = networks::revive(site, name).await {
+            tracing::warn!(%error, name, "could not return a removed network to all engines");
+        }
+    }
+    let volumes = request.volumes().into_iter().map(str::to_owned);
+    let mut locks = BTreeSet::from_iter(volumes.map(ClusterLock::Volume));
+    locks.extend((!request.name.is_empty()).then(|| ClusterLock::Container(request.name.clone())));
+    let (mut lease, since) = (site.lock_all(locks).await?, Instant::now());
+    loop {
+        lease.renew(site).await?;
+        remove_abandoned(inventories, request).await?;
+        let survey = survey::take(services, request).await?;
+        let restarting =
+            || (survey.predecessor.as_ref()).filter(|old| can_be_restarting(site, old, since));
+        let is_absent =
+            |old: &Found| matches!(old, Found::Lost(_)) || survey.is_unreachable(old.node());
+        if !restarting().is_some_and(is_absent) {
+            let attempt = || place_and_create(services, request, &survey, &lease);
+            match survey.image.try_nodes(attempt).await {
+                Err(error)
+                    if error.is_unavailable() && (restarting().is_some() || lease.is_lost()) => {}
+                result => return result,
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Whether the creation of a successor waits for an agent that can be restarting. A predecessor that counts as lost would be killed.
+fn can_be_restarting(site: &Site, predecessor: &Found, since: Instant) -> bool {
+    let is_stateless = match predecessor {
+        Found::Live(_, inspected) => inspected.data().is_empty(),
+        Found::Lost(lost) => {
+            lost.summary.data.is_none() && lost.node.is(|info| !info.is_stopped && !info.is_hidden)
+        }
+    };
+    is_stateless && site.can_return(predecessor.node(), since)
+}
+
+/// Removes the successor that an interrupted command has left under the same temporary name. Its client does not see it.
+async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest) -> Result<()> {
+    if request.predecessor.is_some()
+        && let Ok(Found::Live(engine, found)) = inventories.find(&request.name).await
+        && found.place() == Place::Temporary
+    {
+        engine.remove(found.id(), RemovalOptions::PLAIN).await?;
+    }
+    Ok(())
+}
+
+async fn place_and_create(
+    services: &Services,
+    request: &ContainerRequest,
+    survey: &Survey,
+    lease: &Lease,
+) -> Result<Created> {
+    let key = labels::new_id();
+    // Each plan must count the containers of those before, so they are made one at a time.
+    let plan = {
+        let mut creations = services.creations.lock();
+        creations.retain(|other| {
+            other
+                .completed
+                .is_none_or(|time| time.elapsed() < SETTLING_TIME)
+        });
+        let plan = plan(request, survey, &creations, &key)?;
+        let (occupant, completed) = (plan.occupant.clone(), None);
+        creations.push(Creation {
+            occupant,
+            completed,
+        });
+        plan
+    };
+    let target = survey.nodes.live_engine(plan.occupant.node)?;
+    let attempt = || apply(services, request, survey, &plan, lease);
+    // A prune can remove a replacement before its protection has begun.
+    let created = match plan.is_kept {
+        true => retry_if_missing(attempt).await,
+        false => attempt().await,
+    };
+    services.creations.lock().retain_mut(|creation| {
+        let is_own = creation.occupant.key == key;
+        creation.completed = creation.completed.or(is_own.then(Instant::now));
+        !is_own || created.is_ok()
+    });
+    if let Some(files) = &plan.files {
+        copies::settle(target, files).await;
+    }
+    Ok(Created {
+        container: created?,
+        warnings: plan.warnings,
+        predecessor: plan.predecessor,
+    })
+}
+
+async fn apply(
+    services: &Services,
+    request: &ContainerRequest,
+    survey: &Survey,
+    plan: &Plan,
+    lease: &Lease,
+) -> Result<Container> {
+    let target = survey.nodes.live_engine(plan.occupant.node)?;
+    for image in [&survey.image]
+        .into_iter()
+        .chain(Vec::from_iter(survey.mounted_images.values()))
+    {
+        copy::provide(&services.images, image, target).await?;
+    }
+    if let Some(files) = &plan.files {
+        copies::provide(target, files).await?;
+    }
+    // The copies can take minutes. Without the locks, another client could have taken the name or placed a volume meanwhile.
+    lease.check()?;
+    let blueprint = Blueprint {
+        purpose: Purpose::Request {
+            is_kept: plan.is_kept,
+        },
+        name: &plan.name,
+        parameters: &request.parameters,
+        settings: &plan.settings,
+        uploads: &[],
+    };
+    let create = async {
+        for volume in &plan.volumes {
+            target.create_volume(volume).await?;
+        }
+        blueprint.build(&services.site, target).await
+    };
+    let created = create.await;
+    if let Err(error) = &created {
+        undo(&services.inventories, target, plan, error).await?;
+    } else if let Ok(created) = &created
+        && plan.is_announced
+    {
+        target.announce(&[created.id()]).await?;
+        for volume in &survey.volumes {
+            let _ = volume.remove_requests().await;
+        }
+    }
+    created
+}
+
+/// Removes what a failed creation has left on its node.
+async fn undo(
+    inventories: &Inventories,
+    target: &Engine,
+    plan: &Plan,
+    error: &Error,
+) -> Result<()> {
+    if error.is_unavailable() {
+        // The engine can have created the container. Its anonymous volumes are empty, unless a client on its side has started it.
+        let mut removal = Removal::new(target.node, &plan.occupant.key);
+        (removal.with_volumes, removal.only_if_stopped) = (true, true);
+        return inventories.remove_later(removal).await;
+    }
+    for volume in &plan.volumes {
+        let _ = target.remove_volume(volume.name()).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,148 @@
+//! Opens published ports on another node than their label names: for good after a handover, or while their home node is dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::ingress::HomePorts;
+use arpanet_core::runtime::PublishedPort;
+use arpanet_core::{Cluster, NodeAddr, label};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::docker::labels;
+use crate::error::Result;
+use crate::model::{AnyContainer, ContainerSummary, published_label};
+use crate::transport::Site;
+
+/// The prefix of the records of handovers. The address of the earlier home node follows.
+pub(super) const RECORD_PREFIX: &str = "arpanet/home/";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Handover {
+    to: NodeAddr,
+    /// In nanoseconds since 1970. Later projects can have their ports on the node again.
+    time: u64,
+}
+
+pub(super) async fn hand_over(cluster: &Cluster, from: NodeAddr, to: NodeAddr) -> Result<()> {
+    let time = labels::time_of_id(&labels::new_id()).unwrap_or_default();
+    let (key, value) = (
+        format!("{RECORD_PREFIX}{from}"),
+        json!(Handover { to, time }),
+    );
+    Ok(cluster.put_record(&key, &value.to_string()).await?)
+}
+
+/// Returns the home node of a container, given the one in its label, and its key.
+pub(super) fn current(cluster: &Cluster, mut home: NodeAddr, key: &str) -> NodeAddr {
+    let mut since = labels::time_of_id(key).unwrap_or_default();
+    while let Some(record) = cluster.record(&format!("{RECORD_PREFIX}{home}"))
+        && let Ok(Handover { to, time }) = serde_json::from_str(&record)
+        && since < time
+    {
+        (home, since) = (to, time);
+    }
+    home
+}
+
+/// Returns the published ports that open on a node, by their project or their other container.
+///
+/// Unless volumes move, this leaves out those that the engine binds for a container with data.
+pub(super) fn ports_of(
+    site: &Site,
+    node: NodeAddr,
+    with_volumes: bool,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let ingress = site
+        .cluster
+        .ingress()
+        .into_iter()
+        .filter(|entry| entry.home.is_none());
+    let on_all_nodes = BTreeSet::from_iter(ingress.map(|entry| entry.port));
+    let (nodes, mut all) = (site.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
+    for owner in nodes.iter() {
+        for container in owner.containers() {
+            let labels = container.labels();
+            let (home, ports) = match labels
+                .home_ports()
+                .filter(|_| !labels.is_set(labels::PORTS))
+            {
+                Some(forwarded) => (
+                    current(&site.cluster, forwarded.home, container.key()),
+                    BTreeSet::from_iter(forwarded.ports.iter().map(PublishedPort::public)),
+                ),
+                None if container.data.is_some() && !with_volumes => continue,
+                None => (owner.address, labels.bound_ports().collect()),
+            };
+            let project = labels
+                .parse(labels::PROJECT)
+                .filter(|_| labels.is_set(labels::PROJECT));
+            let name = project.unwrap_or_else(|| container.name.clone());
+            for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
+                all.entry(name.clone())
+                    .or_default()
+                    .insert(port.to_string());
+            }
+        }
+    }
+    all
+}
+
+/// The home nodes that the cluster logic has for this node's containers.
+#[derive(Debug, Default)]
+pub(super) struct Forwarding {
+    /// By the ids of the containers.
+    applied: BTreeMap<String, NodeAddr>,
+}
+
+impl Forwarding {
+    /// `dead` are the nodes whose grace period has ended. Only a node with a majority may call this.
+    pub(super) async fn update(&mut self, site: &Site, dead: &BTreeSet<NodeAddr>) {
+        let (nodes, inventory) = (site.nodes(), site.inventory());
+        self.applied
+            .retain(|id, _| inventory.containers.contains_key(id));
+        let is_usable =
+            |node: &NodeAddr| nodes.engine(*node).is_some() && !site.cluster.is_drained(*node);
+        let substitute = nodes
+            .with(|info| info.forwards_ports)
+            .into_iter()
+            .find(is_usable);
+        for container in inventory.containers.values() {
+            let forwarded = container.labels().home_ports();
+            let Some(ports) =
+                forwarded.filter(|ports| ports.bound.is_empty() && container.is_running)
+            else {
+                continue;
+            };
+            let home = current(&site.cluster, ports.home, container.key());
+            let is_protected = container.protection().is_some();
+            let home = match substitute.filter(|_| is_protected && dead.contains(&home)) {
+                Some(substitute) => substitute,
+                // This process can have started after the node has died, and the ports then stay where they are.
+                None if is_protected && nodes.has(home) && nodes.engine(home).is_none() => continue,
+                None => home,
+            };
+            if self.applied.get(&container.id) != Some(&home)
+                && set_home(site, container, home).await.is_ok()
+            {
+                self.applied.insert(container.id.clone(), home);
+            }
+        }
+    }
+}
+
+async fn set_home(site: &Site, container: &ContainerSummary, home: NodeAddr) -> Result<()> {
+    let (runtime, name) = (site.cluster.runtime()?, container.name.parse()?);
+    let mut labels = runtime.inspect(&name).await?.spec.labels;
+    let ports = labels
+        .remove(label::PUBLISHED)
+        .and_then(|text| text.parse::<HomePorts>().ok());
+    if let Some(mut ports) = ports.filter(|ports| ports.home != home) {
+        tracing::info!(container = %name, %home, "the published ports of a container open on another node");
+        ports.home = home;
+        let value = published_label(&ports, container.key());
+        runtime
+            .set_label(&name, label::PUBLISHED, Some(value))
+            .await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Creates, starts, replaces and moves containers. This layer collects facts, lets the [decisions](crate::decisions) choose, and
+//! applies the result. It knows neither HTTP nor the order in which Compose sends its requests.
+//!
+//! - [`creation`] places a new container, and [`successor`] creates one from a [`recipe`]. Both use the [`builder`].
+//! - [`start`] starts a container with its files, [`addresses`] and [`ports`].
+//! - [`replacement`] hands a name over from one container to the next, for deploys, moves and failover.
+//! - [`relocation`] moves containers, and fails them over.
+//! - The [`reconciler`] runs everything that no request is waiting for.
+
+pub(crate) mod addresses;
+pub(crate) mod builder;
+pub(crate) mod creation;
+mod homes;
+pub(crate) mod ports;
+pub(crate) mod recipe;
+mod reconciler;
+#[cfg(test)]
+mod released_state;
+pub(crate) mod relocation;
+pub(crate) mod removals;
+pub(crate) mod replacement;
+pub(crate) mod spares;
+pub(crate) mod start;
+pub(crate) mod successor;
+mod survey;
+mod sweep;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use self::relocation::transfer::source;
+use crate::decisions::occupants::Creation;
+use crate::files::copies::Copies;
+use crate::images::ImageCatalog;
+use crate::inventory::Inventories;
+use crate::model::Dependencies;
+use crate::transport::Site;
+
+/// The services of the cluster, as one node operates them. Each function of this layer takes only the part that it needs.
+#[derive(Debug)]
+pub(crate) struct Services {
+    pub(crate) site: Arc<Site>,
+    pub(crate) inventories: Arc<Inventories>,
+    pub(crate) images: Arc<ImageCatalog>,
+    pub(crate) copies: Arc<Copies>,
+    /// The containers that this node is creating, or has just created.
+    creations: parking_lot::Mutex<Vec<Creation>>,
+    /// The dependencies of this node's containers by their ids, so that each is inspected only once for them.
+    dependencies: parking_lot::Mutex<BTreeMap<String, Arc<Dependencies>>>,
+    /// A start that prefers addresses holds this exclusively, until its container has them.
+    starts: Arc<tokio::sync::RwLock<()>>,
+}
+
+impl Services {
+    /// Starts the reconciler. This must precede the first request, so that it resumes only the transfers of an earlier process.
+    pub(crate) async fn start(
+        inventories: Arc<Inventories>,
+        images: Arc<ImageCatalog>,
+    ) -> Arc<Self> {
+        let services = Arc::new(Self {
+            site: Arc::clone(&inventories.site),
+            copies: Copies::start(Arc::clone(&inventories)),
+            inventories,
+            images,
+            creations: Default::default(),
+            dependencies: Default::default(),
+            starts: Arc::default(),
+        });
+        source::resume(&services.inventories).await;
+        reconciler::start(&services);
+        services
+    }
+}

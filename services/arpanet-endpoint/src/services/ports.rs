@@ -1,0 +1,231 @@
+//! Starts a container with ports. Its home node does that, because it knows which ports are taken.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::ingress::{
+    HomePorts, IngressStatus, PublicPort, accepting_addresses, port_owner,
+};
+use arpanet_core::runtime::PublishedPort;
+use tokio::time::{Instant, sleep};
+
+use super::homes;
+use crate::docker::{Binding, Container, Status};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::model::AnyContainer;
+use crate::transport::{
+    Change, ClusterLock, Engine, LocalLock, Parameters, Site, Verb, peer_requests,
+};
+
+/// Time in which a port becomes free after its container has stopped on another node.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time in which the home node learns of a started container.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+peer_requests! {
+    /// Makes the home node of a container's ports start or restart it on its `node`.
+    POST "start" since MOVES: StartAtHome(parameters: Parameters, action: Verb, node: NodeAddr, container: String) -> Change;
+}
+
+/// The ports of an inspected container.
+#[derive(Debug)]
+struct Ports {
+    name: String,
+    /// The name by which the tables of ports know its service.
+    owner: String,
+    ingress: BTreeSet<PublicPort>,
+    published: Option<HomePorts>,
+    /// The fixed ports that its engine binds.
+    bound: BTreeSet<PublicPort>,
+}
+
+impl Ports {
+    fn of(container: &Container) -> Self {
+        let (labels, bindings) = (container.labels(), container.settings().bindings());
+        let config = labels.public_ports();
+        Self {
+            name: container.name().to_owned(),
+            owner: port_owner(
+                container.name(),
+                labels.service().as_deref(),
+                &labels.to_map(),
+            ),
+            ingress: config.ingress.iter().map(|port| port.public()).collect(),
+            published: config.published,
+            bound: bindings.iter().filter_map(Binding::public).collect(),
+        }
+    }
+
+    fn published(&self) -> &[PublishedPort] {
+        self.published.as_ref().map_or(&[], |home| &home.ports)
+    }
+
+    fn at_home(&self) -> BTreeSet<PublicPort> {
+        self.published().iter().map(PublishedPort::public).collect()
+    }
+
+    fn all(&self) -> BTreeSet<PublicPort> {
+        &(&self.at_home() | &self.ingress) | &self.bound
+    }
+
+    fn taken(&self, port: PublicPort, node: &str, holder: &str) -> Error {
+        // Clients recognize Docker's words.
+        let name = &self.name;
+        let message = format!(
+            "could not start {name}: Bind for {node}:{port} failed: port is already allocated by {holder}"
+        );
+        Error::internal(message).with_hint(
+            "stop that, publish another port, or choose another node with the label arpanet.home",
+        )
+    }
+}
+
+/// Starts or restarts an inspected container. While the home node is unreachable, the container starts without a check.
+pub(crate) async fn start(
+    site: &Site,
+    verb: Verb,
+    engine: &Engine,
+    container: &Container,
+    parameters: &Parameters,
+) -> Result<Change> {
+    let (ports, nodes) = (Ports::of(container), site.nodes());
+    let home = match ports
+        .published
+        .as_ref()
+        .filter(|home| home.bound.is_empty())
+    {
+        Some(forwarded) => homes::current(&site.cluster, forwarded.home, container.key()),
+        None => engine.node,
+    };
+    let can_check =
+        !ports.all().is_empty() && nodes.info(home).is_some_and(|info| info.forwards_ports);
+    if let Some(home) = nodes.engine(home).filter(|_| can_check) {
+        let locks = ports.ingress.first().copied().map(ClusterLock::Ingress);
+        let _lease = site.lock_all(locks.into_iter().collect()).await?;
+        let call = StartAtHome::with(parameters.clone(), verb, engine.node, container.id());
+        if let Some(change) = home.relay(call).await.unless(Fault::Unavailable)? {
+            return Ok(change);
+        }
+    }
+    engine.act(verb, container.id(), parameters).await
+}
+
+/// Handles [`StartAtHome`].
+pub(crate) async fn start_at_home(site: &Site, request: StartAtHome) -> Result<Change> {
+    let (nodes, id) = (site.nodes(), &request.container);
+    let engine = nodes.live_engine(request.node)?;
+    let container = engine.inspect(id).await?;
+    let (ports, mut locks) = (Ports::of(&container), Vec::new());
+    for port in ports.all() {
+        locks.push(site.lock_locally(LocalLock::Port(port)).await);
+    }
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while !container.is_running()
+        && let Err(error) = check_free(site, &ports).await
+    {
+        match Instant::now() < deadline {
+            true => sleep(POLL_INTERVAL).await,
+            false => return Err(error),
+        }
+    }
+    let change = engine.act(request.action, id, &request.parameters).await?;
+    let deadline = Instant::now() + OPEN_TIMEOUT;
+    let can_open =
+        |current: Container| current.status() == Status::Running && site.gives_address(&current);
+    loop {
+        match is_open(site, &ports, request.node).await {
+            Ok(false)
+                if Instant::now() < deadline && engine.inspect(id).await.is_ok_and(can_open) =>
+            {
+                sleep(POLL_INTERVAL).await
+            }
+            Err(error) if !container.is_running() => {
+                let _ = engine.stop(id).await;
+                return Err(error);
+            }
+            _ => return Ok(change),
+        }
+    }
+}
+
+/// Returns the entries of all nodes for the container's ports.
+async fn entries(site: &Site, ports: &Ports) -> Vec<IngressStatus> {
+    let (cluster, own) = (&site.cluster, ports.all());
+    let mut all = [cluster.ingress(), cluster.published_ports()].concat();
+    all.retain(|entry| own.contains(&entry.port));
+    cluster.wait_for_ports().await;
+    all
+}
+
+async fn check_free(site: &Site, ports: &Ports) -> Result<()> {
+    let (entries, local) = (entries(site, ports).await, site.local.node);
+    let statuses = site.cluster.nodes().await?;
+    let has_ingress = |node: NodeAddr| {
+        let mut found = statuses.iter().filter(|status| status.address == node);
+        found.all(|status| accepting_addresses(&status.labels).is_ok_and(|all| !all.is_empty()))
+    };
+    let applies = |entry: &&IngressStatus| match entry.home {
+        Some(home) if ports.ingress.contains(&entry.port) && has_ingress(home) => true,
+        // The engine finds the conflicts of its other bindings, because the home node holds the socket.
+        Some(home) => home == local && ports.at_home().contains(&entry.port),
+        None => has_ingress(local) || ports.ingress.contains(&entry.port),
+    };
+    let mut applying = entries.iter().filter(applies);
+    if let Some(other) = applying.find(|entry| !entry.service.eq_ignore_ascii_case(&ports.owner)) {
+        let node = site.nodes().name(other.home.unwrap_or(local));
+        return Err(ports.taken(other.port, &node, &other.service));
+    }
+    for port in ports.published() {
+        let public = port.public();
+        let is_shared =
+            (entries.iter()).any(|entry| entry.port == public && entry.home == Some(local));
+        if (!is_shared || ports.bound.contains(&public)) && !site.host.is_port_free(*port) {
+            return Err(ports.taken(public, &site.local.name, "another program or container"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether this node forwards all ports to the container.
+///
+/// # Errors
+/// If another service has one of them, or the host does not forward a published one.
+async fn is_open(site: &Site, ports: &Ports, node: NodeAddr) -> Result<bool> {
+    let (name, local, mut missing) = (
+        ports.name.as_str(),
+        &site.local,
+        &ports.all() - &ports.bound,
+    );
+    let mut entries = entries(site, ports).await;
+    entries.retain(|entry| {
+        entry.home.is_none_or(|home| home == local.node) && missing.contains(&entry.port)
+    });
+    for entry in &entries {
+        let losers = entry.problems.iter().filter(|problem| problem.node == node);
+        if (losers.flat_map(|problem| &problem.container)).any(|loser| loser.as_str() == name) {
+            return Err(ports.taken(entry.port, &local.name, &entry.service));
+        } else if (entry.instances.iter())
+            .any(|own| own.node == node && own.container.as_str() == name)
+        {
+            missing.remove(&entry.port);
+        }
+    }
+    if !missing.is_empty() {
+        return Ok(false);
+    }
+    let problems = site.cluster.overlay().ingress_problems().await?;
+    let required = &(&ports.at_home() - &ports.bound) - &ports.ingress;
+    let Some((port, problem)) = required
+        .iter()
+        .find_map(|port| problems.get_key_value(port))
+    else {
+        return Ok(true);
+    };
+    let message = format!(
+        "could not start {name}: {} does not forward the port {port}: {problem}",
+        local.name
+    );
+    Err(Error::internal(message).with_hint(problem.hint().unwrap_or_default()))
+}

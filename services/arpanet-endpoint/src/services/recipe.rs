@@ -1,0 +1,292 @@
+//! Describes the containers of this node, so that another node can plan their moves, or create their successors.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arpanet_core::AppAddr;
+use arpanet_core::ingress::HomePorts;
+use serde::{Deserialize, Serialize};
+
+use super::builder::{StoredRequest, stored_request};
+use super::{Services, addresses};
+use crate::decisions::fit::Demands;
+use crate::decisions::moves::Resident;
+use crate::decisions::overlap::requested_order;
+use crate::decisions::portability::{Emigrant, Neighbour};
+use crate::docker::{ApiVersion, Container, Endpoints, Mount, Settings, Status, Volume, labels};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::files::FileBundle;
+use crate::files::uploads::{self, Upload};
+use crate::images::{ImageCatalog, copy};
+use crate::model::{AnyContainer, DataKind, Dependencies};
+use crate::transport::store::{self, Stored};
+use crate::transport::{Engine, Selection, Site, peer_requests};
+
+peer_requests! {
+    /// Returns the node's containers for a move, which can be one with `volumes`.
+    POST "relocation/list" since MOVES: ListResidents(volumes: bool) -> Vec<Resident>;
+}
+
+/// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Recipe {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) settings: Settings,
+    /// The version of Docker's API in which the settings were requested. `None` for those of an inspection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) version: Option<ApiVersion>,
+    pub(super) networks: Endpoints,
+    /// Its published ports, all of them forwarded.
+    pub(super) ports: Option<HomePorts>,
+    pub(super) files: FileBundle,
+    pub(super) uploads: Vec<Upload>,
+    pub(super) addresses: Vec<AppAddr>,
+    /// The id of its image on the node that has the recipe.
+    pub(super) image: String,
+    /// The same for the images that it mounts, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) mounted_images: BTreeMap<String, String>,
+    /// The volumes that arrive before it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) volumes: Vec<Mount>,
+}
+
+/// The request for a successor.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Arrival {
+    pub(super) recipe: Recipe,
+    /// The name of the predecessor's node.
+    pub(super) from: String,
+}
+
+impl Recipe {
+    pub(super) fn images(&self) -> impl Iterator<Item = &String> {
+        self.mounted_images.values().chain([&self.image])
+    }
+}
+
+/// A container of this node that is ready to leave.
+#[derive(Debug)]
+pub(super) struct Package {
+    pub(super) arrival: Arrival,
+    /// The names and ids of its images on this node. The container's own one is first.
+    images: Vec<(String, String)>,
+}
+
+impl Package {
+    /// # Errors
+    /// A conflict if the container cannot leave its node. Its message is a clause about the container.
+    pub(super) async fn new(
+        services: &Services,
+        inspected: Container,
+        with_volumes: bool,
+    ) -> Result<Self> {
+        let site = &services.site;
+        if let Some(obstacle) = data_obstacle(&inspected).filter(|_| !with_volumes) {
+            return Err(Error::conflict(obstacle));
+        }
+        let request = stored_request(site, &inspected).await;
+        let emigrant = describe(site, inspected, request.as_ref());
+        let (mut files, ports) = check(site, &emigrant, &neighbours(services).await?)
+            .await
+            .map_err(Error::conflict)?;
+        files.read(site).await?;
+        let Emigrant {
+            inspected,
+            settings,
+            ..
+        } = emigrant;
+        let mut images = vec![(settings.image().to_owned(), inspected.image_id().to_owned())];
+        for name in settings.mounted_images() {
+            let id = match request.as_ref().and_then(|own| own.images.get(&name)) {
+                Some(id) => id.clone(),
+                None => site.local.image_id(&name).await?,
+            };
+            images.push((name, id));
+        }
+        let recipe = Recipe {
+            id: inspected.id().to_owned(),
+            name: inspected.replica().to_owned(),
+            version: request.and_then(|own| own.version),
+            networks: settings.endpoints(),
+            settings,
+            ports,
+            files,
+            uploads: uploads::of_container(site, &inspected).await?,
+            addresses: addresses::of_predecessor(site, &inspected),
+            image: String::new(),
+            mounted_images: BTreeMap::new(),
+            volumes: inspected.data_volumes(),
+        };
+        let from = site.local.name.to_string();
+        Ok(Self {
+            arrival: Arrival { recipe, from },
+            images,
+        })
+    }
+
+    /// Whether the engine of this node still has the image of the container.
+    pub(super) async fn has_image(&self, site: &Site) -> bool {
+        let (_, id) = &self.images[0];
+        site.local.image(id).await.is_ok()
+    }
+
+    /// Copies its images to another node, and gives the recipe their ids there.
+    pub(super) async fn send_images(
+        &mut self,
+        catalog: &ImageCatalog,
+        target: &Engine,
+    ) -> Result<()> {
+        let recipe = &mut self.arrival.recipe;
+        for (index, (name, id)) in self.images.iter().enumerate() {
+            let id = copy::replicate(catalog, name, id, target).await?;
+            match index {
+                0 => recipe.image = id,
+                _ => drop(recipe.mounted_images.insert(name.clone(), id)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns why an inspected container cannot leave without its data, as a clause.
+fn data_obstacle(inspected: &Container) -> Option<String> {
+    let data = inspected.data().into_iter().next()?;
+    Some(match data.kind {
+        DataKind::Anonymous => format!("it uses {data} (arpanet.disposable=true gives that up)"),
+        _ => format!("it uses {data}"),
+    })
+}
+
+/// Prefers the request that has created a container to the settings of its inspection.
+fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) -> Emigrant {
+    let current = inspected.settings();
+    let mut settings = request.map_or(&current, |own| &own.settings).clone();
+    let refusal = settings.refusal();
+    settings.normalize();
+    settings.update_from(&current);
+    Emigrant {
+        node: site.local.node,
+        dependencies: Dependencies::of(&current),
+        cluster_networks: site.cluster_networks(inspected.networks()),
+        inspected,
+        settings,
+        refusal,
+    }
+}
+
+/// Returns the files and the ports of a container that can leave with its volumes, or else why it cannot.
+async fn check(
+    site: &Site,
+    emigrant: &Emigrant,
+    neighbours: &[Neighbour],
+) -> Result<(FileBundle, Option<HomePorts>), String> {
+    let ports = emigrant.check(neighbours)?;
+    Ok((FileBundle::find(site, &emigrant.inspected).await?, ports))
+}
+
+/// Returns all containers of this node, except for keepers and those that count as removed.
+async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
+    let (engine, removals) = (&services.site.local, services.inventories.removals());
+    let (mut known, mut all) = (services.dependencies.lock().clone(), Vec::new());
+    for listed in engine.containers(Selection::All).await? {
+        if listed.is_keeper() || removals.covers(&listed) {
+            continue;
+        }
+        let dependencies = match known.remove(listed.id()) {
+            Some(dependencies) => dependencies,
+            None => match engine.inspect(listed.id()).await.unless(Fault::NotFound)? {
+                Some(inspected) => Arc::new(Dependencies::of(&inspected.settings())),
+                None => continue,
+            },
+        };
+        all.push(Neighbour {
+            listed,
+            dependencies,
+        });
+    }
+    // A client can connect a container to further networks, with links, until its start.
+    let started = all
+        .iter()
+        .filter(|other| other.listed.status() != Status::Created);
+    let entries = started.map(|other| {
+        (
+            other.listed.id().to_owned(),
+            Arc::clone(&other.dependencies),
+        )
+    });
+    *services.dependencies.lock() = entries.collect();
+    Ok(all)
+}
+
+/// Handles [`ListResidents`]. It has the containers that an endpoint has created, and the others that run, or can hold a volume of those.
+pub(crate) async fn residents(services: &Services, with_volumes: bool) -> Result<Vec<Resident>> {
+    let (site, neighbours) = (&services.site, neighbours(services).await?);
+    let (mut volumes, mut residents) = (site.local.volumes().await?, Vec::new());
+    volumes.retain(|volume| !volume.is_shared());
+    for Neighbour { listed, .. } in &neighbours {
+        let has_volume = listed.mounts().iter().any(|mount| !mount.is_bind());
+        if (listed.is_running() || listed.is_placed() || (with_volumes && has_volume))
+            && let Some(inspected) = site
+                .local
+                .inspect(listed.id())
+                .await
+                .unless(Fault::NotFound)?
+        {
+            let data = data_obstacle(&inspected).filter(|_| !with_volumes);
+            let mut resident = describe_resident(site, inspected, &neighbours, &volumes).await;
+            if let Some(data) = data.filter(|_| resident.obstacle.is_none()) {
+                resident.obstacle = Some(format!("{data}, and moves only with --volumes"));
+                resident.needs_volumes = true;
+            }
+            residents.push(resident);
+        }
+    }
+    Ok(residents)
+}
+
+/// `volumes` are those that only this node has.
+async fn describe_resident(
+    site: &Site,
+    inspected: Container,
+    neighbours: &[Neighbour],
+    volumes: &[Volume],
+) -> Resident {
+    let request = stored_request(site, &inspected).await;
+    let emigrant = describe(site, inspected, request.as_ref());
+    let (checked, container) = (
+        check(site, &emigrant, neighbours).await,
+        &emigrant.inspected,
+    );
+    let (labels, mounts) = (container.labels(), container.data_volumes());
+    let is_mounted = |volume: &&Volume| mounts.iter().any(|mount| mount.source == volume.name());
+    let volumes = Vec::from_iter(volumes.iter().filter(is_mounted));
+    let volume_obstacle = volumes.iter().find_map(|volume| {
+        Some(format!(
+            "it uses the volume {}, which {}",
+            volume.name(),
+            volume.obstacle()?
+        ))
+    });
+    let is_single = container.service().is_none();
+    Resident {
+        id: container.id().to_owned(),
+        name: container.name().to_owned(),
+        group: labels.get(labels::GROUP).to_owned(),
+        demands: Demands::of(&container.settings()),
+        is_running: container.is_running(),
+        can_overlap: emigrant
+            .can_overlap(checked.as_ref().ok().and_then(|(_, ports)| ports.as_ref())),
+        obstacle: checked.err().or(volume_obstacle),
+        // A planner of version 0.1.3 does not know `is_single`.
+        starts_first: requested_order(labels).or(is_single.then_some(false)),
+        project: labels.get(labels::PROJECT).to_owned(),
+        has_volumes: !mounts.is_empty(),
+        volumes: Vec::from_iter(volumes.iter().map(|volume| volume.name().to_owned())),
+        needs_volumes: false,
+        is_single,
+        can_be_job: emigrant.can_be_job(),
+        has_hook: store::contains(site, Stored::Hook, container.id()).await == Ok(true),
+    }
+}

@@ -1,0 +1,73 @@
+//! Brings this node to the state that the inventories demand, without a client.
+//!
+//! Each [`Duty`] compares what is with what should be, makes one step, and says when it must look again. It keeps no state that a
+//! restart would miss. The duties run side by side, so that a slow copy of an image delays no failover.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Services;
+use super::relocation::deputies::Deputies;
+use super::relocation::failover::Failover;
+use super::relocation::standby::Standby;
+use super::relocation::transfer::arrivals::Arrivals;
+use super::removals::PendingRemovals;
+use super::replacement::upkeep::Upkeep;
+use super::spares::Spares;
+use super::sweep::Sweep;
+
+/// When a duty must look again.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Wake {
+    After(Duration),
+    /// When any node or its inventory changes, or else after this time.
+    AtChange(Option<Duration>),
+    /// When the inventory or a spare of this node changes, or else after this time.
+    AtLocalChange(Option<Duration>),
+}
+
+pub(super) trait Duty: Default + Send + 'static {
+    /// Runs once, before the first pass.
+    fn prepare(&mut self, _services: &Services) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    fn pass(&mut self, services: &Arc<Services>) -> impl Future<Output = Wake> + Send;
+}
+
+pub(super) fn start(services: &Arc<Services>) {
+    run::<Upkeep>(services);
+    run::<PendingRemovals>(services);
+    run::<Spares>(services);
+    run::<Deputies>(services);
+    run::<Standby>(services);
+    run::<Failover>(services);
+    run::<Arrivals>(services);
+    run::<Sweep>(services);
+}
+
+fn run<D: Duty>(services: &Arc<Services>) {
+    let shared = Arc::clone(services);
+    services.site.spawn(async move {
+        let (site, mut duty) = (&shared.site, D::default());
+        let mut changes = site.nodes.subscribe();
+        duty.prepare(&shared).await;
+        loop {
+            let inventory = site.inventory();
+            match duty.pass(&shared).await {
+                Wake::After(time) => sleep(time).await,
+                Wake::AtChange(limit) => tokio::select! {
+                    _ = changes.changed() => {}
+                    () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
+                },
+                Wake::AtLocalChange(limit) => tokio::select! {
+                    () = async { while site.inventory() == inventory && changes.changed().await.is_ok() {} } => {}
+                    () = shared.inventories.spares_changed.notified() => {}
+                    () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
+                },
+            }
+        }
+    });
+}

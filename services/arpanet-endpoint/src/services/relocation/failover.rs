@@ -1,0 +1,175 @@
+//! Takes over the containers of a dead host, as their deputy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use tokio::time::Instant;
+
+use super::standby::DiscardRecipe;
+use crate::error::{Error, Result};
+use crate::inventory::lookup::LostContainer;
+use crate::model::{AnyContainer, ContainerSummary, Generation, Member, Order, Place, policy};
+use crate::services::Services;
+use crate::services::homes::Forwarding;
+use crate::services::reconciler::{Duty, Wake};
+use crate::services::replacement::driver::Driver;
+use crate::services::successor::Successor;
+use crate::transport::store::{self, Stored};
+use crate::transport::{Node, Nodes, Site};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A host that has shut down, or has not returned from a power cut of all hosts, gets this multiple of the grace period.
+const REBOOT_FACTOR: u32 = 5;
+/// Time for which a deputy waits for each live one before it.
+const DEPUTY_DELAY: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(in crate::services) struct Failover {
+    down_since: BTreeMap<NodeAddr, Instant>,
+    /// The time of the last attempt for each lost container, by its id.
+    attempts: BTreeMap<String, Instant>,
+    forwarding: Forwarding,
+}
+
+impl Duty for Failover {
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        let (site, nodes) = (&services.site, services.site.nodes());
+        let (live, has_quorum) = (
+            BTreeSet::from_iter(site.cluster.live_nodes()),
+            site.cluster.has_quorum(),
+        );
+        // The period begins anew whenever the node returns, or this side loses its majority.
+        self.down_since
+            .retain(|node, _| has_quorum && !live.contains(node) && nodes.has(*node));
+        self.attempts
+            .retain(|_, time| time.elapsed() < RETRY_INTERVAL);
+        let (mut dead, mut pause) = (BTreeSet::new(), POLL_INTERVAL);
+        for node in Vec::from_iter(
+            nodes
+                .iter()
+                .filter(|node| has_quorum && !live.contains(&node.address)),
+        ) {
+            let unnoticed = site
+                .cluster
+                .downtime(node.address)
+                .unwrap_or_default()
+                .min(POLL_INTERVAL);
+            let since = *self
+                .down_since
+                .entry(node.address)
+                .or_insert_with(|| Instant::now() - unnoticed);
+            let due = since + grace_period(site, node).await;
+            let Some(overdue) = Instant::now().checked_duration_since(due) else {
+                pause = pause.min(due - Instant::now());
+                continue;
+            };
+            dead.insert(node.address);
+            for lost in services.inventories.lost_on(node) {
+                if is_due(site, &lost.summary, &live, overdue)
+                    && !self.attempts.contains_key(&lost.summary.id)
+                {
+                    self.attempts
+                        .insert(lost.summary.id.clone(), Instant::now());
+                    site.spawn(take_over_and_log(Arc::clone(services), lost));
+                }
+            }
+        }
+        if has_quorum {
+            self.forwarding.update(site, &dead).await;
+        }
+        Wake::After(pause)
+    }
+}
+
+async fn grace_period(site: &Site, node: &Node) -> Duration {
+    let members = site.cluster.discovery().members().await.unwrap_or_default();
+    let has_left =
+        members.iter().all(|member| member.node != node.address) || node.is(|info| info.is_stopped);
+    let can_be_booting = has_left || site.cluster.downtime(node.address).is_none();
+    site.cluster.failover_settings().grace() * if can_be_booting { REBOOT_FACTOR } else { 1 }
+}
+
+/// Whether its label requests failover, or else the setting for restart policies can.
+pub(in crate::services) fn is_requested(site: &Site, container: &ContainerSummary) -> bool {
+    let label = policy::fails_over(container.labels()).ok().flatten();
+    label.unwrap_or_else(|| site.cluster.failover_settings().by_restart_policy)
+}
+
+fn is_due(
+    site: &Site,
+    lost: &ContainerSummary,
+    live: &BTreeSet<NodeAddr>,
+    overdue: Duration,
+) -> bool {
+    let mut turns = lost
+        .deputies()
+        .iter()
+        .filter(|deputy| live.contains(deputy))
+        .zip(0..);
+    lost.is_running
+        && is_requested(site, lost)
+        && turns.any(|(node, turn)| *node == site.local.node && overdue >= DEPUTY_DELAY * turn)
+}
+
+async fn take_over_and_log(services: Arc<Services>, lost: LostContainer) {
+    let (container, node) = (&lost.summary.name, lost.node.address);
+    match take_over(&services, &lost.summary).await {
+        Ok(true) => {
+            tracing::info!(container, %node, "has taken over a container of a node that is down")
+        }
+        Ok(false) => {}
+        // The message of an engine can contain settings of the container.
+        Err(error) => {
+            tracing::warn!(container, %node, fault = ?error.fault, "could not take over a container")
+        }
+    }
+}
+
+/// Returns false if a client or another deputy has been faster.
+async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool> {
+    let site = &services.site;
+    let mut driver = Driver::lock(&services.inventories, lost.unit()).await?;
+    let members = driver.members().await?;
+    let is_lost =
+        |member: &Member| member.id == lost.id && member.is_lost && member.place == Place::Current;
+    let is_replacement = |member: &Member| {
+        let is_arriving =
+            member.place == Place::Next && (member.is_running || member.generation.order.is_move());
+        member.replica == lost.name
+            && !member.is_lost
+            && (member.place == Place::Current || is_arriving)
+    };
+    if !members.iter().any(is_lost) || members.iter().any(is_replacement) {
+        return Ok(false);
+    }
+    let Some(arrival) = store::read(site, Stored::Recipe, &lost.id).await? else {
+        return Ok(false);
+    };
+    if !site.cluster.has_quorum() {
+        return Err(Error::unavailable("this node has lost its majority"));
+    }
+    let generation = Generation::after(
+        members.iter().map(|member| member.generation),
+        Order::Failover,
+    );
+    let successor = Successor::new(generation).create(services, arrival).await?;
+    driver.take_over(&site.local, &successor).await?;
+    store::remove(site, Stored::Recipe, &lost.id)
+        .await
+        .map(|()| true)
+}
+
+/// Keeps a lost container from failing over, because a client has stopped it.
+pub(crate) async fn cancel(nodes: &Nodes, lost: &ContainerSummary) -> Result<()> {
+    for deputy in Vec::from_iter(
+        lost.deputies()
+            .iter()
+            .filter_map(|node| nodes.engine(*node)),
+    ) {
+        deputy.ask(DiscardRecipe::with(&lost.id)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,12 @@
+//! Brings containers to other nodes: on request ([`moves`]), or after the failure of their host ([`failover`]).
+//!
+//! The container's node describes it in a [recipe](super::recipe), the new node creates a [successor](super::successor) from that, and the
+//! [replacement](super::replacement) does the rest. For failover, [`deputies`] get the recipe in advance, and keep its images on
+//! [`standby`]. Containers with volumes need a [`transfer`].
+
+pub(super) mod deputies;
+pub(crate) mod failover;
+pub(crate) mod moves;
+pub(crate) mod standby;
+mod survey;
+pub(crate) mod transfer;

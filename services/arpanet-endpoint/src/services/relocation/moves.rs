@@ -1,0 +1,382 @@
+//! Plans the moves that an operator has requested, and applies them one after another.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::survey;
+use super::transfer::{BeginTransfer, Started};
+use crate::decisions::moves::{Move, Planner, Resident};
+use crate::decisions::placement::Candidate;
+use crate::docker::PENDING_SUFFIX;
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, Generation, Order, Place};
+use crate::services::recipe::{Arrival, Package};
+use crate::services::replacement::driver::Driver;
+use crate::services::replacement::readiness;
+use crate::services::successor::Receive;
+use crate::services::{Services, homes};
+use crate::transport::retry::RETRY_INTERVAL;
+use crate::transport::{ClusterLock, Engine, Site, peer_requests};
+
+/// A free lock is granted within this time.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const ENGINE_START_TIME: Duration = Duration::from_secs(20);
+const HOOK_WARNING: &str = "loses the effects of its post_start hook";
+
+peer_requests! {
+    /// Copies the images of a container without data to a `node`, and returns the request for its successor there.
+    POST "relocation/send" since MOVES: SendContainer(container: String, node: NodeAddr) -> Arrival;
+}
+
+type Events = mpsc::UnboundedSender<MoveEvent>;
+
+/// Returns the plan, followed by the progress. After the receiver is dropped, no further move begins.
+pub(crate) async fn move_containers(
+    inventories: &Arc<Inventories>,
+    request: MoveRequest,
+) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
+    let site = &inventories.site;
+    let locks = BTreeSet::from_iter((!request.dry_run).then_some(ClusterLock::Moves));
+    let busy = |_| {
+        Error::conflict("another command is moving containers")
+            .with_hint("wait for its end, and repeat the command")
+    };
+    let mut lease = timeout(LOCK_TIMEOUT, site.lock_all(locks))
+        .await
+        .map_err(busy)??;
+    let with_volumes = request.volumes && request.goal != MoveGoal::Rebalance;
+    let mut hosts = survey::take(inventories, with_volumes).await?;
+    let (events, receiver) = mpsc::unbounded_channel();
+    let (mut named, mut evacuated, mut target) = (BTreeSet::new(), None, None);
+    match &request.goal {
+        MoveGoal::Containers { containers, to } => {
+            to.iter()
+                .try_for_each(|to| survey::check_target(&hosts, *to))?;
+            for reference in containers {
+                named.insert(survey::select(inventories, &hosts, reference).await?);
+            }
+            target = *to;
+        }
+        MoveGoal::Evacuate { node, home } => {
+            survey::check_source(inventories, &hosts, *node)?;
+            home.iter()
+                .try_for_each(|home| survey::check_target(&hosts, *home))?;
+            report_remains(site, *node, *home, with_volumes, &events).await?;
+            evacuated = Some(*node);
+        }
+        MoveGoal::Rebalance => {
+            let (since, nodes) = (Instant::now(), site.nodes());
+            // The engine of a host that has just returned starts after its agent.
+            while since.elapsed() < ENGINE_START_TIME
+                && hosts.iter().any(|host| survey::is_starting(site, host))
+            {
+                sleep(RETRY_INTERVAL).await;
+                hosts = survey::take(inventories, false).await?;
+            }
+            for Candidate {
+                name,
+                obstacle,
+                address,
+                ..
+            } in hosts.iter().map(|host| &host.candidate)
+            {
+                if let Some(obstacle) = obstacle.as_ref().filter(|_| nodes.info(*address).is_some())
+                {
+                    let reason = Error::conflict(format!(
+                        "this node gets no containers, because it {obstacle}"
+                    ));
+                    let _ = events.send(refusal(name, name, &reason));
+                }
+            }
+        }
+        _ => return Err(Error::invalid("this version does not know that goal")),
+    }
+    let is_selected =
+        |node, resident: &Resident| Some(node) == evacuated || named.contains(&resident.id);
+    if with_volumes {
+        survey::measure_disks(inventories, &mut hosts, is_selected).await?;
+    }
+    let mut planner = Planner::new(&hosts, &named);
+    match request.goal {
+        MoveGoal::Rebalance => planner.rebalance(),
+        _ => planner.relocate(target, is_selected),
+    }
+    let mut jobs = Vec::new();
+    for planned in &planner.moves {
+        planned
+            .party
+            .iter()
+            .for_each(|resident| drop(events.send(describe(planned, resident))));
+        jobs.extend(Job::new(planned).filter(|_| !request.dry_run));
+    }
+    if let MoveGoal::Evacuate {
+        node,
+        home: Some(home),
+    } = request.goal
+        && !request.dry_run
+    {
+        homes::hand_over(&site.cluster, node, home).await?;
+    }
+    let inventories = Arc::clone(inventories);
+    site.spawn(async move {
+        for job in jobs.iter().take_while(|_| !events.is_closed()) {
+            // Each job checks its containers again, so the plan can outlast the loss of the lock.
+            let _ = lease.renew(&inventories.site).await;
+            job.run(&inventories, &events).await;
+        }
+    });
+    Ok(receiver)
+}
+
+/// Reports the ports of a node that is evacuated, and its volumes that no move takes along.
+async fn report_remains(
+    site: &Site,
+    node: NodeAddr,
+    home: Option<NodeAddr>,
+    with_volumes: bool,
+    events: &Events,
+) -> Result<()> {
+    if home == Some(node) {
+        return Err(
+            Error::invalid("a node cannot hand its ports over to itself")
+                .with_hint("name another node"),
+        );
+    }
+    let nodes = site.nodes();
+    let (from, to) = (nodes.name(node), home.map(|home| nodes.name(home)));
+    for (project, ports) in homes::ports_of(site, node, with_volumes) {
+        let ports = Some(Vec::from_iter(ports).join(", "));
+        let _ = events.send(MoveEvent::new(
+            project,
+            from.clone(),
+            to.clone(),
+            MoveState::Ports,
+            ports,
+        ));
+    }
+    if let Some(engine) = nodes.engine(node).filter(|_| with_volumes) {
+        for volume in engine.unused_volumes().await? {
+            if !volume.is_shared() && !volume.name().ends_with(PENDING_SUFFIX) {
+                let _ = events.send(refusal(
+                    volume.name(),
+                    &from,
+                    &Error::conflict("no container uses this volume"),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn refusal(name: &str, node: &str, reason: &Error) -> MoveEvent {
+    let mut event = MoveEvent::new(
+        name.to_owned(),
+        node.to_owned(),
+        None,
+        MoveState::Refused,
+        Some(reason.message.clone()),
+    );
+    event.hint.clone_from(&reason.hint);
+    event
+}
+
+fn mebibytes(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
+}
+
+fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
+    let to = match &planned.to {
+        Ok(to) => Some(to.name.clone()),
+        Err(reason) => return refusal(&resident.name, &planned.from.name, reason),
+    };
+    let mut clauses = vec![String::from(
+        match (resident.is_running, planned.starts_first) {
+            (false, _) => "stays stopped",
+            (true, true) => "starts first",
+            (true, false) => "stops first",
+        },
+    )];
+    match planned.party[0] {
+        first if first.id != resident.id => clauses.push(format!("together with {}", first.name)),
+        first if first.volumes.is_empty() => {}
+        _ => clauses.push(format!("with {} MiB of volumes", mebibytes(planned.bytes))),
+    }
+    clauses.extend(resident.has_hook.then(|| format!("and {HOOK_WARNING}")));
+    MoveEvent::new(
+        resident.name.clone(),
+        planned.from.name.clone(),
+        to,
+        MoveState::Planned,
+        Some(clauses.join(", ")),
+    )
+}
+
+/// A planned move of containers that share volumes, or of a single one.
+struct Job {
+    /// Each container, with the event of its plan.
+    party: Vec<(Resident, MoveEvent)>,
+    from: NodeAddr,
+    to: NodeAddr,
+    starts_first: bool,
+    /// The size of the volumes.
+    bytes: u64,
+}
+
+impl Job {
+    /// Returns `None` for a refused move.
+    fn new(planned: &Move<'_>) -> Option<Self> {
+        let party = planned.party.iter();
+        Some(Self {
+            to: planned.to.as_ref().ok()?.address,
+            party: party
+                .map(|&resident| (resident.clone(), describe(planned, resident)))
+                .collect(),
+            from: planned.from.address,
+            starts_first: planned.starts_first,
+            bytes: planned.bytes,
+        })
+    }
+
+    async fn run(&self, inventories: &Inventories, events: &Events) {
+        let report = |plan: &MoveEvent, state, detail, hint| {
+            let mut event = plan.clone();
+            (event.state, event.detail, event.hint) = (state, detail, hint);
+            let _ = events.send(event);
+        };
+        for (_, plan) in &self.party {
+            report(plan, MoveState::Moving, plan.detail.clone(), None);
+        }
+        let (first, first_plan) = &self.party[0];
+        let progress = |bytes: u64| {
+            let detail = format!(
+                "{} of {} MiB",
+                mebibytes(bytes.min(self.bytes)),
+                mebibytes(self.bytes)
+            );
+            report(first_plan, MoveState::Copying, Some(detail), None);
+        };
+        let nodes = inventories.site.nodes();
+        let apply = async {
+            let (source, target) = (nodes.live_engine(self.from)?, nodes.live_engine(self.to)?);
+            match first.has_volumes {
+                true => {
+                    self.transfer(&inventories.site, source, target, progress)
+                        .await
+                }
+                false => self.replace(inventories, &first.id, source, target).await,
+            }
+        };
+        let result = apply.await;
+        for (resident, plan) in &self.party {
+            match &result {
+                Ok(()) => report(
+                    plan,
+                    MoveState::Moved,
+                    resident.has_hook.then(|| HOOK_WARNING.to_owned()),
+                    None,
+                ),
+                Err(error) => report(
+                    plan,
+                    MoveState::Failed,
+                    Some(error.message.clone()),
+                    error.hint.clone(),
+                ),
+            }
+        }
+    }
+
+    /// Moves a container without data.
+    async fn replace(
+        &self,
+        inventories: &Inventories,
+        id: &str,
+        source: &Engine,
+        target: &Engine,
+    ) -> Result<()> {
+        let service = source.inspect(id).await?.unit();
+        let arrival = source.ask(SendContainer::with(id, target.node)).await?;
+        let mut driver = Driver::lock(inventories, service.clone()).await?;
+        let members = driver.members().await?;
+        let is_settled = members.iter().all(|member| member.place == Place::Current);
+        let Some(member) = members.iter().find(|member| member.id == id && is_settled) else {
+            return Err(
+                Error::conflict(format!("{service} is in the middle of a deploy"))
+                    .with_hint("complete it with docker compose up"),
+            );
+        };
+        let order = match (member.is_running, self.starts_first) {
+            (false, _) => Order::MoveStopped,
+            (true, true) => Order::MoveStartFirst,
+            (true, false) => Order::MoveStopFirst,
+        };
+        let generation = Generation::after(members.iter().map(|member| member.generation), order);
+        let successor = target.ask(Receive::with(generation, &arrival)).await?;
+        driver.take_over(target, &successor).await
+    }
+
+    /// Moves containers with their volumes. A successor that has started can have written data, so it is not rolled back.
+    async fn transfer(
+        &self,
+        site: &Site,
+        source: &Engine,
+        target: &Engine,
+        progress: impl FnMut(u64),
+    ) -> Result<()> {
+        let (from, to) = (&source.name, &target.name);
+        let ids = Vec::from_iter(self.party.iter().map(|(resident, _)| resident.id.clone()));
+        let started: Started = match source
+            .follow(BeginTransfer::with(target.node, ids), progress)
+            .await
+        {
+            Err(error) if error.is_unavailable() => {
+                let hint = format!(
+                    "unless arpanet2 status shows it on {to}, {from} completes or undoes the move when it returns"
+                );
+                return Err(Error::unavailable(format!(
+                    "the result is unknown, because {}",
+                    error.message
+                ))
+                .with_hint(hint));
+            }
+            started => started?,
+        };
+        for (name, result) in started {
+            let verdict = match result {
+                Ok(id) => readiness::wait_until_ready(site, target, &id).await?,
+                Err(error) => Err(format!("could not start: {error}")),
+            };
+            verdict.map_err(|cause| {
+                Error::conflict(format!(
+                    "its volumes have arrived on {to}, but {name} {cause}"
+                ))
+                .with_hint(format!(
+                    "correct the cause there, or run arpanet2 move {name} --volumes --to {from}"
+                ))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Handles [`SendContainer`].
+pub(crate) async fn send(
+    services: &Services,
+    SendContainer { container, node }: SendContainer,
+) -> Result<Arrival> {
+    let (inspected, nodes) = (
+        services.site.local.inspect(&container).await?,
+        services.site.nodes(),
+    );
+    let mut package = Package::new(services, inspected, false).await?;
+    package
+        .send_images(&services.images, nodes.live_engine(node)?)
+        .await?;
+    Ok(package.arrival)
+}

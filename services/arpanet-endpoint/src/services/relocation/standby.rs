@@ -1,0 +1,132 @@
+//! Keeps the recipes that this node has as a deputy, with their images and networks. After the loss of their node, no other one has to have them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::error::Result;
+use crate::inventory::Inventories;
+use crate::inventory::claims::Owner;
+use crate::keepers;
+use crate::services::Services;
+use crate::services::recipe::Arrival;
+use crate::services::reconciler::{Duty, Wake};
+use crate::transport::peer_requests;
+use crate::transport::store::{self, Stored};
+
+/// A recipe can arrive before the inventory with its container. So it must be unneeded at both ends of this interval.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+peer_requests! {
+    /// Returns whether the node has the recipe of a container with this [digest](store::digest), and its images.
+    POST "relocation/check" since MOVES: HasRecipe(container: String, digest: String) -> bool;
+    /// The body is an [`Arrival`]. It is stored unchanged, because a later release can add fields.
+    POST "relocation/store" since MOVES: StoreRecipe(container: String; arrival: Value) -> ();
+    POST "relocation/discard" since MOVES: DiscardRecipe(container: String) -> ();
+}
+
+/// Handles [`HasRecipe`].
+pub(crate) async fn has_recipe(
+    inventories: &Inventories,
+    HasRecipe { container, digest }: HasRecipe,
+) -> Result<bool> {
+    match store::read(&inventories.site, Stored::Recipe, &container).await {
+        Ok(Some(stored)) if store::digest(&stored) == digest => {
+            keep(inventories, &container).await.map(|()| true)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Handles [`StoreRecipe`].
+pub(crate) async fn store_recipe(
+    inventories: &Inventories,
+    StoreRecipe { container, arrival }: StoreRecipe,
+) -> Result<()> {
+    store::write(&inventories.site, Stored::Recipe, &container, &arrival).await?;
+    keep(inventories, &container).await
+}
+
+/// Keeps the images and networks of the stored recipe of a container.
+///
+/// # Errors
+/// If a prune has just removed an image, or the engine does not respond. After other failures, the node is a deputy without a keeper.
+async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
+    let Some(Arrival { recipe, .. }) = store::read(&inventories.site, Stored::Recipe, id).await?
+    else {
+        return Ok(());
+    };
+    let owner = Owner::Recipe(id.to_owned());
+    keepers::keep_networks(inventories, &owner, recipe.networks.keys()).await?;
+    for image in Vec::from_iter(recipe.images()) {
+        match keepers::keep(inventories, &owner, Some(image), []).await {
+            Err(error) if !error.is_not_found() && !error.is_unavailable() => {
+                tracing::warn!(%error, container = recipe.name, "could not protect an image for failover from a prune");
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the claims for containers that this node will not take over.
+async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
+    let (nodes, removals, mut unneeded) = (
+        inventories.site.nodes(),
+        inventories.removals(),
+        BTreeSet::new(),
+    );
+    for owner in inventories.claims.owners() {
+        let Owner::Recipe(id) = &owner else { continue };
+        let can_fail_over = nodes
+            .container(id)
+            .is_some_and(|(_, known)| known.is_running && !removals.covers(known));
+        if !can_fail_over
+            || store::contains(&inventories.site, Stored::Recipe, id).await == Ok(false)
+        {
+            unneeded.insert(owner);
+        }
+    }
+    unneeded
+}
+
+/// Handles [`ReleaseKeepers`].
+pub(crate) async fn release_unneeded(inventories: Arc<Inventories>) -> Result<()> {
+    for owner in find_unneeded(&inventories).await {
+        keepers::release(&inventories, &owner).await?;
+    }
+    Ok(())
+}
+
+/// Ends the keepers of the recipes that are no longer needed.
+#[derive(Debug, Default)]
+pub(in crate::services) struct Standby {
+    unneeded: BTreeSet<Owner>,
+}
+
+impl Duty for Standby {
+    /// Version 0.1.3 has stored recipes without keepers, and their node can be down already.
+    async fn prepare(&mut self, services: &Services) {
+        for id in store::list(&services.site, Stored::Recipe, None).await {
+            while (keep(&services.inventories, &id).await)
+                .is_err_and(|error| error.is_unavailable())
+            {
+                sleep(CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        let earlier = std::mem::replace(
+            &mut self.unneeded,
+            find_unneeded(&services.inventories).await,
+        );
+        for owner in &earlier & &self.unneeded {
+            let _ = keepers::release(&services.inventories, &owner).await;
+        }
+        Wake::After(CHECK_INTERVAL)
+    }
+}

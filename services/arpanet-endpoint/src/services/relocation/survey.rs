@@ -1,0 +1,174 @@
+//! Collects the nodes and their containers for the [planner](Planner), and checks the names in a request.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::roster::NodeRef;
+use futures_util::future::try_join_all;
+
+use super::transfer::MeasureDisk;
+use crate::decisions::fit::Host;
+use crate::decisions::moves::Resident;
+use crate::decisions::occupants::Occupant;
+use crate::decisions::placement::Candidate;
+use crate::error::{Error, Fault, Result};
+use crate::inventory::Inventories;
+use crate::services::recipe::ListResidents;
+use crate::transport::{Node, Site};
+
+/// Returns all members as the targets of moves and as deputies.
+pub(super) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
+    let (statuses, nodes) = (
+        inventories.site.cluster.nodes().await?,
+        inventories.site.nodes(),
+    );
+    let occupants = Occupant::all(&nodes, &inventories.removals(), |_| false);
+    Ok(Host::all_for_successors(&nodes, &statuses, &occupants))
+}
+
+/// Same as [`hosts`], with their containers.
+pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Result<Vec<Host>> {
+    let nodes = inventories.site.nodes();
+    if let Some(Node { name, .. }) = nodes
+        .iter()
+        .find(|node| node.is(|info| !info.replaces_containers))
+    {
+        let message =
+            format!("containers cannot move while {name} has an earlier version of arpanet2");
+        return Err(Error::conflict(message).with_hint(format!("run arpanet2 upgrade on {name}")));
+    }
+    let lists = nodes
+        .ask_each(ListResidents::with(with_volumes))
+        .await?
+        .found;
+    let mut lists =
+        BTreeMap::from_iter(lists.into_iter().map(|(engine, list)| (engine.node, list)));
+    let mut hosts = hosts(inventories).await?;
+    for host in &mut hosts {
+        match lists.remove(&host.candidate.address) {
+            Some(residents) => host.residents = residents,
+            None => exclude(host, "does not respond"),
+        }
+        for resident in &mut host.residents {
+            resident.demands.architecture =
+                host.info.iter().map(|info| &*info.architecture).collect();
+        }
+    }
+    Ok(hosts)
+}
+
+fn exclude(host: &mut Host, obstacle: &str) {
+    host.candidate
+        .obstacle
+        .get_or_insert_with(|| obstacle.to_owned());
+}
+
+/// Whether a live node that is not drained has a Docker engine that does not respond.
+pub(super) fn is_starting(site: &Site, host: &Host) -> bool {
+    let node = host.candidate.address;
+    host.candidate.obstacle.is_some()
+        && host
+            .info
+            .as_ref()
+            .is_some_and(|info| !info.is_hidden && !info.is_podman)
+        && site.cluster.live_nodes().contains(&node)
+        && !site.cluster.is_drained(node)
+}
+
+fn find_host(hosts: &[Host], node: NodeAddr) -> Result<&Host> {
+    let found = hosts.iter().find(|host| host.candidate.address == node);
+    found.ok_or_else(|| Error::from(NodeRef::Address(node).not_found()).with_fault(Fault::NotFound))
+}
+
+pub(super) fn check_target(hosts: &[Host], node: NodeAddr) -> Result<()> {
+    let Candidate { name, obstacle, .. } = &find_host(hosts, node)?.candidate;
+    match obstacle {
+        None => Ok(()),
+        Some(obstacle) => Err(Error::conflict(format!(
+            "nothing can move to {name}, because it {obstacle}"
+        ))
+        .with_hint("choose another node; arpanet2 nodes shows their states")),
+    }
+}
+
+pub(super) fn check_source(
+    inventories: &Inventories,
+    hosts: &[Host],
+    node: NodeAddr,
+) -> Result<()> {
+    let (host, nodes) = (find_host(hosts, node)?, inventories.site.nodes());
+    match nodes
+        .get(node)
+        .filter(|node| host.residents.is_empty() && !inventories.lost_on(node).is_empty())
+    {
+        Some(Node { name, .. }) => Err(Error::unavailable(format!(
+            "the containers of {name} cannot move, because it is unreachable"
+        ))
+        .with_hint(format!(
+            "start {name}, or replace them with docker compose up"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the id of a container.
+pub(super) async fn select(
+    inventories: &Inventories,
+    hosts: &[Host],
+    reference: &str,
+) -> Result<String> {
+    let found = inventories
+        .find(reference)
+        .await
+        .map_err(|error| match error.is_not_found() {
+            true => error.with_hint("docker --context arpanet2 ps -a lists the containers"),
+            false => error,
+        })?;
+    let id = found.container().id().to_owned();
+    match (find_host(hosts, found.into_engine()?.node)?
+        .residents
+        .iter())
+    .any(|resident| resident.id == id)
+    {
+        true => Ok(id),
+        false => Err(Error::conflict(format!(
+            "{reference} cannot move, because it was not created through the cluster endpoint"
+        ))
+        .with_hint("create it again with docker --context arpanet2")),
+    }
+}
+
+/// Measures the free space of all nodes, and the volumes that would move with the selected containers.
+pub(super) async fn measure_disks(
+    inventories: &Inventories,
+    hosts: &mut [Host],
+    is_selected: impl Fn(NodeAddr, &Resident) -> bool,
+) -> Result<()> {
+    let (nodes, mut requests) = (inventories.site.nodes(), Vec::new());
+    for host in hosts {
+        let node = host.candidate.address;
+        let selected = host
+            .residents
+            .iter()
+            .filter(|resident| is_selected(node, resident));
+        let parties = selected.map(|resident| host.party(resident));
+        let movable = parties.filter(|party| party.iter().all(|member| member.obstacle.is_none()));
+        let names =
+            BTreeSet::from_iter(movable.flatten().flat_map(|member| member.volumes.clone()));
+        names
+            .iter()
+            .try_for_each(|name| inventories.check_volume_not_moving(name))?;
+        requests.extend(nodes.engine(node).map(|engine| async move {
+            match engine
+                .ask(MeasureDisk::with(Vec::from_iter(names.clone())))
+                .await
+            {
+                Ok(disk) => host.disk = disk,
+                Err(error) if !names.is_empty() => return Err(error),
+                Err(_) => exclude(host, "cannot receive volumes"),
+            }
+            Ok(())
+        }));
+    }
+    try_join_all(requests).await.map(drop)
+}

@@ -1,0 +1,62 @@
+//! Moves containers with their volumes, so that a power cut at any moment leaves one usable copy.
+//!
+//! 1. The [`source`] stores its intent, and publishes a [`Transfer`]. Endpoints then refuse the volumes and the containers.
+//! 2. Both nodes protect their part from prunes. The source stops the containers. The [`target`] fetches each volume into a staging
+//!    volume, and both nodes compare their digests.
+//! 3. The source commits. Until then, each failure starts its containers again. From then on, it waits for the target's answer.
+//! 4. The target installs the volumes, creates the containers, and publishes the same [`Transfer`] as a receipt. Without a receipt,
+//!    it can still undo everything, and refuse.
+//! 5. The target starts its containers, and the source deletes its own and its volumes.
+
+pub(in crate::services) mod arrivals;
+pub(crate) mod source;
+pub(crate) mod target;
+
+use std::collections::BTreeSet;
+
+use arpanet_core::NodeAddr;
+use serde::{Deserialize, Serialize};
+
+use crate::docker::Volume;
+use crate::error::Result;
+use crate::model::Transfer;
+use crate::services::recipe::Arrival;
+use crate::transport::{Streamed, peer_requests};
+use crate::volumes::disk::Disk;
+
+peer_requests! {
+    /// Returns the free space for volumes, and the sizes of these ones.
+    POST "relocation/disk" since MOVES: MeasureDisk(volume: Vec<String>) -> Disk;
+    /// Makes the source move the containers with these ids, which must be all users of their volumes. It reports [`Started`].
+    POST "relocation/transfer" since MOVES: BeginTransfer(node: NodeAddr, container: Vec<String>) -> Streamed;
+    /// Makes the target create the staging volumes, and keep them with the images and networks.
+    POST "relocation/reserve" since KEEPERS: Reserve(; reservation: Reservation) -> ();
+    /// Makes the target copy a volume of a `node` into a staging volume. It reports the digest, and ends when the sender disconnects.
+    POST "relocation/fetch" since MOVES: Fetch(id: String, node: NodeAddr, volume: String) -> Streamed;
+    /// The commit of the source. The error in the reply is a refusal, after which the target has nothing of the transfer.
+    POST "relocation/install" since MOVES: Install(cancel: bool; shipment: Shipment) -> Result<Started, String>;
+    /// Returns whether the source no longer has its intent.
+    POST "relocation/ended" since MOVES: HasEnded(id: String) -> bool;
+}
+
+/// The name of each successor that should run, with its id, or else why it has not started.
+pub(crate) type Started = Vec<(String, Result<String, String>)>;
+
+/// Everything that the target creates.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Shipment {
+    transfer: Transfer,
+    /// As the source's engine has described them. This includes those of a file server, which are not copied.
+    volumes: Vec<Volume>,
+    /// For each container of the transfer, the request for its successor, and whether that should run.
+    containers: Vec<(Arrival, bool)>,
+}
+
+/// What the target must keep until it has the containers.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Reservation {
+    transfer: Transfer,
+    /// The ids of the images on the target.
+    images: BTreeSet<String>,
+    networks: BTreeSet<String>,
+}

@@ -1,0 +1,582 @@
+//! The node that volumes leave. It decides the outcome, and completes it after any restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
+use crate::docker::{Container, labels};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::inventory::{Inventories, duplicates};
+use crate::model::{AnyContainer, Transfer};
+use crate::services::recipe::{Arrival, Package, Recipe};
+use crate::services::removals::STUCK_TIME;
+use crate::services::{Services, spares, start};
+use crate::transport::retry::outlast_prunes;
+use crate::transport::store::{self, Stored};
+use crate::transport::{ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed};
+use crate::volumes::disk::{self, Disk, LocalVolume};
+use crate::volumes::{Usage, VolumeLocation, backup};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// After this time without an answer of the target, the client gets an error. The transfer continues.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Phase {
+    /// After an interruption, the containers start here again.
+    Copying,
+    /// Only the target's refusal or removal can undo it.
+    Committed,
+    /// The target has the data, and the volumes here are being deleted.
+    Delivered,
+}
+
+/// The stored intent.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::services) struct Departure {
+    phase: Phase,
+    shipment: Shipment,
+    /// The state of each volume before its copy.
+    usages: BTreeMap<String, Usage>,
+}
+
+/// Handles [`BeginTransfer`]. The move continues without the client.
+pub(crate) fn begin(services: &Arc<Services>, request: BeginTransfer) -> Streamed {
+    let ((client, reply), shared) = (Reporter::new(), Arc::clone(services));
+    services.site.spawn(async move {
+        let nodes = shared.site.nodes();
+        let run = async {
+            let target = nodes.live_engine(request.node)?;
+            let mut departure = Departure::prepare(&shared, &request.container, target).await?;
+            let copied = departure.copy(&shared, target, &client).await;
+            departure
+                .conclude(&shared.inventories, copied.err(), Some(&client))
+                .await
+        };
+        client.end(run.await).await;
+    });
+    reply
+}
+
+/// Completes the transfers of an earlier process in the background.
+pub(in crate::services) async fn resume(inventories: &Arc<Inventories>) {
+    let site = &inventories.site;
+    for id in store::list(site, Stored::Departure, None).await {
+        match store::read::<Departure>(site, Stored::Departure, &id).await {
+            Ok(Some(mut departure)) => {
+                let shared = Arc::clone(inventories);
+                site.spawn(async move {
+                    departure.protect_after_upgrade(&shared).await;
+                    let _ = departure.conclude(&shared, None, None).await;
+                });
+            }
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, id, "could not continue a move of volumes"),
+        }
+    }
+}
+
+/// Repeats an operation until it succeeds. The engine can be stopped, and the disk can be full.
+async fn persist<F: Future<Output = Result<T>>, T>(operation: impl Fn() -> F) -> T {
+    let mut last = None;
+    loop {
+        match operation().await {
+            Ok(value) => return value,
+            Err(error) if last.as_ref() == Some(&error) => {}
+            Err(error) => {
+                tracing::warn!(error = %last.insert(error), "a move of volumes repeats a step")
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Accepts the failure of a request if a client of the engine has removed its container.
+async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result<()> {
+    match result {
+        Err(_) if engine.lacks(id).await => Ok(()),
+        result => result,
+    }
+}
+
+impl Departure {
+    /// Checks the target, and copies the images. This changes nothing else.
+    async fn prepare(services: &Services, ids: &[String], target: &Engine) -> Result<Self> {
+        let (site, mut all) = (&services.site, Vec::new());
+        for id in ids {
+            let inspected = site.local.inspect(id).await?;
+            // The successor would count as new, and lose its clients to the duplicate.
+            duplicates::check_unique(
+                &site.cluster.applications(),
+                &site.nodes(),
+                site.local.node,
+                inspected.name(),
+            )?;
+            all.push(inspected);
+        }
+        all.sort_by_key(Container::started_at);
+        let (mut volumes, mut usages) = (Vec::new(), BTreeMap::new());
+        for name in BTreeSet::from_iter(
+            all.iter()
+                .flat_map(Container::data_volumes)
+                .map(|mount| mount.source),
+        ) {
+            let volume = site.local.volume(&name).await?;
+            if !volume.is_shared() {
+                usages.insert(
+                    name,
+                    LocalVolume::open(site, volume.name())
+                        .await?
+                        .measure()
+                        .await?,
+                );
+            }
+            volumes.push(volume);
+        }
+        check_target(&services.inventories, target, &usages).await?;
+        let transfer = Transfer {
+            id: labels::new_id(),
+            from: site.local.node,
+            to: target.node,
+            volumes: usages.keys().cloned().collect(),
+            containers: all
+                .iter()
+                .map(|container| [container.key().to_owned(), labels::new_id()])
+                .collect(),
+        };
+        let mut containers = Vec::new();
+        for inspected in all {
+            let is_running = inspected.is_running();
+            let mut package = Package::new(services, inspected, true).await?;
+            package.send_images(&services.images, target).await?;
+            containers.push((package.arrival, is_running));
+        }
+        Ok(Self {
+            phase: Phase::Copying,
+            shipment: Shipment {
+                transfer,
+                volumes,
+                containers,
+            },
+            usages,
+        })
+    }
+
+    fn recipes(&self) -> Vec<&Recipe> {
+        Vec::from_iter(
+            self.shipment
+                .containers
+                .iter()
+                .map(|(arrival, _)| &arrival.recipe),
+        )
+    }
+
+    /// The ids of the containers change if a prune removes them, but their keys stay.
+    fn keys(&self) -> Vec<&str> {
+        Vec::from_iter(
+            self.shipment
+                .transfer
+                .containers
+                .iter()
+                .map(|[key, _]| key.as_str()),
+        )
+    }
+
+    /// Protects the containers, their volumes and their copies from prunes on both nodes.
+    async fn protect(&self, services: &Services, target: &Engine) -> Result<()> {
+        let recipes = self.recipes();
+        let reservation = Reservation {
+            transfer: self.shipment.transfer.clone(),
+            images: recipes
+                .iter()
+                .flat_map(|recipe| recipe.images())
+                .cloned()
+                .collect(),
+            networks: recipes
+                .iter()
+                .flat_map(|recipe| recipe.networks.keys())
+                .cloned()
+                .collect(),
+        };
+        let reserve = outlast_prunes(|| async {
+            let reserved = target
+                .ask(Reserve::with(&reservation))
+                .await
+                .unless(Fault::Unsupported);
+            // A prune can have removed an image from the target since its copy.
+            for recipe in Vec::from_iter(recipes.iter().filter(|_| reserved.is_err())) {
+                let mut package = Package::new(
+                    services,
+                    services.site.local.inspect(&recipe.id).await?,
+                    true,
+                )
+                .await?;
+                package.send_images(&services.images, target).await?;
+            }
+            reserved.map(drop)
+        });
+        let keep = async {
+            for recipe in &recipes {
+                spares::keep(&services.inventories, &recipe.id).await?;
+            }
+            Ok(())
+        };
+        let (reserved, kept) = tokio::join!(reserve, keep);
+        reserved.and(kept).map_err(|error| {
+            error
+                .context("it could not be protected from a prune")
+                .with_hint("nothing was stopped; repeat the command")
+        })
+    }
+
+    async fn save(&self, site: &Site) -> Result<()> {
+        store::write(site, Stored::Departure, &self.shipment.transfer.id, self).await
+    }
+
+    /// Version 0.1.3 has no spares, and its transfer can still wait for the target.
+    async fn protect_after_upgrade(&self, inventories: &Inventories) {
+        for (recipe, key) in self.recipes().into_iter().zip(self.keys()) {
+            if self.phase == Phase::Committed && !inventories.claims.has_spare(key) {
+                persist(|| inventories.site.local.ping()).await;
+                let _ = spares::keep(inventories, &recipe.id).await;
+            }
+        }
+    }
+
+    /// Stores and publishes the intent, after which no endpoint gives the volumes to a further container.
+    async fn open(&self, inventories: &Inventories) -> Result<()> {
+        let (site, transfer) = (&inventories.site, &self.shipment.transfer);
+        let lease = site
+            .lock_all(
+                transfer
+                    .volumes
+                    .iter()
+                    .cloned()
+                    .map(ClusterLock::Volume)
+                    .collect(),
+            )
+            .await?;
+        for name in &transfer.volumes {
+            VolumeLocation::find(inventories, name).await?;
+        }
+        self.check_users(site, true).await?;
+        self.save(site).await?;
+        inventories
+            .change(|state| state.transfers.extend([transfer.clone()]))
+            .await?;
+        lease.check()?;
+        match transfer
+            .volumes
+            .iter()
+            .find(|name| backup::is_being_exported(site, name))
+        {
+            Some(name) => Err(
+                Error::conflict(format!("the volume {name} is being exported"))
+                    .with_hint("wait for the end of that"),
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops the containers, has the volumes copied, and commits.
+    async fn copy(
+        &mut self,
+        services: &Services,
+        target: &Engine,
+        client: &Reporter,
+    ) -> Result<()> {
+        let (site, engine, transfer) = (
+            &services.site,
+            &services.site.local,
+            self.shipment.transfer.clone(),
+        );
+        self.open(&services.inventories).await?;
+        self.protect(services, target).await?;
+        tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
+        for Recipe { id, .. } in self.recipes().into_iter().rev() {
+            unless_removed(engine, id, engine.stop(id).await).await?;
+        }
+        let mut done = 0;
+        for (name, usage) in &mut self.usages {
+            let volume = LocalVolume::open(site, name).await?;
+            *usage = volume.measure().await?;
+            let progress = |bytes| client.progress(done + bytes);
+            let fetch =
+                target.follow::<String>(Fetch::with(&transfer.id, transfer.from, name), progress);
+            let (copy, original) = tokio::try_join!(fetch, volume.digest())?;
+            if copy != original {
+                return Err(Error::conflict(format!("the copy of the volume {name} on {} differs from it", target.name))
+                    .with_hint("stop other programs that write to the volume; both file systems must store the same attributes"));
+            }
+            done += usage.bytes;
+        }
+        // A power cut of this host must not revive a writer.
+        for Recipe { id, .. } in self.recipes() {
+            unless_removed(engine, id, engine.set_restart_policy(id, None).await).await?;
+        }
+        Disk::sync(site).await?;
+        self.check_unchanged(site).await?;
+        self.phase = Phase::Committed;
+        self.save(site)
+            .await
+            .inspect_err(|_| self.phase = Phase::Copying)
+    }
+
+    /// Fails with a conflict if a further container has one of the volumes, or if a container runs that may not.
+    async fn check_users(&self, site: &Site, may_run: bool) -> Result<()> {
+        let is_expected =
+            |user: &Container| self.keys().contains(&user.key()) && (may_run || !user.is_running());
+        for name in self.usages.keys() {
+            if let Some(user) = disk::users(&site.local, name)
+                .await?
+                .iter()
+                .find(|user| !is_expected(user))
+            {
+                return Err(Error::conflict(format!(
+                    "{} has begun to use the volume {name} during its move",
+                    user.name()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails with a conflict if a client of the engine or a program of the host has used a volume since its copy.
+    async fn check_unchanged(&self, site: &Site) -> Result<()> {
+        self.check_users(site, false).await?;
+        for (name, usage) in &self.usages {
+            // Without the volume, its copy is the only one.
+            if let Some(volume) = LocalVolume::open(site, name)
+                .await
+                .unless(Fault::NotFound)?
+                && volume.measure().await?.fingerprint != usage.fingerprint
+            {
+                return Err(Error::conflict(format!(
+                    "the volume {name} has changed during its move"
+                ))
+                .with_hint("stop other programs that write to it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the change that [`check_unchanged`](Self::check_unchanged) finds, as soon as the engine responds.
+    async fn find_change(&self, site: &Site) -> Option<Error> {
+        let find = || async move {
+            match self.check_unchanged(site).await {
+                Err(error) if !error.is_conflict() => Err(error),
+                result => Ok(result.err()),
+            }
+        };
+        persist(find).await
+    }
+
+    /// Brings the transfer to its end, from any phase. `failure` is that of the copy.
+    async fn conclude(
+        &mut self,
+        inventories: &Inventories,
+        failure: Option<Error>,
+        client: Option<&Reporter>,
+    ) -> Result<Started> {
+        let (site, transfer) = (&inventories.site, self.shipment.transfer.clone());
+        let mut result = match self.phase {
+            Phase::Copying => {
+                Err(failure.unwrap_or_else(|| Error::unavailable("its agent has restarted")))
+            }
+            Phase::Committed => self.deliver(site, client).await,
+            Phase::Delivered => Ok(Started::new()),
+        };
+        match &result {
+            Err(error) => {
+                // The message of an engine can contain settings of a container.
+                tracing::warn!(volumes = ?transfer.volumes, fault = ?error.fault, "a move has failed, and its volumes stay");
+                if let Some(name) = persist(|| self.restart(inventories)).await {
+                    result = Err(error
+                        .clone()
+                        .context(format!("{name} could not start again after this failure")));
+                }
+            }
+            Ok(_)
+                if self.phase == Phase::Committed
+                    && let Some(change) = self.find_change(site).await =>
+            {
+                tracing::warn!(%change, "keeps the volumes of a completed move, because they differ from their copies");
+                result = Err(change.context("both nodes have its volumes now"));
+            }
+            Ok(started) => {
+                self.phase = Phase::Delivered;
+                self.delete_at_last(inventories, started, client).await;
+            }
+        }
+        let close = || async {
+            site.local.announce(&[]).await?;
+            inventories
+                .change(|state| state.transfers.retain(|other| *other != transfer))
+                .await?;
+            store::remove(site, Stored::Departure, &transfer.id).await
+        };
+        persist(close).await;
+        result
+    }
+
+    /// Asks the target until it has installed everything, has refused that, or is no member any more.
+    async fn deliver(&self, site: &Site, mut client: Option<&Reporter>) -> Result<Started> {
+        let (started, to, mut is_checked) =
+            (Instant::now(), self.shipment.transfer.to, client.is_some());
+        loop {
+            let nodes = site.nodes();
+            let node = (nodes.get(to))
+                .ok_or_else(|| Error::conflict(format!("{to} was removed from the cluster")))?;
+            if let Some(target) = &node.engine {
+                let change = if is_checked {
+                    None
+                } else {
+                    self.find_change(site).await
+                };
+                match target
+                    .ask(Install::with(change.is_some(), &self.shipment))
+                    .await
+                {
+                    Ok(answer) => {
+                        return answer
+                            .map_err(|refusal| change.unwrap_or_else(|| Error::conflict(refusal)));
+                    }
+                    Err(error) => {
+                        tracing::debug!(fault = ?error.fault, "the target of a move has not answered")
+                    }
+                }
+            }
+            if let Some(client) = client.take_if(|_| started.elapsed() > PATIENCE) {
+                let name = &node.name;
+                let error = Error::unavailable(format!("{name} has become unreachable after its volumes have arrived, and the move ends when it returns"))
+                    .with_hint(format!("start {name}; arpanet2 forget {name} starts the container on its earlier node"));
+                client.end_early(Err::<(), _>(error));
+            }
+            is_checked = false;
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the name of a container that could not start.
+    async fn restart(&self, inventories: &Inventories) -> Result<Option<String>> {
+        let (site, engine, mut failed) = (&inventories.site, &inventories.site.local, None);
+        for ((Arrival { recipe, .. }, should_run), key) in
+            self.shipment.containers.iter().zip(self.keys())
+        {
+            let Some(listed) = spares::find(inventories, key).await? else {
+                failed = failed.or(should_run.then(|| recipe.name.clone()));
+                continue;
+            };
+            let (id, inspected) = (listed.id(), engine.inspect(listed.id()).await?);
+            if recipe.settings.has_restart_policy() && !inspected.settings().has_restart_policy() {
+                unless_removed(
+                    engine,
+                    id,
+                    engine.set_restart_policy(id, Some(&recipe.settings)).await,
+                )
+                .await?;
+            }
+            if *should_run
+                && !inspected.is_running()
+                && start::try_start(site, engine, &inspected, &recipe.addresses)
+                    .await?
+                    .is_err()
+            {
+                failed = Some(recipe.name.clone());
+            }
+        }
+        // The restart policies must outlast the intent.
+        let _ = Disk::sync(site).await;
+        Ok(failed)
+    }
+
+    /// Repeats the deletion until it succeeds. The move is complete without it, so one that is stuck only becomes a problem in `status`.
+    async fn delete_at_last(
+        &self,
+        inventories: &Inventories,
+        started: &Started,
+        mut client: Option<&Reporter>,
+    ) {
+        let names = Vec::from_iter(
+            self.recipes()
+                .into_iter()
+                .map(|recipe| recipe.name.as_str()),
+        );
+        let (object, since) = (
+            format!("the earlier copy of {}", names.join(", ")),
+            Instant::now(),
+        );
+        while let Err(error) = self.delete(inventories).await {
+            let is_stuck = since.elapsed() >= STUCK_TIME && !error.is_unavailable();
+            if is_stuck {
+                inventories.report_stuck(&object, Some(&error)).await;
+                client
+                    .take()
+                    .inspect(|client| client.end_early(Ok(started)));
+            }
+            sleep(if is_stuck { STUCK_TIME } else { RETRY_INTERVAL }).await;
+        }
+        inventories.report_stuck(&object, None).await;
+    }
+
+    async fn delete(&self, inventories: &Inventories) -> Result<()> {
+        let (site, engine) = (&inventories.site, &inventories.site.local);
+        // A full disk can be the reason for the move. Without this phase, a restart only keeps the rest of the volumes.
+        let _ = self.save(site).await;
+        for key in self.keys() {
+            if let Some(listed) = spares::give_up(inventories, key).await? {
+                unless_removed(
+                    engine,
+                    listed.id(),
+                    engine.remove(listed.id(), RemovalOptions::PLAIN).await,
+                )
+                .await?;
+            }
+        }
+        for name in self.usages.keys() {
+            engine.remove_volume(name).await?;
+        }
+        // After a power cut, the volumes must not return without the intent.
+        Disk::sync(site).await
+    }
+}
+
+async fn check_target(
+    inventories: &Inventories,
+    target: &Engine,
+    usages: &BTreeMap<String, Usage>,
+) -> Result<()> {
+    let (own, other) = (
+        Disk::measure(&inventories.site, &[]).await?,
+        target.ask(MeasureDisk::with([])).await?,
+    );
+    let total = |field: fn(&Usage) -> u64| usages.values().map(field).sum::<u64>();
+    let lacks_inodes = other
+        .free_files
+        .is_some_and(|free| free < total(|usage| usage.files));
+    let leftover = usages
+        .keys()
+        .find(|name| inventories.transfers().hides_volume(target.node, name));
+    let obstacle = Disk::shortage(other.room, total(|usage| usage.bytes))
+        .or_else(|| lacks_inodes.then(|| "has too few free inodes".to_owned()))
+        .or_else(|| {
+            leftover
+                .map(|name| format!("has not removed its earlier copy of the volume {name} yet"))
+        })
+        .or_else(|| {
+            (own.user_mapping != other.user_mapping)
+                .then(|| "maps the users of containers differently".to_owned())
+        });
+    match obstacle {
+        Some(obstacle) => {
+            Err(Error::conflict(format!("{} {obstacle}", target.name))
+                .with_hint("choose another node"))
+        }
+        None => Ok(()),
+    }
+}

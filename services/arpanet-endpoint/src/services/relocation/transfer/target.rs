@@ -1,0 +1,325 @@
+//! The node that gets volumes. Each of its steps can be repeated.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use arpanet_util::file::replace_file_durably;
+use tokio::time::Instant;
+
+use super::{Fetch, Install, Reservation, Shipment, Started};
+use crate::docker::Status;
+use crate::error::{Error, Fault, Optional, Result};
+use crate::inventory::claims::Owner;
+use crate::inventory::{Inventories, StoredState};
+use crate::keepers;
+use crate::model::{AnyContainer, Generation, Order, Removal, Transfer};
+use crate::services::recipe::Arrival;
+use crate::services::successor::Successor;
+use crate::services::{Services, addresses, spares, start};
+use crate::transport::requests::Refresh;
+use crate::transport::retry::retry_if_missing;
+use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed};
+use crate::volumes::disk::{self, Disk, LocalVolume, staging_name};
+
+/// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
+const MARKER: &str = "arpanet2-transfer";
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+fn owner(transfer: &Transfer) -> Owner {
+    Owner::Arrival(transfer.from, transfer.id.clone())
+}
+
+/// Handles [`Reserve`].
+pub(crate) async fn reserve(
+    inventories: Arc<Inventories>,
+    Reservation {
+        transfer,
+        images,
+        networks,
+    }: Reservation,
+) -> Result<()> {
+    let (site, owner, mut staged) = (&inventories.site, owner(&transfer), Vec::new());
+    let _lock = site.lock_locally(LocalLock::Transfer(&transfer.id)).await;
+    keepers::keep_networks(&inventories, &owner, &networks).await?;
+    for name in &transfer.volumes {
+        staged.push(
+            LocalVolume::create_staging(site, name, transfer.from, &transfer.id)
+                .await?
+                .name,
+        );
+    }
+    for image in &images {
+        keepers::keep(
+            &inventories,
+            &owner,
+            Some(image),
+            Vec::from_iter(staged.iter().map(String::as_str)),
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// Handles [`Fetch`].
+pub(crate) fn fetch(inventories: &Arc<Inventories>, request: Fetch) -> Streamed {
+    let ((client, reply), shared) = (Reporter::new(), Arc::clone(inventories));
+    inventories.site.spawn(async move {
+        let (mut bytes, mut reported) = (0, Instant::now());
+        let progress = |count: usize| {
+            bytes += count as u64;
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                client.progress(bytes);
+            }
+        };
+        let _lock = shared
+            .site
+            .lock_locally(LocalLock::Transfer(&request.id))
+            .await;
+        let result = tokio::select! {
+            result = stage(&shared, &request, progress) => result,
+            () = client.closed() => return,
+        };
+        if result.is_err() {
+            let _ =
+                disk::discard_staged(&shared, &[request.volume].into(), request.node, &request.id)
+                    .await;
+        }
+        client.end(result).await;
+    });
+    reply
+}
+
+async fn stage(
+    inventories: &Inventories,
+    Fetch { id, node, volume }: &Fetch,
+    progress: impl FnMut(usize),
+) -> Result<String> {
+    let (staging, nodes) = (
+        LocalVolume::stage(inventories, volume, *node, id).await?,
+        inventories.site.nodes(),
+    );
+    staging
+        .fetch(nodes.live_engine(*node)?, volume, progress)
+        .await?;
+    let (digest, ()) = tokio::try_join!(staging.digest(), staging.sync())?;
+    let id = id.clone();
+    let mark =
+        move |path: &Path| replace_file_durably(&path.with_file_name(MARKER), id.as_bytes(), 0o600);
+    staging.access("store", mark).await.map(|()| digest)
+}
+
+/// Returns a volume of this node with whether it has the marker of a transfer, or `None` if it does not exist.
+pub(super) async fn find_marked<'a>(
+    site: &'a Site,
+    name: &str,
+    id: &str,
+) -> Result<Option<(LocalVolume<'a>, bool)>> {
+    let Some(volume) = LocalVolume::open(site, name)
+        .await
+        .unless(Fault::NotFound)?
+    else {
+        return Ok(None);
+    };
+    let read = |path: &Path| match fs::read(path.with_file_name(MARKER)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        content => content,
+    };
+    let is_marked = volume.access("read", read).await? == id.as_bytes();
+    Ok(Some((volume, is_marked)))
+}
+
+/// Handles [`Install`].
+pub(crate) async fn install(
+    services: Arc<Services>,
+    Install { cancel, shipment }: Install,
+) -> Result<Result<Started, String>> {
+    let (inventories, transfer) = (&services.inventories, &shipment.transfer.clone());
+    let _lock = services
+        .site
+        .lock_locally(LocalLock::Transfer(&transfer.id))
+        .await;
+    let has_receipt = || inventories.own().transfers.contains(transfer);
+    let accepted = match (has_receipt(), cancel) {
+        (true, _) => Ok(()),
+        (false, true) => Err(Error::conflict("its source has cancelled it")),
+        (false, false) => accept(&services, shipment).await,
+    };
+    match accepted {
+        Ok(()) => finish(inventories, transfer).await.map(Ok),
+        Err(error) if error.is_unavailable() || has_receipt() => Err(error),
+        Err(error) => undo(inventories, transfer)
+            .await
+            .map(|()| Err(error.to_string())),
+    }
+}
+
+/// Installs the volumes, creates the containers, and publishes the receipt.
+async fn accept(
+    services: &Services,
+    Shipment {
+        transfer,
+        volumes,
+        containers,
+    }: Shipment,
+) -> Result<()> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    for volume in &volumes {
+        site.local.create_volume(volume).await?;
+    }
+    // The spares of the containers take these keepers over.
+    for (Arrival { recipe, .. }, _) in &containers {
+        let mounted = Vec::from_iter(recipe.volumes.iter().map(|mount| mount.source.as_str()));
+        keepers::keep(inventories, &owner(&transfer), Some(&recipe.image), mounted).await?;
+    }
+    let (mut empty_volumes, mut ids) = (Vec::new(), Vec::new());
+    for name in &transfer.volumes {
+        empty_volumes.extend(
+            install_volume(site, name, &transfer.id)
+                .await?
+                .then_some(name.as_str()),
+        );
+    }
+    for ((arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
+        let order = if should_run {
+            Order::MoveStopFirst
+        } else {
+            Order::MoveStopped
+        };
+        let generation = Generation::after(Generation::of(arrival.recipe.settings.labels()), order);
+        let name = arrival.recipe.name.clone();
+        remove_unstarted(inventories, key).await?;
+        let successor = Successor {
+            key: key.clone(),
+            generation,
+            empty_volumes: &empty_volumes,
+        };
+        successor.create(services, arrival).await?;
+        let rename = || async {
+            let listed = spares::find(inventories, key).await?.unwrap_or_default();
+            site.local
+                .rename(listed.id(), &name)
+                .await
+                .map(|()| listed.id().to_owned())
+        };
+        ids.push(retry_if_missing(rename).await?);
+    }
+    Disk::sync(site).await?;
+    // A node that knows the receipt must know the volumes and the containers.
+    site.local.ask(Refresh::with(ids, false)).await?;
+    let publish = |state: &mut StoredState| {
+        for [key, _] in &transfer.containers {
+            state.removals.insert(Removal {
+                only_if_stopped: true,
+                ..Removal::new(transfer.from, key)
+            });
+        }
+        state.transfers.insert(transfer.clone());
+    };
+    inventories.change(publish).await
+}
+
+/// Gives the directory of a staging volume to a new volume, together with its marker. Returns whether the volume is empty.
+async fn install_volume(site: &Site, name: &str, id: &str) -> Result<bool> {
+    let node = &site.local.name;
+    if let Some((volume, true)) = find_marked(site, name, id).await? {
+        return volume.is_empty().await;
+    }
+    let Some((staging, true)) = find_marked(site, &staging_name(name, id), id).await? else {
+        return Err(Error::conflict(format!(
+            "the copy of the volume {name} was removed from {node}"
+        )));
+    };
+    let volume = LocalVolume::open(site, name).await?;
+    if !volume.is_empty().await? || !disk::users(&site.local, name).await?.is_empty() {
+        return Err(Error::conflict(format!(
+            "{node} has got another volume {name} meanwhile"
+        )));
+    }
+    let staged = staging.path.with_file_name("");
+    let replace = move |path: &Path| {
+        let _ = fs::remove_dir(path);
+        fs::rename(staged, path.with_file_name(""))
+    };
+    volume.access("install", replace).await?;
+    volume.is_empty().await
+}
+
+/// A container that a client of the engine has started can have written data, so it stays.
+async fn remove_unstarted(inventories: &Inventories, key: &str) -> Result<()> {
+    match spares::give_up(inventories, key).await? {
+        Some(listed) if listed.status() == Status::Created => {
+            inventories
+                .site
+                .local
+                .remove(listed.id(), RemovalOptions::PLAIN)
+                .await
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn undo(inventories: &Inventories, transfer: &Transfer) -> Result<()> {
+    let site = &inventories.site;
+    for [_, key] in &transfer.containers {
+        remove_unstarted(inventories, key).await?;
+    }
+    disk::discard_staged(inventories, &transfer.volumes, transfer.from, &transfer.id).await?;
+    for name in &transfer.volumes {
+        if let Some((volume, is_marked)) = find_marked(site, name, &transfer.id)
+            .await
+            .unless(Fault::Conflict)?
+            .flatten()
+            && (is_marked || volume.is_empty().await?)
+            && disk::users(&site.local, name).await?.is_empty()
+        {
+            volume.remove().await?;
+        }
+    }
+    Disk::sync(site).await
+}
+
+/// Starts the containers of a transfer with a receipt, and removes its traces.
+pub(super) async fn finish(inventories: &Inventories, transfer: &Transfer) -> Result<Started> {
+    let (site, engine, mut started) = (&inventories.site, &inventories.site.local, Started::new());
+    for name in &transfer.volumes {
+        if let Ok(Some((volume, true))) = find_marked(site, name, &transfer.id).await {
+            volume
+                .access("store", |path| fs::remove_file(path.with_file_name(MARKER)))
+                .await?;
+        }
+    }
+    for [_, key] in &transfer.containers {
+        let Some(listed) = spares::find(inventories, key).await? else {
+            continue;
+        };
+        if listed
+            .generation()
+            .is_some_and(|own| own.order == Order::MoveStopFirst)
+        {
+            let inspected = engine.inspect(listed.id()).await?;
+            let result = match (inspected.status(), inspected.start_error()) {
+                (Status::Created, "") => {
+                    start::try_start(
+                        site,
+                        engine,
+                        &inspected,
+                        &addresses::for_first_start(&inspected),
+                    )
+                    .await?
+                }
+                (Status::Created, failure) => Err(failure.to_owned()),
+                _ => Ok(()),
+            };
+            started.push((
+                listed.name().to_owned(),
+                result.map(|()| listed.id().to_owned()),
+            ));
+        }
+        engine.announce(&[listed.id()]).await?;
+    }
+    disk::discard_staged(inventories, &transfer.volumes, transfer.from, &transfer.id).await?;
+    Ok(started)
+}

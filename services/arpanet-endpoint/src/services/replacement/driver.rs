@@ -1,0 +1,316 @@
+//! Applies the [steps](crate::decisions::steps) of a replacement to a service, until it is settled or waits for a client.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::retirement::Retire;
+use super::{members, readiness};
+use crate::decisions::steps::{Action, Situation};
+use crate::docker::Container;
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, Removal, ServiceId};
+use crate::services::{addresses, start};
+use crate::transport::retry::{RETRY_INTERVAL, outlast_prunes};
+use crate::transport::{ClusterLock, Engine, Lease, Site};
+
+/// Time for which a step that fails is repeated.
+const RETRY_TIME: Duration = Duration::from_secs(15);
+
+/// Starts an inspected successor, and returns when it has its name and the traffic. The last one of a service also ends the deploy.
+///
+/// # Errors
+/// After a rollback, with the cause. [`Fault::Unavailable`] if its node stays unreachable.
+pub(crate) async fn deploy(inventories: Arc<Inventories>, successor: Container) -> Result<()> {
+    let (service, key) = (successor.unit(), successor.key());
+    let mut driver = Driver::lock(&inventories, service.clone()).await?;
+    let members = driver.run(Some(key)).await?;
+    let named = members
+        .iter()
+        .find(|member| member.key == key && member.place == Place::Current);
+    match (driver.failure, named) {
+        (None, Some(_)) => Ok(()),
+        (Some(failure), Some(member)) if member.generation.number > failure.generation => Ok(()),
+        (None, None) => {
+            let message = format!(
+                "the deploy of {service} was rolled back or superseded before {} had started",
+                successor.replica()
+            );
+            Err(Error::conflict(message).with_hint("run docker compose up again"))
+        }
+        (Some(Failure { generation, cause }), _) => {
+            let remaining = members
+                .iter()
+                .filter(|member| member.generation.number == generation);
+            let exception =
+                match Vec::from_iter(remaining.map(|member| member.name.as_str())).join(", ") {
+                    names if names.is_empty() => names,
+                    names => format!(", except for {names}, whose predecessor could not return"),
+                };
+            Err(Error::internal(format!(
+                "the new version of {service} was rolled back{exception}: {cause}"
+            )))
+        }
+    }
+}
+
+/// A generation that has been rolled back.
+struct Failure {
+    generation: u64,
+    cause: String,
+}
+
+/// The holder of the lock of a service.
+pub(in crate::services) struct Driver<'a> {
+    inventories: &'a Inventories,
+    site: &'a Site,
+    service: ServiceId,
+    lease: Lease,
+    /// See [`Situation`].
+    verdicts: BTreeMap<String, Result<(), String>>,
+    failure: Option<Failure>,
+}
+
+impl<'a> Driver<'a> {
+    /// Waits until no other task of any node changes the service.
+    pub(in crate::services) async fn lock(
+        inventories: &'a Inventories,
+        service: ServiceId,
+    ) -> Result<Self> {
+        let site = &*inventories.site;
+        let lease = site.lock(ClusterLock::Service(service.clone())).await?;
+        Ok(Self {
+            inventories,
+            site,
+            service,
+            lease,
+            verdicts: BTreeMap::new(),
+            failure: None,
+        })
+    }
+
+    /// Another task can have changed the service while the lock was lost. So that is taken again before each list.
+    pub(in crate::services) async fn members(&mut self) -> Result<Vec<Member>> {
+        self.lease.renew(self.site).await?;
+        members::list(self.inventories, &self.service).await
+    }
+
+    /// Lets a successor that a move or a failover has created under a temporary name replace its predecessor.
+    ///
+    /// # Errors
+    /// After a rollback, with the cause.
+    pub(in crate::services) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
+        let enlist = || async {
+            let restored = self.inventories.substitute(id, false).await;
+            let successor = Member::live(
+                engine.node,
+                &engine.inspect(restored.as_deref().unwrap_or(id)).await?,
+            );
+            members::rename(engine, &successor, Place::Next)
+                .await
+                .map(|()| successor.key)
+        };
+        let key = outlast_prunes(enlist).await?;
+        let members = self.run(Some(&key)).await?;
+        match self.failure {
+            _ if members
+                .iter()
+                .any(|member| member.key == key && member.place == Place::Current) =>
+            {
+                Ok(())
+            }
+            Some(failure) => Err(Error::conflict(failure.cause)),
+            None => Err(Error::conflict(
+                "a client has stopped or replaced it meanwhile",
+            )),
+        }
+    }
+
+    /// Returns the containers after the last step. See [`Situation`] for `requested`.
+    pub(super) async fn run(&mut self, requested: Option<&str>) -> Result<Vec<Member>> {
+        let mut failing_since = None;
+        loop {
+            let mut members = self.members().await?;
+            let earlier_failure = failing_since.take();
+            let since = earlier_failure.unwrap_or_else(Instant::now);
+            self.fail_lost_move(&mut members, since);
+            let verdicts = &self.verdicts.clone();
+            let Some((member, action)) = (Situation {
+                members: &members,
+                requested,
+                verdicts,
+            })
+            .next_step() else {
+                return Ok(members);
+            };
+            // A failover has already waited for the node.
+            let is_failover = |other: &Member| {
+                other.replica == member.replica
+                    && other.place == Place::Next
+                    && other.generation.order == Order::Failover
+            };
+            let engine = self.site.nodes().engine(member.node).cloned();
+            let result = match engine.filter(|_| !member.is_lost) {
+                Some(engine) => self.apply(&engine, member, action, &members).await,
+                None if !members.iter().any(is_failover)
+                    && self.site.can_return(member.node, since) =>
+                {
+                    Err(self.unreachable(member))
+                }
+                None if action == Action::Launch || self.must_stay(member, &members, requested) => {
+                    return Err(self.unreachable(member));
+                }
+                None => {
+                    self.inventories
+                        .remove_later(Removal::new(member.node, &member.key))
+                        .await?;
+                    continue;
+                }
+            };
+            if let Err(error) = result {
+                if failing_since
+                    .insert(earlier_failure.unwrap_or_else(Instant::now))
+                    .elapsed()
+                    > RETRY_TIME
+                {
+                    return Err(error);
+                }
+                tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    fn has_failed(&self, generation: u64) -> bool {
+        self.failure
+            .as_ref()
+            .is_some_and(|failure| failure.generation == generation)
+    }
+
+    /// Counts the successor of a move as failed if its node stays unreachable, so that its predecessor returns.
+    fn fail_lost_move(&mut self, members: &mut [Member], since: Instant) {
+        for member in members
+            .iter_mut()
+            .filter(|member| member.is_lost && member.place == Place::Next)
+        {
+            let Generation { number, order } = member.generation;
+            if [Order::MoveStartFirst, Order::MoveStopFirst].contains(&order)
+                && self.site.cluster.has_quorum()
+                && (self.has_failed(number) || !self.site.can_return(member.node, since))
+            {
+                let cause = format!(
+                    "{} has become unreachable",
+                    self.site.nodes().name(member.node)
+                );
+                self.failure = Some(Failure {
+                    generation: number,
+                    cause,
+                });
+                (member.place, member.is_running) = (Place::Failed, false);
+            }
+        }
+    }
+
+    async fn apply(
+        &mut self,
+        engine: &Engine,
+        member: &Member,
+        action: Action,
+        members: &[Member],
+    ) -> Result<()> {
+        match action {
+            Action::Launch => {
+                let verdict = self.launch(engine, member, members).await?;
+                self.verdicts.insert(member.id.clone(), verdict);
+                Ok(())
+            }
+            Action::Rename(place) => {
+                if place == Place::Failed && !self.has_failed(member.generation.number) {
+                    self.record_failure(engine, member).await;
+                }
+                members::rename(engine, member, place).await
+            }
+            Action::Retire => engine.ask(Retire::with(&member.id)).await,
+            Action::Remove => members::remove(engine, &member.id).await,
+        }
+    }
+
+    /// The inner error is the end of a sentence about the container.
+    async fn launch(
+        &self,
+        engine: &Engine,
+        member: &Member,
+        members: &[Member],
+    ) -> Result<Result<(), String>> {
+        let former = addresses::of_replica(self.site, member, members);
+        if !member.is_running
+            && let Err(error) = start::try_start(
+                self.site,
+                engine,
+                &engine.inspect(&member.id).await?,
+                &former,
+            )
+            .await?
+        {
+            return Ok(Err(format!("could not start: {error}")));
+        }
+        if member.generation.order == Order::Failover
+            && !members.iter().any(|other| other.succeeds(member))
+        {
+            return Ok(Ok(()));
+        }
+        let serving = members
+            .iter()
+            .filter(|other| other.place == Place::Current && other.is_running);
+        let earlier = serving.filter(|other| other.generation.number < member.generation.number);
+        let earlier = earlier.max_by_key(|other| (!other.is_lost, other.replica == member.replica));
+        readiness::verify(self.site, engine, &member.id, earlier, former).await
+    }
+
+    async fn record_failure(&mut self, engine: &Engine, member: &Member) {
+        let cause = match self.verdicts.get(&member.id) {
+            Some(Err(cause)) => cause.clone(),
+            _ => {
+                let defect = members::find_defect(&self.site.nodes(), member).await;
+                let inspected = engine.inspect(&member.id).await.unwrap_or_default();
+                readiness::explain(defect.unwrap_or(Defect::Restarted), &inspected)
+            }
+        };
+        // The output of a container can have secrets.
+        tracing::warn!(service = %self.service, container = member.replica, "a new version has not become ready, and is rolled back");
+        let log = readiness::last_lines(engine, &member.id).await;
+        let cause = format!("{} on {} {cause}{log}", member.replica, engine.name);
+        self.failure = Some(Failure {
+            generation: member.generation.number,
+            cause,
+        });
+    }
+
+    /// Whether a lost container must not be given up, because the other side of a partition can be rolling back to it.
+    ///
+    /// The majority decides that for a move, and a client for a deploy.
+    fn must_stay(&self, member: &Member, members: &[Member], requested: Option<&str>) -> bool {
+        let mut later = members
+            .iter()
+            .filter(|other| other.succeeds(member) && other.place != Place::Failed);
+        match later.any(|other| other.generation.order.is_move()) {
+            true => !self.site.cluster.has_quorum(),
+            false => member.place == Place::Old && requested.is_none(),
+        }
+    }
+
+    fn unreachable(&self, member: &Member) -> Error {
+        let (service, name, node) = (
+            &self.service,
+            &member.replica,
+            self.site.nodes().name(member.node),
+        );
+        Error::unavailable(format!(
+            "the deploy of {service} has stopped at {name}, because {node} is unreachable"
+        ))
+        .with_hint("run docker compose up again, which uses the other nodes")
+    }
+}

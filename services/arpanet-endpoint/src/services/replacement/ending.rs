@@ -1,0 +1,117 @@
+//! Lets a client stop or remove a replica that has several containers. It must end as the one container of an engine would.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+
+use super::members;
+use crate::docker::Container;
+use crate::error::{Fault, Optional, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, Member, Place, Removal};
+use crate::transport::{ClusterLock, Engine, Parameters, Verb};
+
+/// A stop must not wait until a successor is ready.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// It does wait for a rollback, which could otherwise start a container after the stop.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// What a client requests for a container.
+#[derive(Debug)]
+pub(crate) enum End {
+    Stop(Parameters),
+    Removal { is_forced: bool },
+}
+
+/// Makes an inspected container the only one of its replica. Returns false if it has been removed, so that the request needs no action.
+///
+/// The removal of a successor leaves its predecessor, because a client then means only what does not run.
+pub(crate) async fn prepare(
+    inventories: &Inventories,
+    engine: &Engine,
+    container: &Container,
+    end: &End,
+) -> Result<bool> {
+    let (site, nodes) = (&inventories.site, inventories.site.nodes());
+    let (id, replica, place) = (container.id(), container.replica(), container.place());
+    let is_involved = match (place, end) {
+        (Place::Next, End::Stop(_)) => true,
+        (Place::Current, End::Removal { is_forced: false }) if container.is_running() => false,
+        (Place::Current, _) => (nodes.containers())
+            .any(|known| known.replica() == replica && known.place() != Place::Current),
+        _ => false,
+    };
+    if !is_involved {
+        return Ok(true);
+    }
+    let service = container.unit();
+    let is_rolling_back = (members::list(inventories, &service).await?.iter())
+        .any(|member| member.place == Place::Failed);
+    let limit = if is_rolling_back {
+        ROLLBACK_TIMEOUT
+    } else {
+        LOCK_TIMEOUT
+    };
+    let lease = timeout(limit, site.lock(ClusterLock::Service(service.clone()))).await;
+    let mut others = members::list(inventories, &service).await?;
+    let exists = others.iter().any(|member| member.id == id);
+    // After a partition, a client can choose between two containers with the name.
+    let is_duplicate = |other: &Member| exists && [other.place, place] == [Place::Current; 2];
+    others.retain(|other| other.id != id && other.replica == replica && !is_duplicate(other));
+    // A successor that ends would cause a rollback, so the container itself stops last, and the others lose that role first.
+    for other in &others {
+        if other.place == Place::Next
+            && other.is_running
+            && let Some(engine) = nodes.engine(other.node).filter(|_| !other.is_lost)
+        {
+            members::rename(engine, other, Place::Old).await?;
+        }
+    }
+    drop(lease);
+    try_join_all(Vec::from_iter(
+        others
+            .iter()
+            .map(|other| end_other(inventories, other, end, !exists)),
+    ))
+    .await?;
+    // The deploy can have given it the name meanwhile.
+    if exists
+        && place == Place::Next
+        && let Err(error) = members::rename(
+            engine,
+            &Member::live(engine.node, container),
+            Place::Current,
+        )
+        .await
+        && engine.inspect(id).await?.place() != Place::Current
+    {
+        return Err(error);
+    }
+    Ok(exists)
+}
+
+/// Stops and removes another container of the replica. After a rollback, the one with the name stands in for that of the request.
+async fn end_other(
+    inventories: &Inventories,
+    member: &Member,
+    end: &End,
+    is_rolled_back: bool,
+) -> Result<()> {
+    let nodes = inventories.site.nodes();
+    let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
+        return inventories
+            .remove_later(Removal::new(member.node, &member.key))
+            .await;
+    };
+    if let End::Stop(parameters) = end {
+        engine
+            .act(Verb::Stop, &member.id, parameters)
+            .await
+            .unless(Fault::NotFound)?;
+        if is_rolled_back && member.place == Place::Current {
+            return Ok(());
+        }
+    }
+    members::remove(engine, &member.id).await
+}

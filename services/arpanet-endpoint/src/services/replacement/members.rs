@@ -1,0 +1,108 @@
+//! Lists, renames and removes the containers of a service.
+
+use arpanet_core::application::Cause;
+use futures_util::future::join_all;
+
+use crate::docker::{Status, labels};
+use crate::error::{Fault, Optional, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, Defect, Member, Place, ServiceId};
+use crate::transport::{Engine, Nodes, RemovalOptions, Selection};
+
+/// Asks all engines for the containers of a service. Those of a deploy that a prune has just removed are restored first.
+pub(in crate::services) async fn list(
+    inventories: &Inventories,
+    service: &ServiceId,
+) -> Result<Vec<Member>> {
+    let nodes = inventories.site.nodes();
+    let filter = match service {
+        ServiceId::InProject { project, name } => vec![
+            format!("{}={project}", labels::PROJECT),
+            format!("{}={name}", labels::SERVICE),
+        ],
+        _ => vec![labels::ID.to_owned()],
+    };
+    let mut answers = nodes.list(Selection::Labels(&filter)).await?;
+    let is_expected =
+        |known: &ContainerSummary| known.place() != Place::Current && known.unit() == *service;
+    if inventories
+        .restore_pruned(&answers.found, is_expected)
+        .await
+    {
+        answers = nodes.list(Selection::Labels(&filter)).await?;
+    }
+    let (removals, mut members) = (inventories.removals(), Vec::new());
+    for (engine, list) in &answers.found {
+        for listed in list {
+            // One that a prune is removing would count as a container that has exited.
+            if listed.unit() == *service
+                && !removals.covers(listed)
+                && !engine.has_removed(listed).await
+            {
+                members.push(Member::live(engine.node, listed));
+            }
+        }
+    }
+    for node in &answers.unreachable {
+        let lost = inventories
+            .lost_on(node)
+            .into_iter()
+            .map(|lost| lost.summary);
+        members.extend(
+            lost.filter(|known| known.unit() == *service)
+                .map(|known| Member::lost(node.address, &known)),
+        );
+    }
+    let all = members.clone();
+    let on_trial = members.iter_mut().filter(|member| {
+        member.place == Place::Current && all.iter().any(|other| member.succeeds(other))
+    });
+    let checks = on_trial.map(|member| async {
+        member.is_broken = find_defect(&nodes, member)
+            .await
+            .is_some_and(Defect::blames_version);
+    });
+    join_all(Vec::from_iter(checks)).await;
+    Ok(members)
+}
+
+/// Inspects a container, because a list shows neither a lack of memory nor an earlier restart.
+pub(super) async fn find_defect(nodes: &Nodes, member: &Member) -> Option<Defect> {
+    let engine = nodes.engine(member.node).filter(|_| !member.is_lost)?;
+    let cause = nodes
+        .container(&member.id)
+        .and_then(|(_, known)| known.condition().cause);
+    Defect::of(
+        &engine.inspect(&member.id).await.ok()?,
+        cause == Some(Cause::Unhealthy),
+    )
+}
+
+/// Gives a container the name of a place. Returns when the inventories have that name.
+pub(crate) async fn rename(engine: &Engine, member: &Member, place: Place) -> Result<()> {
+    let (id, name) = (&member.id, member.name_in(place));
+    if let Err(error) = engine.rename(id, &name).await {
+        // Docker 20.10 cannot rename a container that waits for its restart: "sandbox … not found".
+        if !error.is_not_found() || engine.inspect(id).await?.status() != Status::Restarting {
+            return Err(error);
+        }
+        engine.stop(id).await?;
+        let renamed = engine.rename(id, &name).await;
+        if !place.is_retired() {
+            engine.start(id).await?;
+        }
+        renamed?;
+    }
+    let _ = engine.announce(&[id]).await;
+    Ok(())
+}
+
+/// As in Compose, the anonymous volumes stay, because the successor can have them.
+pub(super) async fn remove(engine: &Engine, id: &str) -> Result<()> {
+    engine
+        .remove(id, RemovalOptions::FORCED)
+        .await
+        .unless(Fault::NotFound)?;
+    let _ = engine.announce(&[id]).await;
+    Ok(())
+}

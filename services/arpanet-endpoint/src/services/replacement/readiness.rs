@@ -1,0 +1,311 @@
+//! Waits until a successor is ready, on its own node, or explains why it is not.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use arpanet_core::health::ContainerHealth;
+use arpanet_core::ingress::IngressPort;
+use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec};
+use arpanet_core::{AppAddr, ContainerName, label};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::sockets::{ListListeners, Sockets};
+use crate::docker::{Container, Settings};
+use crate::error::Result;
+use crate::model::{Defect, Member, policy};
+use crate::transport::{Engine, Site, peer_requests};
+
+/// The start period of the engine's check is added.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Docker's default for one run of a check.
+const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a container without a check or a port must run.
+const MIN_UPTIME: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_OUTPUT_BYTES: usize = 2_000;
+const LOG_LINES: usize = 15;
+
+peer_requests! {
+    /// Waits until a started container is ready, and gives it the traffic of its `former` addresses, too.
+    ///
+    /// `listeners` are the ports of the previous version. The error in the reply is the end of a sentence about the container.
+    POST "replacement/verify" since MOVES: Verify(container: String, listeners: BTreeSet<u16>, former: Vec<AppAddr>) -> Result<(), String>;
+    /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
+    POST "replacement/ready" since MOVES: IsMarkedReady(container: String) -> bool;
+}
+
+/// Sends [`Verify`]. `earlier` runs the previous version.
+pub(super) async fn verify(
+    site: &Site,
+    engine: &Engine,
+    id: &str,
+    earlier: Option<&Member>,
+    former: Vec<AppAddr>,
+) -> Result<Result<(), String>> {
+    let mut listeners = BTreeSet::new();
+    if let Some(earlier) = earlier
+        && let Some(engine) = site.nodes().engine(earlier.node)
+    {
+        listeners = engine
+            .ask(ListListeners::with(&earlier.id))
+            .await
+            .unwrap_or_default();
+    }
+    engine.ask(Verify::with(id, listeners, former)).await
+}
+
+/// Same as [`verify`], for a started container without a running predecessor. The inner error ends with the last lines of its log.
+pub(in crate::services) async fn wait_until_ready(
+    site: &Site,
+    engine: &Engine,
+    id: &str,
+) -> Result<Result<(), String>> {
+    let former = Member::live(engine.node, &engine.inspect(id).await?).former_addresses;
+    match verify(site, engine, id, None, former).await? {
+        Ok(()) => Ok(Ok(())),
+        Err(cause) => Ok(Err(cause + &last_lines(engine, id).await)),
+    }
+}
+
+/// Handles [`Verify`].
+pub(crate) async fn verify_here(site: &Site, request: Verify) -> Result<Result<(), String>> {
+    let container = site.local.inspect(&request.container).await?;
+    let trial = Trial {
+        site,
+        name: container.name().parse()?,
+        settings: container.settings(),
+        container,
+        earlier_ports: request.listeners,
+        obstacle: Mutex::new("it has no address in the cluster".to_owned()),
+    };
+    let verdict = trial.wait().await?;
+    if verdict.is_ok() {
+        site.cluster
+            .mark_ready(&trial.name, &request.former)
+            .await?;
+    }
+    Ok(verdict)
+}
+
+/// A started container of this node.
+struct Trial<'a> {
+    site: &'a Site,
+    name: ContainerName,
+    container: Container,
+    settings: Settings,
+    /// The ports at which the previous version listens.
+    earlier_ports: BTreeSet<u16>,
+    /// Why it is not ready yet.
+    obstacle: Mutex<String>,
+}
+
+impl Trial<'_> {
+    async fn wait(&self) -> Result<Result<(), String>> {
+        let default = DEFAULT_TIMEOUT + self.settings.check_time("StartPeriod");
+        let limit = policy::update_timeout(self.container.labels())
+            .ok()
+            .flatten()
+            .unwrap_or(default);
+        let verdict = tokio::select! {
+            biased;
+            failure = self.wait_for_defect() => Err(failure?),
+            verdict = self.pass_checks() => verdict,
+            () = sleep(limit) => Err(format!(
+                "has not become ready within {} (the label {} sets this time): {}",
+                humantime::format_duration(limit),
+                label::UPDATE_TIMEOUT,
+                self.obstacle.lock()
+            )),
+        };
+        Ok(verdict)
+    }
+
+    async fn wait_for_defect(&self) -> Result<String> {
+        loop {
+            let current = self.site.local.inspect(self.container.id()).await?;
+            let restart =
+                (current.started_at() != self.container.started_at()).then_some(Defect::Restarted);
+            if let Some(defect) = Defect::of(&current, false).or(restart) {
+                return Ok(explain(defect, &current));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn pass_checks(&self) -> Result<(), String> {
+        let has_own_check = loop {
+            match self.site.cluster.check_result(&self.name) {
+                Some(ContainerHealth::Failing { why }) => {
+                    return Err(format!("{}: {why}", Defect::Unhealthy));
+                }
+                Some(ContainerHealth::Starting { why: Some(why) }) => {
+                    *self.obstacle.lock() = format!("its health check fails: {why}")
+                }
+                Some(ContainerHealth::Starting { .. })
+                    if !self.site.gives_address(&self.container) =>
+                {
+                    break false;
+                }
+                Some(ContainerHealth::Starting { .. }) => {}
+                result => break result.is_some(),
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        match self.settings.check_command() {
+            Some(command) => self.pass_engine_check(&ExecSpec::new(command)).await,
+            None if has_own_check => {}
+            None => self.accept_connections().await,
+        }
+        Ok(())
+    }
+
+    /// Runs the engine's check at short intervals. The engine itself first runs it after a whole interval, which is 30 s by default.
+    async fn pass_engine_check(&self, command: &ExecSpec) {
+        let limit = Some(self.settings.check_time("Timeout")).filter(|time| !time.is_zero());
+        let (limit, started) = (limit.unwrap_or(DEFAULT_CHECK_TIMEOUT), Instant::now());
+        *self.obstacle.lock() = "its health check does not end".to_owned();
+        loop {
+            *self.obstacle.lock() = match timeout(limit, self.run(command)).await {
+                Ok(Ok((0, _))) => return,
+                Ok(Ok((code, output))) => {
+                    format!("its health check exits with code {code}{}", quote(&output))
+                }
+                Ok(Err(error)) => format!("its health check could not run: {error}"),
+                Err(_) => format!("its health check does not end within {limit:?}"),
+            };
+            sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, MAX_CHECK_INTERVAL)).await;
+        }
+    }
+
+    /// Returns the exit code and the start of the output.
+    async fn run(&self, command: &ExecSpec) -> arpanet_core::Result<(i32, Vec<u8>)> {
+        let Exec {
+            input, mut output, ..
+        } = self
+            .site
+            .cluster
+            .runtime()?
+            .exec(&self.name, command)
+            .await?;
+        let mut text = Vec::new();
+        drop(input);
+        loop {
+            match output.recv().await {
+                Some(ExecOutput::Output(chunk)) => {
+                    text.extend(chunk.bytes.iter().take(MAX_OUTPUT_BYTES - text.len()))
+                }
+                Some(ExecOutput::Exited(code)) => return Ok((code, text)),
+                _ => return Ok((-1, text)),
+            }
+        }
+    }
+
+    async fn accept_connections(&self) {
+        let (ports, started) = (
+            expected_ports(&self.settings, &self.earlier_ports),
+            Instant::now(),
+        );
+        loop {
+            let sockets = Sockets::of(self.site, &self.container).await;
+            let obstacle = match sockets.map(|sockets| sockets.listening) {
+                Some(listening) if !ports.is_empty() => {
+                    let is_needed = |port: &&u16| {
+                        self.earlier_ports.contains(port) || ports.is_disjoint(&listening)
+                    };
+                    let missing = ports.difference(&listening).find(is_needed);
+                    missing.map(|port| format!("it accepts no connections at the port {port}"))
+                }
+                Some(listening) if listening.is_empty() && !self.earlier_ports.is_empty() => {
+                    Some("it accepts no connections, unlike its predecessor".to_owned())
+                }
+                _ => (started.elapsed() < MIN_UPTIME).then(|| {
+                    format!("it has neither a check nor a port, and must run for {MIN_UPTIME:?}")
+                }),
+            };
+            match obstacle {
+                Some(obstacle) => *self.obstacle.lock() = obstacle,
+                None => return,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the TCP ports that a container's settings name. Those of `EXPOSE` count only if its predecessor uses them.
+fn expected_ports(settings: &Settings, earlier: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let config = label::parse(&settings.labels().to_map(), None);
+    let published = config.published.iter().flat_map(|home| &home.ports);
+    let public =
+        (config.ingress.iter().copied()).chain(published.map(|port| IngressPort::from(*port)));
+    let public = public
+        .filter(|port| !port.public().is_udp())
+        .map(IngressPort::container_port);
+    let mut named = BTreeSet::from_iter(public.chain(config.service.map(|service| service.port)));
+    named.remove(&0);
+    match named.is_empty() {
+        true => &settings.exposed_tcp_ports() & earlier,
+        false => named,
+    }
+}
+
+/// Describes the defect of an inspected container, as the end of a sentence about it.
+pub(super) fn explain(defect: Defect, container: &Container) -> String {
+    match defect {
+        Defect::Unhealthy => format!(
+            "{defect}{}",
+            quote(container.last_check_output().as_bytes())
+        ),
+        _ => defect.to_string(),
+    }
+}
+
+/// Returns the output of a check as an addition to a sentence.
+fn quote(output: &[u8]) -> String {
+    match printable(output).trim() {
+        "" => String::new(),
+        text => format!(", and prints: {text}"),
+    }
+}
+
+/// Returns the end of an output. Control characters would reach the terminal of a client.
+fn printable(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&output[output.len().saturating_sub(MAX_OUTPUT_BYTES)..]);
+    text.replace(
+        |letter: char| letter.is_control() && !['\n', '\t'].contains(&letter),
+        "",
+    )
+}
+
+/// Returns the end of a container's log as an addition to a message. It is empty if the engine has none.
+pub(super) async fn last_lines(engine: &Engine, id: &str) -> String {
+    match printable(&engine.log(id, LOG_LINES).await.unwrap_or_default()).trim_end() {
+        "" => String::new(),
+        lines => format!("\nThe last lines of its log:\n{lines}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn expects_an_exposed_port_only_without_others_and_if_the_predecessor_uses_it() {
+        let ports = |all: Value, earlier: &[u16]| {
+            let exposed = json!({"80/tcp": {}, "443/tcp": {}, "53/udp": {}});
+            let json = json!({"Labels": all, "ExposedPorts": exposed});
+            Vec::from_iter(expected_ports(
+                &Settings { json },
+                &earlier.iter().copied().collect(),
+            ))
+        };
+        assert_eq!(ports(json!({}), &[53, 80, 9000]), [80]);
+        assert_eq!(ports(json!({label::SERVICE: "web"}), &[]), [0; 0]);
+        let named =
+            json!({label::INGRESS: "8080:81,53/udp", label::SERVICE: "web", label::PORT: "82"});
+        assert_eq!(ports(named, &[80]), [81, 82]);
+    }
+}

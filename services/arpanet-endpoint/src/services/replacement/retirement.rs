@@ -1,0 +1,100 @@
+//! Stops a replaced container of this node, after its last request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::sockets::Sockets;
+use crate::docker::Status;
+use crate::error::{Error, Result};
+use crate::model::{AnyContainer, Place};
+use crate::transport::retry::{RESTART_TIME, RETRY_INTERVAL};
+use crate::transport::{LocalLock, Site, peer_requests};
+
+/// Time in which a node gets the records of a renamed container.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for connections that were on their way, and for the nodes without an endpoint.
+const SETTLING_TIME: Duration = Duration::from_millis(500);
+/// Docker's default for `stop_grace_period`.
+const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+peer_requests! {
+    /// Replies when a replaced container has stopped.
+    POST "replacement/retire" since MOVES: Retire(container: String) -> ();
+    /// Replies when the receiver has applied the new `name` of a container on a `node`.
+    POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: String) -> ();
+}
+
+/// Handles [`Retire`].
+pub(crate) async fn retire(site: &Site, id: &str) -> Result<()> {
+    let _lock = site.lock_locally(LocalLock::Retirement(id)).await;
+    drain_and_stop(site, id).await
+}
+
+/// Retires a container in the background, unless that is under way.
+pub(super) fn begin(site: &Arc<Site>, id: &str) {
+    if let Ok(lock) = site.mutex(LocalLock::Retirement(id)).try_lock_owned() {
+        let (shared, id) = (Arc::clone(site), id.to_owned());
+        site.spawn(async move { drop((drain_and_stop(&shared, &id).await, lock)) });
+    }
+}
+
+async fn drain_and_stop(site: &Site, id: &str) -> Result<()> {
+    let container = site.local.inspect(id).await?;
+    if container.status() == Status::Running && container.place() == Place::Old {
+        if site.gives_address(&container) {
+            let _ = timeout(RESTART_TIME, wait_for_handover(site, container.name())).await;
+        }
+        sleep(SETTLING_TIME).await;
+        let idle = async {
+            while (Sockets::of(site, &container).await)
+                .is_some_and(|sockets| sockets.connections > 0)
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(
+            container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE),
+            idle,
+        )
+        .await;
+    }
+    // It can have got its name back meanwhile.
+    if site.local.inspect(id).await?.place().is_retired() {
+        // A rollback needs it again.
+        let _ = site.local.keep(id).await;
+        site.local.stop(id).await?;
+    }
+    Ok(())
+}
+
+/// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
+async fn wait_for_handover(site: &Site, name: &str) {
+    let since = Instant::now();
+    while let Ok(answers) = site
+        .nodes()
+        .ask_each(ConfirmHandover::with(site.local.node, name))
+        .await
+        && (answers.unreachable.iter()).any(|node| site.can_return(node.address, since))
+    {
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Handles [`ConfirmHandover`].
+pub(crate) async fn confirm_handover(
+    site: &Site,
+    ConfirmHandover { node, name }: ConfirmHandover,
+) -> Result<()> {
+    match site
+        .cluster
+        .wait_for_container(node, &name.parse()?, RECORD_TIMEOUT)
+        .await
+    {
+        true => Ok(()),
+        false => Err(Error::unavailable(format!("{name} has no address"))),
+    }
+}

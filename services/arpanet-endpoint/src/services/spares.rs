@@ -1,0 +1,264 @@
+//! A *spare* is the stored inspection of a container that a move, a deploy or an import keeps from running.
+//!
+//! A prune on an engine's own socket cannot be refused, and removes each stopped container. The node then creates it again, with the
+//! same [key](AnyContainer::key) and another id. The files outside of its mounts and its log are lost. A [keeper](crate::keepers)
+//! has its images and its volumes meanwhile. The [`cause`] of a removal decides whether a restoration is wanted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::reconciler::{Duty, Wake};
+use super::{Services, successor};
+use crate::docker::{Container, Status};
+use crate::error::{Error, Fault, Optional, Result};
+use crate::inventory::claims::Owner;
+use crate::inventory::{Inventories, cause};
+use crate::keepers;
+use crate::model::{AnyContainer, ContainerSummary, Order, Place, temporary_name};
+use crate::transport::retry::outlast_prunes;
+use crate::transport::store::{self, Stored};
+use crate::transport::{Engine, LocalLock, RemovalOptions, Selection, Site};
+
+/// How long a spare waits for a client to start its container, as after `compose create` or an import.
+const START_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for the changes that the inventory does not show.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+fn owner(key: &str) -> Owner {
+    Owner::Spare(key.to_owned())
+}
+
+/// Protects a container of this node until it runs under its own name. Does nothing for one that no endpoint has created.
+///
+/// # Errors
+/// [`Fault::NotFound`] if the container or its image is missing, and those of the engine and the disk.
+pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
+    let (site, engine) = (&inventories.site, &inventories.site.local);
+    let container = engine.inspect(id).await?;
+    if !container.is_placed() {
+        return Ok(());
+    }
+    let (key, mounts) = (container.key(), container.data_volumes());
+    let (lock, owner) = (site.lock_locally(LocalLock::Spare(key)).await, owner(key));
+    let volumes = Vec::from_iter(mounts.iter().map(|mount| mount.source.as_str()));
+    let mut are_in_use = true;
+    for name in &volumes {
+        let users = engine.containers(Selection::Volume(name)).await?;
+        are_in_use &= users.iter().any(Container::is_running);
+    }
+    keepers::keep_networks(inventories, &owner, Vec::from_iter(container.networks())).await?;
+    let kept = keepers::keep(inventories, &owner, Some(container.image_id()), volumes).await;
+    for image in container.mounted_images() {
+        let _ = keepers::keep(inventories, &owner, Some(image), []).await;
+    }
+    inventories.spares_changed.notify_one();
+    // If a prune has removed the container meanwhile, and then an unused volume, the keeper has got an empty one.
+    if engine.lacks(id).await && !(are_in_use && kept.is_ok()) {
+        return kept.and(Err(Error::not_found(format!("No such container: {id}"))));
+    }
+    store::write(site, Stored::Spare, key, &container).await?;
+    drop(lock);
+    // Only the inventory notices a later removal, so it must know the container.
+    inventories.refresh_containers(&[id]).await?;
+    find(inventories, key).await?;
+    kept
+}
+
+/// Ends the protection of a container. The caller holds its [lock](LocalLock::Spare).
+pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> {
+    if inventories.claims.has_spare(key) {
+        store::remove(&inventories.site, Stored::Spare, key).await?;
+        keepers::release(inventories, &owner(key)).await?;
+        // The inventory has kept the container, also if it is missing.
+        if let Some(known) = summary(&inventories.site, key) {
+            inventories.refresh_containers(&[&known.id]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Ends the protection of a container, and returns it as listed, if it exists.
+pub(super) async fn give_up(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+    let _lock = inventories.site.lock_locally(LocalLock::Spare(key)).await;
+    discard(inventories, key).await?;
+    list(&inventories.site.local, key).await
+}
+
+async fn list(engine: &Engine, key: &str) -> Result<Option<Container>> {
+    match engine.containers(Selection::Key(key)).await?.pop() {
+        Some(listed) if engine.has_removed(&listed).await => Ok(None),
+        listed => Ok(listed),
+    }
+}
+
+/// Returns the listed container of this node with a key. Restores it first if it has a spare, and no command has removed it.
+pub(crate) async fn find(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+    let _lock = inventories.site.lock_locally(LocalLock::Spare(key)).await;
+    outlast_prunes(|| find_once(inventories, key)).await
+}
+
+async fn find_once(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+    let (site, engine) = (&inventories.site, &inventories.site.local);
+    let listed = list(engine, key).await?;
+    if !inventories.claims.has_spare(key) {
+        return Ok(listed);
+    }
+    let Some(spare) = store::read::<Container>(site, Stored::Spare, key).await? else {
+        return discard(inventories, key).await.map(|()| listed);
+    };
+    match &listed {
+        Some(found) if found.id() == spare.id() || found.status() != Status::Created => {
+            return Ok(listed);
+        }
+        // An interrupted restoration has left it, and it can lack networks and files.
+        Some(incomplete) => {
+            engine
+                .remove_in_engine(incomplete.id(), RemovalOptions::PLAIN)
+                .await?
+        }
+        None => {}
+    }
+    let Some(id) = restore(inventories, &spare).await? else {
+        return discard(inventories, key).await.map(|()| None);
+    };
+    inventories.refresh_containers(&[&id, spare.id()]).await?;
+    let pruned_again = || Error::conflict("prunes keep removing the container");
+    list(engine, key).await?.ok_or_else(pruned_again).map(Some)
+}
+
+/// Returns the id of the new container, or `None` if there should or can be none.
+async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<String>> {
+    let (site, engine) = (&inventories.site, &inventories.site.local);
+    let destruction = cause::of_removal(engine, spare.id()).await;
+    if destruction.is_by_command && !is_leaving(inventories, spare.key()) {
+        return Ok(None);
+    }
+    let known = summary(site, spare.key());
+    // Without this check, the engine would create empty volumes.
+    let check_objects = async {
+        for mount in spare.data_volumes() {
+            engine.volume(&mount.source).await?;
+        }
+        engine.image(spare.image_id()).await
+    };
+    if check_objects.await.unless(Fault::NotFound)?.is_none() {
+        if let Some(known) = &known {
+            inventories.note_loss(known).await?;
+        }
+        return Ok(None);
+    }
+    let name = destruction.name.or(known.map(|known| known.name));
+    let name = name.unwrap_or_else(|| spare.name().to_owned());
+    if engine.inspect(&name).await.is_ok() {
+        return Ok(None);
+    }
+    let id = match successor::recreate(site, spare, &name).await {
+        // If a prune overtakes a rename, Docker keeps the new name reserved until its restart.
+        Err(error) if error.fault == Fault::NameInUse && engine.lacks(&name).await => {
+            let (replica, _) = Place::of(&name, spare.labels(), false);
+            successor::recreate(site, spare, &temporary_name(spare.id(), replica)).await?
+        }
+        created => created?,
+    };
+    tracing::warn!(
+        container = name,
+        "has created a container again that a prune had removed"
+    );
+    store::write(
+        site,
+        Stored::Spare,
+        spare.key(),
+        &engine.inspect(&id).await?,
+    )
+    .await?;
+    Ok(Some(id))
+}
+
+/// Whether a transfer has stopped a container of this node, and needs it if that is undone.
+fn is_leaving(inventories: &Inventories, key: &str) -> bool {
+    let (own, local) = (inventories.own(), inventories.site.local.node);
+    (own.transfers.iter()).any(|transfer| transfer.from == local && transfer.has_container(key))
+}
+
+fn summary(site: &Site, key: &str) -> Option<ContainerSummary> {
+    let inventory = site.inventory();
+    let mut containers = inventory.containers.values();
+    containers.find(|known| known.key() == key).cloned()
+}
+
+/// Restores a container, or ends its protection if it no longer waits for a start.
+async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result<()> {
+    let site = &inventories.site;
+    let Some(listed) = find(inventories, key).await? else {
+        return Ok(());
+    };
+    let _lock = site.lock_locally(LocalLock::Spare(key)).await;
+    let Some(spare) = store::read::<Container>(site, Stored::Spare, key).await? else {
+        return Ok(());
+    };
+    let current = match site.local.inspect(spare.id()).await {
+        // A client has started an incomplete restoration, which `find` has accepted.
+        Err(error) if error.is_not_found() && listed.id() != spare.id() && listed.is_running() => {
+            return discard(inventories, key).await;
+        }
+        inspected => inspected?,
+    };
+    let has_run = current.is_running() || current.started_at() != spare.started_at();
+    let generation = current
+        .generation()
+        .filter(|_| current.status() == Status::Created);
+    let is_needed = match (current.place(), generation.map(|own| own.order)) {
+        (Place::Current, Some(Order::MoveStopped)) => false,
+        // No client will start it, and it has the only copy of its data.
+        (Place::Current, Some(Order::MoveStopFirst)) => true,
+        (Place::Current, _) => !has_run && age < START_TIMEOUT,
+        // Each restoration would otherwise delay the removal of an abandoned successor.
+        (Place::Temporary, _) => age < CHECK_INTERVAL * 2,
+        _ => true,
+    };
+    match is_needed || is_leaving(inventories, key) {
+        true => Ok(()),
+        false => discard(inventories, key).await,
+    }
+}
+
+/// Maintains all spares. Also gives one to each container of a deploy that an earlier version of arpanet2 has begun.
+#[derive(Debug, Default)]
+pub(super) struct Spares {
+    /// When this process has first seen each spare, by its key.
+    since: BTreeMap<String, Instant>,
+}
+
+impl Duty for Spares {
+    async fn prepare(&mut self, services: &Services) {
+        while (keepers::remove_orphans(&services.inventories).await)
+            .is_err_and(|error| error.is_unavailable())
+        {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        let inventories = &services.inventories;
+        for known in services.site.inventory().containers.values() {
+            if known.place().suffix().is_some() && !inventories.claims.has_spare(known.key()) {
+                let _ = keep(inventories, &known.id).await;
+            }
+        }
+        let (mut earlier, mut pause) = (std::mem::take(&mut self.since), CHECK_INTERVAL);
+        for owner in inventories.claims.owners() {
+            let Owner::Spare(key) = owner else { continue };
+            let since = earlier.remove(&key).unwrap_or_else(Instant::now);
+            if let Err(error) = maintain(inventories, &key, since.elapsed()).await {
+                tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
+                pause = RETRY_INTERVAL;
+            }
+            self.since.insert(key, since);
+        }
+        Wake::AtLocalChange((!self.since.is_empty()).then_some(pause))
+    }
+}

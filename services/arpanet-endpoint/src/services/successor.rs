@@ -1,0 +1,207 @@
+//! Creates a container on this node that stands for an earlier one: for one of another node, or for one that a prune has removed.
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+
+use super::builder::{Blueprint, Purpose};
+use super::recipe::{Arrival, Recipe};
+use super::{Services, homes};
+use crate::docker::mounts::{is_anonymous, is_docker_socket};
+use crate::docker::{Container, Settings, labels};
+use crate::error::Result;
+use crate::files::copies::{self, CopiedFiles};
+use crate::files::uploads;
+use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, temporary_name};
+use crate::transport::retry::retry_if_missing;
+use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
+
+/// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
+const MAX_FORMER_IDS: usize = 8;
+
+peer_requests! {
+    /// Creates the successor of a container without data, and returns its id.
+    POST "relocation/receive" since MOVES: Receive(generation: Generation; arrival: Arrival) -> String;
+}
+
+/// The settings that only the successor has.
+#[derive(Debug)]
+pub(crate) struct Successor<'a> {
+    pub(super) key: String,
+    pub(super) generation: Generation,
+    /// The engine would fill these from the image, and change their owner.
+    pub(super) empty_volumes: &'a [&'a str],
+}
+
+impl Successor<'_> {
+    pub(crate) fn new(generation: Generation) -> Self {
+        Self {
+            key: labels::new_id(),
+            generation,
+            empty_volumes: &[],
+        }
+    }
+
+    /// Returns the id of the successor. It has a temporary name, and is removed after a minute unless it gets another one.
+    pub(crate) async fn create(
+        self,
+        services: &Services,
+        Arrival { mut recipe, from }: Arrival,
+    ) -> Result<String> {
+        let (site, engine) = (&*services.site, &services.site.local);
+        let files = recipe.files.install(&services.copies, &self.key).await?;
+        let mut settings = recipe.settings.clone();
+        let mut stamp = self.stamp(site, &recipe, &from);
+        stamp.files = files.iter().map(CopiedFiles::to_label).collect();
+        settings.set_endpoints(recipe.networks.clone());
+        replace_mounts(
+            site,
+            &mut settings,
+            &mut stamp.original,
+            &recipe.files.mounted,
+            files.as_ref(),
+        );
+        for mount in &recipe.volumes {
+            settings.pin_volume(mount, self.empty_volumes.contains(&mount.source.as_str()));
+        }
+        pin_image(engine, &mut settings, &mut stamp.original, &recipe.image).await;
+        for (name, id) in &recipe.mounted_images {
+            if engine.image_id(name).await.as_ref() != Ok(id) {
+                settings.rename_mounted_image(name, id);
+            }
+        }
+        // Programs such as RabbitMQ name their data by the host name. Version 0.1.3 leaves the default one out of a recipe.
+        let short_id = format!("{:.12}", recipe.id);
+        if settings.host_name().is_empty() {
+            settings.set_host_name(&short_id);
+        }
+        let mut ids = recipe
+            .settings
+            .labels()
+            .get(labels::FORMER_IDS)
+            .split(',')
+            .chain([&*short_id]);
+        stamp.former_id = ids
+            .find(|id| settings.host_name() == *id)
+            .unwrap_or_default()
+            .to_owned();
+        let had_bindings = !settings.bindings().is_empty();
+        let bindings = settings.replace_bindings(&[]);
+        if had_bindings && stamp.original.ports.is_null() {
+            stamp.original.ports = bindings;
+        }
+        stamp.apply(&mut settings, |name| recipe.settings.labels().has(name));
+
+        let name = temporary_name(&recipe.id, &recipe.name);
+        // An interrupted attempt can have left a container with this name.
+        let mut options = RemovalOptions::PLAIN;
+        options.with_volumes = recipe.volumes.is_empty();
+        let _ = engine.remove(&name, options).await;
+        let blueprint = Blueprint {
+            purpose: Purpose::Succession,
+            name: &name,
+            parameters: &site.parameters_for(recipe.version),
+            settings: &settings,
+            uploads: &recipe.uploads,
+        };
+        let created = retry_if_missing(|| blueprint.build(site, engine)).await;
+        if let Some(files) = &files {
+            copies::settle(engine, files).await;
+        }
+        Ok(created?.id().to_owned())
+    }
+
+    fn stamp(&self, site: &Site, recipe: &Recipe, from: &str) -> Stamp {
+        let (labels, node) = (recipe.settings.labels(), &site.local.name);
+        let current = |home| homes::current(&site.cluster, home, labels.get(labels::ID));
+        let mut published = recipe.ports.clone();
+        published
+            .iter_mut()
+            .for_each(|ports| ports.home = current(ports.home));
+        Stamp {
+            key: self.key.clone(),
+            node: node.to_string(),
+            reason: format!("{node} has taken it over from {from}"),
+            group: labels.get(labels::GROUP).to_owned(),
+            project_home: labels.parse(labels::HOME).map(current),
+            generation: Some(self.generation),
+            former_addresses: recipe.addresses.clone(),
+            original: OriginalRequest::of(labels),
+            published,
+            ..Stamp::default()
+        }
+    }
+}
+
+/// Creates an inspected container of this node again, with its volumes, and returns its new id. Clients can still use the earlier one.
+pub(super) async fn recreate(site: &Site, spare: &Container, name: &str) -> Result<String> {
+    let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
+    for mount in spare.data_volumes() {
+        settings.pin_volume(&mount, true);
+    }
+    if pin_image(&site.local, &mut settings, &mut original, spare.image_id()).await {
+        settings.set_label(labels::REQUEST, original.into_label(spare.key()));
+    }
+    let earlier = spare.labels().get(labels::FORMER_IDS).split(',');
+    let mut ids = Vec::from_iter(earlier.filter(|id| !id.is_empty()));
+    // Clients know the host name, the id from the creation, or a recent one. So an id from the middle is dropped.
+    if ids.len() > MAX_FORMER_IDS {
+        ids.remove(MAX_FORMER_IDS / 2);
+    }
+    ids.extend(
+        spare
+            .id()
+            .get(..12)
+            .filter(|id| settings.host_name() == *id),
+    );
+    ids.push(spare.id());
+    settings.set_label(labels::FORMER_IDS, ids.join(","));
+    let blueprint = Blueprint {
+        purpose: Purpose::Restoration,
+        name,
+        parameters: &Parameters::default(),
+        settings: &settings,
+        uploads: &uploads::stored(site, spare.id()).await?,
+    };
+    Ok(blueprint.build(site, &site.local).await?.id().to_owned())
+}
+
+/// Makes the settings name the image by its id, if its name has another meaning on the engine. Returns whether it has done so.
+async fn pin_image(
+    engine: &Engine,
+    settings: &mut Settings,
+    original: &mut OriginalRequest,
+    id: &str,
+) -> bool {
+    let has_moved = engine.image_id(settings.image()).await.as_deref() != Ok(id);
+    if has_moved {
+        original.image.get_or_insert(settings.image().to_owned());
+        settings.set_image(id);
+    }
+    has_moved
+}
+
+/// Gives the container the endpoint of this node, new anonymous volumes, and these copies in place of the `mounted` paths.
+fn replace_mounts(
+    site: &Site,
+    settings: &mut Settings,
+    original: &mut OriginalRequest,
+    mounted: &[PathBuf],
+    files: Option<&CopiedFiles>,
+) {
+    for mount in settings.mounts() {
+        if is_anonymous(&mount.source) {
+            settings.renew_volume(&mount.source);
+        }
+    }
+    let replaced = settings.replace_sources(|mount| {
+        let new =
+            match is_docker_socket(&mount.source) && original.sources.contains_key(&mount.target) {
+                true => site.config.socket.clone(),
+                false => files?.copy_of(&mount.source, mounted, &copies::directory(site))?,
+            };
+        Some(new.to_string_lossy().into_owned())
+    });
+    for (target, source) in replaced {
+        original.sources.entry(target).or_insert(source);
+    }
+}

@@ -1,0 +1,46 @@
+//! Removes the [stored](Stored) files of containers that no longer need them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Services;
+use super::reconciler::{Duty, Wake};
+use crate::model::AnyContainer;
+use crate::transport::store::{self, Stored};
+
+const INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Sweep;
+
+impl Duty for Sweep {
+    /// The inventory must be current, which it is not right after the start.
+    async fn prepare(&mut self, _: &Services) {
+        sleep(INTERVAL).await;
+    }
+
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        let (site, nodes, inventory) = (
+            &services.site,
+            services.site.nodes(),
+            services.site.inventory(),
+        );
+        let is_deputy = |id: &str| {
+            nodes
+                .container(id)
+                .is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
+        };
+        store::sweep(site, Stored::Recipe, is_deputy).await;
+        if inventory.info.is_some() {
+            let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));
+            store::sweep(site, Stored::Request, |key| keys.contains(key)).await;
+            for kind in [Stored::Uploads, Stored::Hook] {
+                store::sweep(site, kind, |id| inventory.containers.contains_key(id)).await;
+            }
+        }
+        Wake::After(INTERVAL)
+    }
+}

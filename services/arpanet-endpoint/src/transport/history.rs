@@ -1,0 +1,79 @@
+//! Reads the past events of an engine, so that those of all engines can be sorted.
+//!
+//! An event stream does not mark where the past events end and the live events begin. A second
+//! request with `until` set to now therefore finds the last past event.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::{Engine, JsonLines, Request};
+use crate::error::Result;
+
+/// The time limit of each read. An engine whose clock is behind sends its past events at once, but
+/// keeps the stream open until its clock reaches `until`.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How far back [`recent`] looks. Docker keeps only its last 256 events, but Podman keeps all.
+const RECENT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Returns the events with these actions that this node's engine still stores. If the request
+/// fails, some or all events are missing.
+pub(crate) async fn recent(engine: &Engine, actions: [&str; 2]) -> Vec<Value> {
+    let (end, mut history) = (now(), Vec::new());
+    let request = Request::get("/events")
+        .filter("event", actions)
+        .param("since", end.saturating_sub(RECENT_TIME).as_secs())
+        .param("until", timestamp(end));
+    let read = async {
+        let mut events = JsonLines::new(engine.call(request).await.ok()?);
+        loop {
+            history.push(events.next().await.ok()??);
+        }
+    };
+    let _: Result<Option<()>, _> = timeout(READ_TIMEOUT, read).await;
+    history
+}
+
+pub(crate) fn time_of(event: &Value) -> Option<Duration> {
+    event["timeNano"].as_u64().map(Duration::from_nanos)
+}
+
+/// Takes the past events from the start of the stream that `request` has opened.
+pub(crate) async fn read(engine: &Engine, request: &Request, events: &mut JsonLines) -> Vec<Value> {
+    let (mut end, mut history) = (None, Vec::new());
+    if request.query.get("since").is_empty() && request.query.get("until").is_empty() {
+        return history;
+    }
+    let find_end = async {
+        let until_now = request.head().param("until", timestamp(now()));
+        if let Ok(past) = engine.call(until_now).await {
+            let mut past = JsonLines::new(past);
+            while let Ok(Some(event)) = past.next().await {
+                end = end.max(time_of(&event));
+            }
+        }
+    };
+    let _ = timeout(READ_TIMEOUT, find_end).await;
+    let take = async {
+        while history.last().and_then(time_of) < end
+            && let Ok(Some(event)) = events.next().await
+        {
+            history.push(event);
+        }
+    };
+    let _ = timeout(READ_TIMEOUT, take).await;
+    history
+}
+
+/// Formats a time for `since` or `until`.
+pub(crate) fn timestamp(time: Duration) -> String {
+    format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
+}
+
+pub(crate) fn now() -> Duration {
+    std::time::SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+}

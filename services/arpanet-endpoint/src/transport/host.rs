@@ -1,0 +1,100 @@
+//! The host of an endpoint: its Docker engine, its files and its ports.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use arpanet_core::cluster::CallStream;
+use arpanet_core::runtime::PublishedPort;
+use futures_util::future::BoxFuture;
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+
+/// The pause while the engine's queue of new connections is full.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A file server that does not respond must not block requests.
+const PATH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A host with a Docker engine. Tests implement it to simulate one.
+pub trait EngineHost: std::fmt::Debug + Send + Sync {
+    /// Opens a connection to the engine's API.
+    fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>>;
+
+    /// Whether the engine would find a file or directory at an absolute path. `None` if that is unknown.
+    fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>>;
+
+    /// Returns the directory in which this process finds the files that the engine has at `/`. `None` if that is unknown.
+    fn root(&self) -> BoxFuture<'_, Option<PathBuf>>;
+
+    /// Whether the engine could bind the port of the host.
+    fn is_port_free(&self, port: PublishedPort) -> bool;
+
+    /// Returns the TCP sockets in the network namespace of a process, in the format of `/proc/net/tcp`. `None` if they are unknown.
+    fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
+        let _ = process;
+        Box::pin(async { None })
+    }
+}
+
+/// This host, with the socket of its engine.
+#[derive(Debug)]
+pub(crate) struct LocalHost(pub(crate) PathBuf);
+
+impl LocalHost {
+    async fn open(&self) -> io::Result<UnixStream> {
+        loop {
+            match UnixStream::connect(&self.0).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sleep(CONNECT_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl EngineHost for LocalHost {
+    fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>> {
+        Box::pin(async { Ok(Box::new(self.open().await?) as Box<dyn CallStream>) })
+    }
+
+    fn has_path<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Option<bool>> {
+        let look_up = async move {
+            let root = self.root().await?;
+            match tokio::fs::symlink_metadata(root.join(path.trim_start_matches('/'))).await {
+                Ok(_) => Some(true),
+                Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(false),
+            }
+        };
+        Box::pin(async { timeout(PATH_TIMEOUT, look_up).await.ok()? })
+    }
+
+    /// This process can have other mounts than the engine, such as a private /tmp.
+    fn root(&self) -> BoxFuture<'_, Option<PathBuf>> {
+        Box::pin(async {
+            let engine = timeout(PATH_TIMEOUT, self.open()).await.ok()?.ok()?;
+            let root = PathBuf::from(format!("/proc/{}/root/", engine.peer_cred().ok()?.pid()?));
+            tokio::fs::metadata(&root).await.ok().map(|_| root)
+        })
+    }
+
+    fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
+        let read = move |file| tokio::fs::read_to_string(format!("/proc/{process}/net/{file}"));
+        Box::pin(
+            async move { Some(read("tcp").await.ok()? + &read("tcp6").await.unwrap_or_default()) },
+        )
+    }
+
+    fn is_port_free(&self, port: PublishedPort) -> bool {
+        let everywhere = vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let addresses = port.host_ip().map_or(everywhere, |ip| vec![ip]);
+        addresses.into_iter().all(|ip| {
+            let error = match port.is_udp() {
+                true => UdpSocket::bind((ip, port.host_port())).err(),
+                false => TcpListener::bind((ip, port.host_port())).err(),
+            };
+            error.is_none_or(|error| error.kind() != io::ErrorKind::AddrInUse)
+        })
+    }
+}

@@ -1,0 +1,230 @@
+//! Locks on names, without a leader: each name belongs to one of the nodes that are up.
+//!
+//! A lock is held as long as the body of its request is open. So it ends with its holder's agent or host, and needs no timer.
+//! It also ends with the agent that has granted it. The holder notices that by the end of the reply.
+//!
+//! # Order
+//! A task takes [cluster locks](ClusterLock) in the order of their variants, and then [local locks](LocalLock) in the order of theirs.
+//! It takes several locks of one variant in the order of their names. The mutex of the local inventory is the last one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::ingress::PublicPort;
+use arpanet_core::task::spawn_boxed;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::peer::Parameter;
+use super::response::{self, read_body};
+use super::{Body, BodySender, Call, Engine, Request, Site, Streamed, peer_requests};
+use crate::error::{Error, Result};
+use crate::model::{ServiceId, stable_hash};
+
+const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+peer_requests! {
+    /// Replies when the lock is acquired. Version 0.1.2 names no `holder`.
+    POST "lock" since ENDPOINT: Lock(name: String, holder: Option<NodeAddr>, tenure: Tenure) -> Streamed;
+}
+
+/// A lock of the whole cluster. All releases must use the same names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(crate) enum ClusterLock {
+    /// One command moves containers at a time.
+    #[display("moves")]
+    Moves,
+    /// One node applies the steps of a replacement.
+    #[display("service {_0}")]
+    Service(ServiceId),
+    /// A name that was found to be free stays free until its container exists.
+    #[display("container {_0}")]
+    Container(String),
+    #[display("volume {_0}")]
+    Volume(String),
+    #[display("network {_0}")]
+    Network(String),
+    /// An image is copied to a node only once.
+    #[display("image {_0} {_1}")]
+    Image(String, NodeAddr),
+    /// Containers with different home nodes can request the same port of ingress.
+    #[display("ingress {_0}")]
+    Ingress(PublicPort),
+}
+
+/// A lock between the tasks of one node.
+#[derive(Debug, Clone, Copy)]
+#[expect(
+    dead_code,
+    reason = "`Debug` turns the values into the name of the lock"
+)]
+pub(crate) enum LocalLock<'a> {
+    /// A task continues the deploy of this service. It never waits for this lock, and takes that of the service afterwards.
+    Resumption(&'a ServiceId),
+    /// A task changes the staging volumes with this id.
+    Transfer(&'a str),
+    /// A task drains and stops the container with this id.
+    Retirement(&'a str),
+    /// A task starts a container with this port of its home node.
+    Port(PublicPort),
+    /// A task restores or removes the container with this key.
+    Spare(&'a str),
+    /// A task changes the stored uploads of the container with this id.
+    Uploads(&'a str),
+    /// Each export of this volume has a reference to the mutex, and no task locks it.
+    Export(&'a str),
+    /// A task starts or removes the keeper with this name, or writes the program of keepers.
+    Keeper(&'a str),
+}
+
+/// The open body of a request for a lock, as the node that grants the lock has it.
+#[derive(Debug)]
+pub(crate) struct Tenure {
+    body: Body,
+}
+
+impl Parameter for Tenure {
+    fn write(self, name: &str, request: Request) -> Request {
+        self.body.write(name, request)
+    }
+
+    fn read(name: &str, request: &mut Request) -> Result<Self> {
+        Body::read(name, request).map(|body| Self { body })
+    }
+}
+
+impl Tenure {
+    /// Returns the reply, and a future that ends when the holder releases the lock. Dropping that future revokes the lock.
+    pub(crate) fn grant(self) -> (Streamed, impl Future<Output = ()>) {
+        let (sender, response) = response::json_stream();
+        let released = async move {
+            let _ = read_body(self.body).await;
+            drop(sender);
+        };
+        (Streamed { response }, released)
+    }
+}
+
+/// A lock that one node has granted. Dropping this value releases it.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    _request: BodySender,
+    ended: CancellationToken,
+}
+
+impl Hold {
+    /// Sends a request with a [`Tenure`], and returns after the head of the reply.
+    pub(crate) async fn acquire(
+        engine: &Engine,
+        call: impl FnOnce(Tenure) -> Call<Streamed>,
+    ) -> Result<Self> {
+        let ((_request, body), ended) = (response::streamed_body(), CancellationToken::new());
+        let Streamed { response } = engine.ask(call(Tenure { body })).await?;
+        let end = ended.clone();
+        spawn_boxed(async move {
+            let _ = read_body(response.into_body()).await;
+            end.cancel();
+        });
+        Ok(Self { _request, ended })
+    }
+}
+
+/// Cluster locks that are released when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    locks: BTreeSet<ClusterLock>,
+    holds: Vec<Hold>,
+}
+
+impl Lease {
+    /// Whether one of the locks has ended, so that another task can have it.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.holds.iter().any(|hold| hold.ended.is_cancelled())
+    }
+
+    /// Waits for the locks again if they were lost. The caller must read the state that they protect after this call.
+    pub(crate) async fn renew(&mut self, site: &Site) -> Result<()> {
+        if self.is_lost() {
+            self.holds.clear();
+            *self = site.lock_all(self.locks.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the locks were lost, for a caller that cannot read their state again.
+    pub(crate) fn check(&self) -> Result<()> {
+        match self.locks.first().filter(|_| self.is_lost()) {
+            None => Ok(()),
+            Some(lock) => Err(Error::unavailable(format!(
+                "the node that has granted the lock \"{lock}\" has become unreachable"
+            ))
+            .with_hint("repeat the command")),
+        }
+    }
+}
+
+impl Site {
+    pub(crate) async fn lock(&self, lock: ClusterLock) -> Result<Lease> {
+        self.lock_all([lock].into()).await
+    }
+
+    /// Waits for cluster locks, in their order.
+    ///
+    /// # Errors
+    /// [`Fault::Unavailable`] if no node responds.
+    pub(crate) async fn lock_all(&self, locks: BTreeSet<ClusterLock>) -> Result<Lease> {
+        let mut holds = Vec::new();
+        for lock in &locks {
+            holds.push(self.acquire(&lock.to_string()).await?);
+        }
+        Ok(Lease { locks, holds })
+    }
+
+    /// An unreachable node passes its names to the next one.
+    async fn acquire(&self, name: &str) -> Result<Hold> {
+        let nodes = self.nodes();
+        let mut engines = Vec::from_iter(nodes.engines());
+        // With rendezvous hashing, a node that comes or goes moves only its own names.
+        engines.sort_by_key(|engine| stable_hash(&format!("{} {name}", engine.node)));
+        for engine in engines {
+            let call = |tenure| Lock::with(name, self.local.node, tenure);
+            if let Ok(hold) = Hold::acquire(engine, call).await {
+                return Ok(hold);
+            }
+        }
+        let error = Error::unavailable(format!("no node grants the lock \"{name}\""));
+        Err(error.with_hint("arpanet2 status shows which nodes and engines respond"))
+    }
+
+    /// Handles [`Lock`]. A host that dies closes no connection, so the lock also ends when its holder is down.
+    pub(crate) async fn grant(&self, request: Lock) -> Streamed {
+        let (cluster, requested) = (self.cluster.clone(), Instant::now());
+        let guard = self.locks.get(&request.name).lock_owned().await;
+        let (reply, released) = request.tenure.grant();
+        let holder_fails = async move {
+            // A holder that has just returned can still count as down. So only a failure after the request counts.
+            let downtime = || cluster.downtime(request.holder?);
+            while downtime().is_none_or(|downtime| downtime >= requested.elapsed()) {
+                sleep(HOLDER_CHECK_INTERVAL).await;
+            }
+        };
+        self.spawn(async move {
+            tokio::select! {
+                () = released => drop(guard),
+                () = holder_fails => {}
+            }
+        });
+        reply
+    }
+
+    pub(crate) fn mutex(&self, lock: LocalLock<'_>) -> Arc<Mutex<()>> {
+        self.locks.get(&format!("{lock:?}"))
+    }
+
+    pub(crate) async fn lock_locally(&self, lock: LocalLock<'_>) -> OwnedMutexGuard<()> {
+        self.mutex(lock).lock_owned().await
+    }
+}

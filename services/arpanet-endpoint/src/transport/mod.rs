@@ -1,0 +1,39 @@
+//! The connections to the engines and endpoints of all nodes, and this node's files.
+//!
+//! HTTP ends here. The layers that decide and reconcile call the typed methods of an [`Engine`], and send [typed requests](peer).
+
+mod engine;
+pub(crate) mod history;
+mod host;
+mod locks;
+mod nodes;
+mod operations;
+pub(crate) mod peer;
+mod pool;
+pub(crate) mod proxy;
+mod query;
+mod reports;
+mod request;
+pub(crate) mod requests;
+pub(crate) mod response;
+pub(crate) mod retry;
+mod shared;
+mod site;
+pub(crate) mod state_file;
+pub(crate) mod store;
+
+pub(crate) use self::engine::{Engine, PEER_PREFIX};
+pub use self::host::EngineHost;
+pub(crate) use self::host::LocalHost;
+pub(crate) use self::locks::{ClusterLock, Hold, Lease, LocalLock, Lock, Tenure};
+pub(crate) use self::nodes::{Node, Nodes};
+pub(crate) use self::operations::{Parameters, RemovalOptions, Selection, Verb};
+pub(crate) use self::peer::{Call, Change, Streamed, peer_requests};
+pub(crate) use self::pool::{Route, TUNNEL_PATH};
+pub(crate) use self::query::{Filters, Query};
+pub(crate) use self::reports::Reporter;
+pub(crate) use self::request::Request;
+pub(crate) use self::response::{Body, BodySender, JsonLines, Response};
+pub(crate) use self::shared::SharedByName;
+pub use self::site::EndpointConfig;
+pub(crate) use self::site::Site;

@@ -1,0 +1,265 @@
+//! The calls of Docker's API that the endpoint makes itself.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Debug};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::peer::Reply;
+use super::retry::{RACE_INTERVAL, RACE_TIME};
+use super::{Change, Engine, Query, Request};
+use crate::docker::{ApiVersion, Container, Json, Settings, Status, Volume, labels};
+use crate::error::{Fault, Optional, Result};
+
+/// The version and the parameters of a client's request, which its engine gets unchanged.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Parameters {
+    /// `None` selects the latest version of the engine.
+    pub(crate) version: Option<ApiVersion>,
+    pub(crate) query: Query,
+}
+
+impl Parameters {
+    pub(crate) fn of(request: &Request) -> Self {
+        Self {
+            version: request.version,
+            query: request.query.clone(),
+        }
+    }
+
+    pub(super) fn apply_to(&self, mut request: Request) -> Request {
+        (request.version, request.query) = (self.version, self.query.clone());
+        request
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display, Deserialize)]
+#[display(rename_all = "lowercase")]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Verb {
+    Start,
+    Restart,
+    Stop,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RemovalOptions {
+    /// Whether a running container is killed.
+    pub(crate) force: bool,
+    /// Whether its anonymous volumes are removed.
+    pub(crate) with_volumes: bool,
+    /// Whether a container that waits for its start is refused.
+    pub(crate) is_prune: bool,
+}
+
+impl RemovalOptions {
+    pub(crate) const PLAIN: Self = Self {
+        force: false,
+        with_volumes: false,
+        is_prune: false,
+    };
+    pub(crate) const FORCED: Self = Self {
+        force: true,
+        ..Self::PLAIN
+    };
+}
+
+/// The containers of a list, also stopped ones and keepers.
+#[derive(Debug)]
+pub(crate) enum Selection<'a> {
+    All,
+    Ids(&'a BTreeSet<String>),
+    /// Those that have all these labels, each written as `NAME` or `NAME=VALUE`.
+    Labels(&'a [String]),
+    /// The one with this [key](crate::model::AnyContainer::key).
+    Key(&'a str),
+    /// Those that mount this volume.
+    Volume(&'a str),
+}
+
+impl Selection<'_> {
+    pub(super) fn request(&self) -> Request {
+        let request = Request::get("/containers/json").param("all", true);
+        match *self {
+            Self::All => request,
+            Self::Ids(ids) => request.filter("id", ids),
+            Self::Labels(labels) => request.filter("label", labels),
+            Self::Key(id) if labels::is_container_id(id) => request.filter("id", [id]),
+            Self::Key(key) => request.filter("label", [format!("{}={key}", labels::ID)]),
+            Self::Volume(name) => request.filter("volume", [name]),
+        }
+    }
+}
+
+fn action(container: &str, action: impl fmt::Display) -> Request {
+    Request::post(format!("/containers/{container}/{action}"))
+}
+
+impl Engine {
+    /// Sends a request whose response has no result.
+    async fn apply(&self, request: Request) -> Result<()> {
+        self.json(request).await.map(drop)
+    }
+
+    /// Returns a description that needs no parameters, such as `/info`.
+    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
+        self.json(Request::get(path)).await
+    }
+
+    pub(crate) async fn ping(&self) -> Result<()> {
+        self.get("/version").await.map(drop)
+    }
+
+    pub(crate) async fn containers(&self, selection: Selection<'_>) -> Result<Vec<Container>> {
+        self.json(selection.request()).await.map(Container::all)
+    }
+
+    pub(crate) async fn inspect(&self, container: &str) -> Result<Container> {
+        let inspected = self.get(&format!("/containers/{container}/json")).await?;
+        Ok(Container::new(inspected))
+    }
+
+    /// Whether the engine confirms that it does not have a container. Waits for the end of a removal that has begun.
+    pub(crate) async fn lacks(&self, container: &str) -> bool {
+        let since = Instant::now();
+        loop {
+            match self.inspect(container).await {
+                Ok(found) if found.status() == Status::Removing && since.elapsed() < RACE_TIME => {
+                    sleep(RACE_INTERVAL).await
+                }
+                result => return result.is_err_and(|error| error.is_not_found()),
+            }
+        }
+    }
+
+    /// Whether a listed container was being removed, and no longer exists.
+    pub(crate) async fn has_removed(&self, listed: &Container) -> bool {
+        listed.status() == Status::Removing && self.lacks(listed.id()).await
+    }
+
+    /// Returns the engine's response, which has the id and the warnings.
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        parameters: &Parameters,
+        settings: &Settings,
+    ) -> Result<Container> {
+        let request = parameters.apply_to(Request::post("/containers/create"));
+        match self.json(request.param("name", name).json(settings)).await {
+            Err(error) if error.is_conflict() => Err(error.with_fault(Fault::NameInUse)),
+            created => created.map(Container::new),
+        }
+    }
+
+    pub(crate) async fn act(
+        &self,
+        verb: Verb,
+        container: &str,
+        parameters: &Parameters,
+    ) -> Result<Change> {
+        let response = self
+            .call(parameters.apply_to(action(container, verb)))
+            .await?;
+        Change::read(self, response).await
+    }
+
+    pub(crate) async fn start(&self, container: &str) -> Result<()> {
+        self.apply(action(container, Verb::Start)).await
+    }
+
+    pub(crate) async fn stop(&self, container: &str) -> Result<()> {
+        self.apply(action(container, Verb::Stop)).await
+    }
+
+    pub(crate) async fn rename(&self, container: &str, name: &str) -> Result<()> {
+        let request = action(container, "rename").param("name", name);
+        self.apply(request).await
+    }
+
+    /// Gives a container the restart policy of these settings, or none at all.
+    pub(crate) async fn set_restart_policy(
+        &self,
+        container: &str,
+        settings: Option<&Settings>,
+    ) -> Result<()> {
+        let none = json!({"Name": "no"});
+        let body = json!({"RestartPolicy": settings.map_or(&none, Settings::restart_policy)});
+        self.apply(action(container, "update").json(&body)).await
+    }
+
+    pub(crate) async fn connect(
+        &self,
+        container: &str,
+        network: &str,
+        endpoint: &Value,
+    ) -> Result<()> {
+        let body = json!({"Container": container, "EndpointConfig": endpoint});
+        let request = Request::post(format!("/networks/{network}/connect"));
+        self.apply(request.json(&body)).await
+    }
+
+    /// Same as [`remove`](Self::remove), but the container's spare stays.
+    pub(crate) async fn remove_in_engine(
+        &self,
+        container: &str,
+        options: RemovalOptions,
+    ) -> Result<()> {
+        let request = Request::delete(format!("/containers/{container}"));
+        let request = request.param("force", options.force);
+        self.apply(request.param("v", options.with_volumes)).await
+    }
+
+    /// Returns the last lines of a container's output, from both streams.
+    pub(crate) async fn log(&self, container: &str, lines: usize) -> Result<Vec<u8>> {
+        let request = Request::get(format!("/containers/{container}/logs")).param("tail", lines);
+        let request = request.param("stdout", true).param("stderr", true);
+        let body = self.read_body(self.call(request).await?).await?;
+        let (mut rest, mut text) = (&body[..], Vec::new());
+        // Without a terminal, each line has a header with its stream and its length.
+        while let [0..=2, 0, 0, 0, a, b, c, d, frames @ ..] = rest {
+            let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
+            let line;
+            (line, rest) = frames.split_at(length.min(frames.len()));
+            text.extend(line);
+        }
+        Ok([&text, rest].concat())
+    }
+
+    pub(crate) async fn image(&self, name: &str) -> Result<Value> {
+        self.get(&format!("/images/{name}/json")).await
+    }
+
+    pub(crate) async fn image_id(&self, name: &str) -> Result<String> {
+        Ok(self.image(name).await?["Id"].text().to_owned())
+    }
+
+    pub(crate) async fn volumes(&self) -> Result<Vec<Volume>> {
+        self.get("/volumes").await.map(Volume::all)
+    }
+
+    pub(crate) async fn unused_volumes(&self) -> Result<Vec<Volume>> {
+        let request = Request::get("/volumes").filter("dangling", ["true"]);
+        self.json(request).await.map(Volume::all)
+    }
+
+    pub(crate) async fn volume(&self, name: &str) -> Result<Volume> {
+        let json = self.get(&format!("/volumes/{name}")).await?;
+        Ok(Volume { json })
+    }
+
+    /// Creates a volume with the name and the settings of another one. An existing one stays unchanged.
+    pub(crate) async fn create_volume(&self, Volume { json }: &Volume) -> Result<Volume> {
+        let body = json!({"Name": json["Name"], "Driver": json["Driver"], "DriverOpts": json["Options"], "Labels": json["Labels"]});
+        let request = Request::post("/volumes/create").json(&body);
+        self.json(request).await.map(|json| Volume { json })
+    }
+
+    /// Succeeds if the volume does not exist.
+    pub(crate) async fn remove_volume(&self, name: &str) -> Result<()> {
+        let removed = self.json(Request::delete(format!("/volumes/{name}"))).await;
+        removed.unless(Fault::NotFound).map(drop)
+    }
+}

@@ -1,0 +1,60 @@
+//! The requests between endpoints that several layers send. Each other one stands beside its handler.
+
+use super::retry::can_be_race;
+use super::{Engine, RemovalOptions, peer_requests};
+use crate::docker::Container;
+use crate::error::{Fault, Optional, Result};
+
+peer_requests! {
+    /// Makes a node publish its volumes and these containers at once. The reply comes when all nodes have received them.
+    ///
+    /// `stopped` states that a client has stopped a container that was not running. Engines send no event for that.
+    POST "refresh" since ENDPOINT: Refresh(container: Vec<String>, stopped: bool) -> ();
+    /// Protects a container from prunes until it runs under its own name.
+    POST "pruning/keep" since KEEPERS: Keep(container: String) -> ();
+    /// Returns the container with a key, after restoring it if a prune has removed it.
+    POST "pruning/restore" since KEEPERS: Restore(key: String) -> Option<Container>;
+    /// Ends the keepers of removed containers now. They would otherwise end a moment after a client's `rmi` or prune.
+    POST "pruning/release" since KEEPERS: ReleaseKeepers() -> ();
+    /// Removes a container, together with its spare.
+    POST "pruning/remove" since KEEPERS: Remove(container: String; options: RemovalOptions) -> ();
+}
+
+impl Engine {
+    /// Returns when all nodes know the volumes of this engine, and the containers with these ids. A failure of its host cannot hide them then.
+    pub(crate) async fn announce(&self, ids: &[&str]) -> Result<()> {
+        let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
+        self.ask(Refresh::with(ids, false)).await
+    }
+
+    /// Sends [`Keep`].
+    ///
+    /// # Errors
+    /// Only those that a prune can have caused. Others are logged, because a deploy must not be worse than on one engine.
+    pub(crate) async fn keep(&self, id: &str) -> Result<()> {
+        let Err(error) = self.ask(Keep::with(id)).await.unless(Fault::Unsupported) else {
+            return Ok(());
+        };
+        tracing::warn!(%error, container = id, "could not protect a container from a prune");
+        match can_be_race(&error) {
+            true => Err(error),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends [`Restore`], and returns the container's current id.
+    pub(crate) async fn restore(&self, key: &str) -> Option<String> {
+        let container = self.ask(Restore::with(key)).await.ok()??;
+        Some(container.id().to_owned())
+    }
+
+    /// Removes a container. If possible, this passes through its node's endpoint, so that its protection from prunes ends at once.
+    pub(crate) async fn remove(&self, container: &str, options: RemovalOptions) -> Result<()> {
+        match self.ask(Remove::with(container, &options)).await {
+            Err(error) if error.fault == Fault::Unsupported => {
+                self.remove_in_engine(container, options).await
+            }
+            result => result,
+        }
+    }
+}

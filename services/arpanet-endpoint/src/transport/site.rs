@@ -1,0 +1,125 @@
+//! This node, with its connections to all others.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arpanet_core::Cluster;
+use arpanet_core::network::Network;
+use futures_util::FutureExt;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::{Engine, EngineHost, Nodes, Parameters, SharedByName};
+use crate::docker::{ApiVersion, Container};
+use crate::error::{Error, Result};
+use crate::model::Inventory;
+
+/// The configuration of an [`Endpoint`](crate::Endpoint).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct EndpointConfig {
+    /// The socket of this node's engine.
+    pub engine_socket: PathBuf,
+    /// The socket at which the caller serves the endpoint. Containers get it in place of the engine's.
+    pub socket: PathBuf,
+    /// An existing directory for the files `endpoint*.json`, the copies of mounted files, and images while they are copied.
+    ///
+    /// The engine must see it at the same path.
+    pub state_dir: PathBuf,
+}
+
+impl EndpointConfig {
+    /// Creates a configuration from absolute paths.
+    #[must_use]
+    pub fn new(
+        engine_socket: impl Into<PathBuf>,
+        socket: impl Into<PathBuf>,
+        state_dir: impl Into<PathBuf>,
+    ) -> Self {
+        Self {
+            engine_socket: engine_socket.into(),
+            socket: socket.into(),
+            state_dir: state_dir.into(),
+        }
+    }
+}
+
+/// The node on which this endpoint runs. It has no state of the layers above.
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) config: EndpointConfig,
+    pub(crate) cluster: Cluster,
+    pub(crate) host: Arc<dyn EngineHost>,
+    pub(crate) is_hidden: watch::Receiver<bool>,
+    /// The entry node of all clients of this endpoint.
+    pub(crate) local: Engine,
+    pub(crate) nodes: watch::Sender<Arc<Nodes>>,
+    /// The locks that this node grants to the cluster, and its local ones.
+    pub(crate) locks: SharedByName<tokio::sync::Mutex<()>>,
+    pub(crate) stopped: CancellationToken,
+    pub(crate) tasks: TaskTracker,
+}
+
+impl Site {
+    pub(crate) fn nodes(&self) -> Arc<Nodes> {
+        Arc::clone(&self.nodes.borrow())
+    }
+
+    /// Returns the inventory of this node, as the other nodes know it.
+    pub(crate) fn inventory(&self) -> Arc<Inventory> {
+        let nodes = self.nodes();
+        let local = nodes.get(self.local.node);
+        (local.and_then(|node| node.inventory.clone())).unwrap_or_default()
+    }
+
+    pub(crate) fn is_hidden(&self) -> bool {
+        *self.is_hidden.borrow()
+    }
+
+    /// Whether all engines get a copy of the network with this name.
+    pub(crate) fn is_cluster_network(&self, name: &str) -> bool {
+        self.cluster.engine_network(name).is_some()
+    }
+
+    /// Returns the cluster networks among these names.
+    pub(crate) fn cluster_networks<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a String>,
+    ) -> Vec<Network> {
+        let names = names.into_iter();
+        Vec::from_iter(names.filter_map(|name| self.cluster.engine_network(name)))
+    }
+
+    /// Returns the parameters for a request that a client has once sent in this version, which the engine may no longer accept.
+    pub(crate) fn parameters_for(&self, version: Option<ApiVersion>) -> Parameters {
+        let accepted = self.inventory().info.as_ref().map(|info| info.api);
+        let version = version.zip(accepted).map(|(own, all)| all.nearest(own));
+        Parameters {
+            version,
+            ..Parameters::default()
+        }
+    }
+
+    /// Whether a container gets an address in the cluster. For a variable that requests one, this needs an inspection.
+    pub(crate) fn gives_address(&self, container: &Container) -> bool {
+        (container.networks()).any(|name| self.is_cluster_network(name))
+            || container.requests_address()
+    }
+
+    /// Runs a task until it ends, or the endpoint stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
+        let task = self.stopped.clone().run_until_cancelled_owned(task);
+        self.tasks.spawn(async move { drop(task.await) }.boxed());
+    }
+
+    /// Runs a change with several steps to its end, also if the client disconnects.
+    pub(crate) async fn complete<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let change = self.stopped.clone().run_until_cancelled_owned(change);
+        let result = self.tasks.spawn(change.boxed()).await.ok().flatten();
+        result.unwrap_or_else(|| Err(Error::unavailable("the agent is stopping")))
+    }
+}

@@ -1,0 +1,140 @@
+//! The requests, recipes, uploads, departures and spares on this node's disk. They contain secrets, so only
+//! root can enter their directory.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use arpanet_core::blocking::run_blocking;
+use arpanet_util::file::{create_dir_durably, remove_file_durably, replace_file_durably};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::Site;
+use crate::error::{Error, Result};
+
+pub(crate) const DIRECTORY: &str = "recipes";
+/// The age below which a file is never swept. The inventories need this time to name a new
+/// container and its deputies.
+const MIN_AGE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
+pub(crate) enum Stored {
+    /// The recipe of a container on another node.
+    Recipe,
+    /// The request that has created a container of this node, by the key of that container.
+    Request,
+    /// The mark that a hook has run in a container of this node.
+    Hook,
+    /// The uploads of a container on this node.
+    Uploads,
+    /// A [transfer](super::transfer) from this node, by its id.
+    Departure,
+    /// A [spare](crate::pruning::spares), by the key of its container.
+    Spare,
+}
+
+fn path(site: &Site, kind: Stored, id: &str) -> Result<PathBuf> {
+    let state_dir = &site.config.state_dir;
+    match (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(state_dir.join(format!("{DIRECTORY}/{id}.{kind}"))),
+        false => Err(Error::invalid("the id of the container is invalid")),
+    }
+}
+
+/// Runs a blocking operation on the file of a container.
+async fn access<T: Send + 'static>(
+    site: &Site,
+    (kind, id): (Stored, &str),
+    operation: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> Result<T> {
+    let path = path(site, kind, id)?;
+    let result = run_blocking(move || Ok(operation(path))).await?;
+    result.map_err(|error| {
+        let node = &site.local.name;
+        Error::internal(format!(
+            "{node} could not access its stored {kind}: {error}"
+        ))
+    })
+}
+
+async fn read_bytes(site: &Site, kind: Stored, id: &str) -> Result<Option<Vec<u8>>> {
+    let read = |path| match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    };
+    access(site, (kind, id), read).await
+}
+
+pub(crate) async fn read<T: DeserializeOwned>(
+    site: &Site,
+    kind: Stored,
+    id: &str,
+) -> Result<Option<T>> {
+    let bytes = read_bytes(site, kind, id).await?;
+    // The parser's error can quote a secret, so the message leaves it out.
+    let damaged = |_| Error::internal(format!("the stored {kind} of the container is damaged"));
+    bytes
+        .map(|bytes| serde_json::from_slice(&bytes).map_err(damaged))
+        .transpose()
+}
+
+pub(crate) async fn write(
+    site: &Site,
+    kind: Stored,
+    id: &str,
+    value: &(impl Serialize + Sync),
+) -> Result<()> {
+    let bytes = serde_json::to_vec(value).unwrap_or_default();
+    let write = move |path: PathBuf| {
+        create_dir_durably(path.parent().unwrap_or(&path), 0o700)?;
+        replace_file_durably(&path, &bytes, 0o600)
+    };
+    access(site, (kind, id), write).await
+}
+
+pub(crate) async fn remove(site: &Site, kind: Stored, id: &str) -> Result<()> {
+    let remove = |path: PathBuf| match path.exists() {
+        true => remove_file_durably(&path),
+        false => Ok(()),
+    };
+    access(site, (kind, id), remove).await
+}
+
+pub(crate) async fn contains(site: &Site, kind: Stored, id: &str) -> Result<bool> {
+    access(site, (kind, id), |path| path.try_exists()).await
+}
+
+/// Identifies the content that [`write`] would store for a value.
+pub(crate) fn digest(value: &Value) -> String {
+    hex::encode(Sha256::digest(value.to_string()))
+}
+
+/// Returns the ids of the files of a kind that are older than `min_age`.
+pub(crate) async fn list(site: &Site, kind: Stored, min_age: Option<Duration>) -> Vec<String> {
+    let directory = site.config.state_dir.join(DIRECTORY);
+    let list = move || {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let modified = |entry: &std::fs::DirEntry| entry.metadata().ok()?.modified().ok();
+        let old =
+            entries.filter(|entry| modified(entry).and_then(|time| time.elapsed().ok()) >= min_age);
+        let id = |entry: std::fs::DirEntry| {
+            let name = entry.file_name().into_string().ok()?;
+            Some(name.strip_suffix(&format!(".{kind}"))?.to_owned())
+        };
+        Ok(old.filter_map(id).collect())
+    };
+    run_blocking(list).await.unwrap_or_default()
+}
+
+/// Removes the files of a kind that are not needed, unless they are new.
+pub(crate) async fn sweep(site: &Site, kind: Stored, is_needed: impl Fn(&str) -> bool) {
+    for id in list(site, kind, Some(MIN_AGE)).await {
+        if !is_needed(&id) {
+            let _ = remove(site, kind, &id).await;
+        }
+    }
+}

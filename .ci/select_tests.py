@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Prints a filter for nextest with the slow tests that the changes since a commit concern.
 
-Usage: select_tests.py [BASE]. Without a known base, it selects all groups.
-Standard error gets the reasons.
+Usage: select_tests.py [BASE [MINUTES]]. Without a known base, it selects all groups.
+Groups that do not fit into the minutes are postponed.
+Standard error gets the reasons, and the second line of the output has the postponed groups.
+BASE can be followed by the groups that its own run has postponed, as in "COMMIT vm hosts".
 """
 
 import re
@@ -17,6 +19,7 @@ TABLE = tomllib.loads(Path(__file__).with_name("test-groups.toml").read_text())
 GROUPS: dict[str, str] = TABLE["groups"]
 FULL_ONLY: str = TABLE["full-only"]
 PATHS: dict[str, list[str]] = TABLE["paths"]
+MINUTES: dict[str, int] = TABLE["minutes"]
 # A rotation runs one of this many groups.
 ROTATION_PERIOD = 3
 
@@ -27,6 +30,8 @@ class Selection:
     groups: dict[str, str] = field(default_factory=dict)
     # Filters for the tests of changed crates and of changed modules of the lab.
     own_tests: set[str] = field(default_factory=set)
+    # The groups that should run, but do not fit into the time.
+    postponed: list[str] = field(default_factory=list)
 
 
 def own_tests(path: str) -> str | None:
@@ -57,15 +62,28 @@ def select(paths: list[str], commit_number: int) -> Selection:
     return selection
 
 
+def fit(selection: Selection, overdue: list[str], minutes: float) -> None:
+    """Adds the groups that an earlier run has postponed, and postpones those that do not fit."""
+    for group in set(overdue) & set(GROUPS):
+        selection.groups.setdefault(group, "an earlier run has postponed it")
+    for group in sorted(MINUTES, key=lambda group: group not in overdue):
+        if group in selection.groups and MINUTES[group] <= minutes:
+            minutes -= MINUTES[group]
+        elif selection.groups.pop(group, None):
+            selection.postponed.append(group)
+
+
 def to_filter(selection: Selection) -> str:
     """A test belongs to the first group that matches it."""
-    parts = sorted(selection.own_tests)
+    parts, left_out = sorted(selection.own_tests), [FULL_ONLY]
     earlier = "none()"
     for group, tests in GROUPS.items():
         if group in selection.groups:
             parts.append(f"(({tests}) - ({earlier}))")
+        elif group in selection.postponed:
+            left_out.append(f"(({tests}) - ({earlier}))")
         earlier += f" | {tests}"
-    return f"({' | '.join(parts)}) - ({FULL_ONLY})" if parts else "none()"
+    return f"({' | '.join(parts)}) - ({' | '.join(left_out)})" if parts else "none()"
 
 
 def git(*arguments: str) -> str:
@@ -83,15 +101,19 @@ def select_since(base: str) -> Selection:
 
 
 def main() -> None:
-    selection = select_since(sys.argv[1] if len(sys.argv) > 1 else "")
+    base, *overdue = " ".join(sys.argv[1:2]).split() or [""]
+    selection = select_since(base)
+    fit(selection, overdue, float(sys.argv[2] if len(sys.argv) > 2 else "inf"))
     for group in GROUPS:
         reason = selection.groups.get(group)
-        print(f"{group:<14}" + (f"runs: {reason}" if reason else "left out"), file=sys.stderr)
+        absence = "postponed, for lack of time" if group in selection.postponed else "left out"
+        print(f"{group:<14}" + (f"runs: {reason}" if reason else absence), file=sys.stderr)
     if len(selection.groups) < len(GROUPS):
         for tests in sorted(selection.own_tests):
             print(f"{'also':<14}runs: {tests}", file=sys.stderr)
     print(f"{'full-only':<14}left out: .ci/tests --full runs {FULL_ONLY}", file=sys.stderr)
     print(to_filter(selection))
+    print(*selection.postponed)
 
 
 if __name__ == "__main__":

@@ -8,8 +8,11 @@ from pathlib import Path
 from select_tests import (
     FULL_ONLY,
     GROUPS,
+    MINUTES,
     PATHS,
     ROTATION_PERIOD,
+    Selection,
+    fit,
     git,
     select,
     select_since,
@@ -42,6 +45,26 @@ class SelectTests(unittest.TestCase):
                 files = [*module.parent.glob(f"{module.name}.rs"), *module.rglob("*.rs")]
                 name = re.sub(r"::with_\w+$", "", line).split("::")[-1]
                 self.assertTrue(any(f"fn {name}(" in it.read_text() for it in files), line)
+
+    def test_groups_that_do_not_fit_are_postponed_and_come_first_in_the_next_run(self):
+        self.assertEqual(set(MINUTES), set(GROUPS))
+        overdue, tested = [], set()
+        for _ in range(2):
+            selection = Selection(dict.fromkeys(GROUPS, "a change"))
+            fit(selection, overdue, 50)
+            self.assertLessEqual(sum(MINUTES[group] for group in selection.groups), 50)
+            self.assertEqual(sorted([*selection.groups, *selection.postponed]), sorted(GROUPS))
+            self.assertLessEqual(set(overdue), set(selection.groups))
+            overdue = selection.postponed
+            tested |= set(selection.groups)
+        self.assertEqual(tested, set(GROUPS))
+
+    def test_a_postponed_group_is_left_out_also_of_the_tests_of_a_changed_crate(self):
+        selection = select(["clients/arpanet-ui/src/lib.rs"], 0)
+        fit(selection, [], 0)
+        own, left_out = to_filter(selection).split(" - ", 1)
+        self.assertEqual(own, "(package(arpanet-ui))")
+        self.assertIn(GROUPS["browser"], left_out)
 
     def test_a_text_selects_nothing(self):
         self.assertEqual(to_filter(select(["docs/concepts.md", "CHANGELOG.md"], 0)), "none()")

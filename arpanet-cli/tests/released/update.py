@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
+ENDPOINT = "services/arpanet-endpoint/src"
 if len(sys.argv) != 3:
     sys.exit(__doc__)
 commit, program = sys.argv[1:]
@@ -73,22 +74,14 @@ def routes():
 
 def peer_routes():
     """Yields the routes that an endpoint serves to other endpoints."""
-    crate = "arpanet-endpoint/src"
-    constants = subprocess.check_output(
-        ["git", "-C", HERE, "grep", "-h", '&str = "/arpanet2/', commit, "--", f":/{crate}"],
+    lines = subprocess.check_output(
+        ["git", "-C", HERE, "grep", "-h", '" since ', commit, "--", f":/{ENDPOINT}"],
         text=True,
     )
-    routers = source(f"{crate}/router.rs") + source(f"{crate}/images/mod.rs")
-    for name, path in re.findall(r'const (\w+): &str = "(.+[^/])";', constants):
-        arms = re.findall(rf'\(("[A-Z" |]+"), (?:\w+::)*{name}\b', routers)
-        if not arms:
-            sys.exit(f"error: found no method for {path} in {commit}")
-        yield from (f"{method} {path}" for method in re.findall(r"\w+", " ".join(arms)))
-    for module in "relocation", "replacement":
-        steps = re.findall(r'^ +"(\w+)" =>', source(f"{crate}/{module}/mod.rs"), re.M)
-        if not steps:
-            sys.exit(f"error: found no routes of {module} in {commit}")
-        yield from (f"POST /arpanet2/{module}/{step}" for step in steps)
+    declared = re.findall(r'^ +([A-Z]+) "(.+)" since ', lines, re.M)
+    # These two have no types, because one upgrades its connection, and the other is for clients.
+    for method, path in [*declared, ("POST", "engine"), ("POST", "images/push")]:
+        yield f"{method} /arpanet2/{path}"
 
 
 def api_fields():
@@ -106,12 +99,12 @@ def api_fields():
 
 
 def labels():
-    for path in "arpanet-core/src/label.rs", "arpanet-endpoint/src/labels.rs":
+    for path in "arpanet-core/src/label.rs", f"{ENDPOINT}/docker/labels.rs":
         yield from re.findall(r'const \w+: &str = "(arpanet\..+)"', source(path))
 
 
 def pages():
-    return re.findall(r'^    "(/.*)",$', source("arpanet-ui/src/files.rs"), re.M)
+    return re.findall(r'^    "(/.*)",$', source("clients/arpanet-ui/src/files.rs"), re.M)
 
 
 API = json.loads(source("docs/reference/openapi.json"))

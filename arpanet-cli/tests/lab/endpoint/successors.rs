@@ -14,22 +14,23 @@ const ENGINE: &str = "/run/docker.sock";
 
 /// Returns requests whose containers run in the lab. The image has an entrypoint, a variable and a label.
 fn running_requests() -> [Value; 2] {
+    let host = json!({
+        "NetworkMode": "shop", "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3},
+        "OomScoreAdj": 100, "Ulimits": [{"Name": "nofile", "Soft": 500, "Hard": 600}], "ShmSize": 1 << 20,
+        "Tmpfs": {"/scratch": "size=1m"}, "VolumeDriver": "local", "ReadonlyRootfs": true,
+        "MaskedPaths": ["/proc/kcore"], "ReadonlyPaths": ["/proc/sys"], "CapAdd": ["NET_ADMIN"], "CapDrop": ["MKNOD"],
+        "SecurityOpt": ["no-new-privileges"], "GroupAdd": ["7"], "UsernsMode": "host", "Sysctls": {"net.ipv4.ip_default_ttl": "63"},
+        "Dns": ["127.0.0.53"], "DnsOptions": ["ndots:2"], "DnsSearch": ["example.test"], "ExtraHosts": ["other:127.0.0.2"],
+        "Init": true, "LogConfig": {"Type": "local", "Config": {"max-size": "1m"}}, "Annotations": {"a": "1"},
+        "ConsoleSize": [24, 80], "ContainerIDFile": "/tmp/id", "Isolation": "default",
+    });
     let many = json!({
         "Hostname": "own", "Domainname": "example.test", "User": "65534", "Env": ["A=1", "FROM_IMAGE"], "WorkingDir": "/tmp",
         "Entrypoint": [""], "Cmd": ["sleep", "600"], "Shell": ["/bin/sh", "-ec"], "OnBuild": ["RUN true"], "ArgsEscaped": true,
         "AttachStdin": true, "AttachStdout": true, "AttachStderr": true, "Tty": true, "OpenStdin": true, "StdinOnce": true,
         "Labels": {"a": "1", "inherited": ""}, "StopSignal": "SIGKILL", "StopTimeout": 1, "ExposedPorts": {"80/tcp": {}},
         "Healthcheck": {"Test": ["CMD", "true"], "Interval": 60_000_000_000_u64, "Retries": 2},
-        "HostConfig": {
-            "NetworkMode": "shop", "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3},
-            "OomScoreAdj": 100, "Ulimits": [{"Name": "nofile", "Soft": 500, "Hard": 600}], "ShmSize": 1 << 20,
-            "Tmpfs": {"/scratch": "size=1m"}, "VolumeDriver": "local", "ReadonlyRootfs": true,
-            "MaskedPaths": ["/proc/kcore"], "ReadonlyPaths": ["/proc/sys"], "CapAdd": ["NET_ADMIN"], "CapDrop": ["MKNOD"],
-            "SecurityOpt": ["no-new-privileges"], "GroupAdd": ["7"], "UsernsMode": "host", "Sysctls": {"net.ipv4.ip_default_ttl": "63"},
-            "Dns": ["127.0.0.53"], "DnsOptions": ["ndots:2"], "DnsSearch": ["example.test"], "ExtraHosts": ["other:127.0.0.2"],
-            "Init": true, "LogConfig": {"Type": "local", "Config": {"max-size": "1m"}}, "Annotations": {"a": "1"},
-            "ConsoleSize": [24, 80], "ContainerIDFile": "/tmp/id", "Isolation": "default",
-        },
+        "HostConfig": host,
         "NetworkingConfig": {"EndpointsConfig": {"shop": {"Aliases": ["first"]}, "back": {"Aliases": ["second"], "GwPriority": 1}}},
     });
     let own_entrypoint = json!({"Entrypoint": ["sleep", "600"], "StopTimeout": 0, "NetworkDisabled": true, "HostConfig": {}});

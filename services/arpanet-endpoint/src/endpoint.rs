@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::fmt::Debug;
 use std::io;
 use std::sync::Arc;
 
@@ -220,9 +219,8 @@ fn serve(api: &Arc<DockerApi>, stream: impl CallStream) {
                 true => peers::route(&api.services, request).boxed().await,
                 false => api::route(&api, request).boxed().await,
             };
-            Ok::<_, Infallible>(
-                result.unwrap_or_else(|error| response::failure(&error, is_for_peer)),
-            )
+            let response = result.unwrap_or_else(|error| response::failure(&error, is_for_peer));
+            Ok::<_, Infallible>(response)
         }
     });
     // Some clients compare the names of headers with the spelling of an engine.

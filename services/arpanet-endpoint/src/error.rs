@@ -1,6 +1,6 @@
 //! The errors of the endpoint. Code decides by their [`Fault`], and never by their text.
 
-use std::fmt::{self, Debug};
+use std::fmt;
 
 use arpanet_core::ErrorKind;
 use serde::{Deserialize, Serialize};

@@ -33,20 +33,21 @@ impl LocalNetwork {
     pub(crate) async fn find(nodes: &Nodes, name: &str) -> Result<Self> {
         let mut copies = copies_of(nodes, name).await?;
         // Engines retain a removed cluster network for their containers. A bridge with its name is another network.
-        if copies
-            .iter()
-            .any(|(_, copy)| copy["Driver"] == NETWORK_DRIVER)
-        {
-            copies.retain(|(_, copy)| copy["Driver"] == NETWORK_DRIVER);
+        if copies.iter().any(|(_, copy)| is_cluster_copy(copy)) {
+            copies.retain(|(_, copy)| is_cluster_copy(copy));
         }
-        let bridge = copies
-            .first()
-            .filter(|(_, copy)| copy["Driver"] == "bridge");
+        let first = copies.first().map(|(_, copy)| copy);
+        let bridge = first.filter(|copy| copy["Driver"] == "bridge");
         Ok(Self {
-            bridge_feature: bridge.and_then(|(_, copy)| bridge_feature(copy)),
+            bridge_feature: bridge.and_then(bridge_feature),
             nodes: copies.iter().map(|(engine, _)| engine.node).collect(),
         })
     }
+}
+
+/// Whether an engine's network is its copy of a cluster network.
+pub(crate) fn is_cluster_copy(network: &Value) -> bool {
+    network["Driver"] == NETWORK_DRIVER
 }
 
 pub(crate) async fn copies_of(nodes: &Nodes, name: &str) -> Result<Vec<(Engine, Value)>> {
@@ -64,9 +65,7 @@ pub(crate) async fn revive(site: &Site, name: &str) -> Result<()> {
     let copies = copies_of(&nodes, name).await?;
     let mut lacking = nodes.with(|info| !info.is_podman);
     lacking.retain(|node| copies.iter().all(|(engine, _)| engine.node != *node));
-    if let Some((_, retained)) = copies
-        .iter()
-        .find(|(_, copy)| copy["Driver"] == NETWORK_DRIVER)
+    if let Some((_, retained)) = copies.iter().find(|(_, copy)| is_cluster_copy(copy))
         && let Some(target) = lacking.into_iter().find_map(|node| nodes.engine(node))
         && !site.is_cluster_network(name)
     {
@@ -94,16 +93,12 @@ pub(crate) async fn wait_for_cluster(site: &Site, name: &str) -> Result<()> {
 pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<()> {
     let copied = async {
         while let Some(network) = site.cluster.engine_network(name) {
-            match engine
-                .get(&format!("/networks/{name}"))
-                .await
-                .unless(Fault::NotFound)?
-            {
-                Some(copy) if copy["IPAM"]["Config"][0]["Subnet"] == network.net.to_string() => {
-                    break;
-                }
-                _ => sleep(POLL_INTERVAL).await,
+            let inspection = engine.get(&format!("/networks/{name}")).await;
+            let copy = inspection.unless(Fault::NotFound)?.unwrap_or_default();
+            if copy["IPAM"]["Config"][0]["Subnet"] == network.net.to_string() {
+                break;
             }
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };

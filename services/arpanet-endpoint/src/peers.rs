@@ -50,20 +50,14 @@ macro_rules! dispatch {
     };
 }
 
-/// A change with several steps runs in [`Site::complete`], so that it also ends if its sender disconnects.
+/// A change with several steps runs in [`Site::complete`](crate::transport::Site::complete), so that it also ends if its sender disconnects.
 pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Result<Response> {
-    let Services {
-        site,
-        inventories,
-        images,
-        copies,
-        ..
-    } = &**services;
-    let (own_services, own_inventories, catalog) = (
-        Arc::clone(services),
-        Arc::clone(inventories),
-        Arc::clone(images),
-    );
+    let site = &services.site;
+    let inventories = &services.inventories;
+    let images = &services.images;
+    let own_services = Arc::clone(services);
+    let own_inventories = Arc::clone(inventories);
+    let catalog = Arc::clone(images);
     match (request.method.as_str(), request.path.as_str()) {
         ("POST", TUNNEL_PATH) => return proxy::tunnel(site, request).await,
         ("POST", push::PATH) => return push::push(images, request).await,
@@ -87,7 +81,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
 
         HasPath(HasPath { path }) => paths::is_present(site, &path).await,
         ReadFiles(ReadFiles { wanted }) => copies::read_original(site, wanted).await?,
-        CopyFiles(copy) => copies::update_on_request(copies, copy).await?,
+        CopyFiles(copy) => copies::update_on_request(&services.copies, copy).await?,
         StoreUpload(StoreUpload { container, upload }) => uploads::add(site, &container, upload).await?,
         ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,
         ImportVolume(import) => site.complete(backup::receive_archive(own_inventories, import)).await?,

@@ -42,16 +42,11 @@ impl DockerApi {
 
 /// Selects the handler of a client's request. Everything that concerns no other engine goes to the entry node's.
 pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<Response> {
-    let Services {
-        site,
-        inventories,
-        images: catalog,
-        ..
-    } = &*api.services;
+    let site = &api.services.site;
+    let inventories = &api.services.inventories;
     let (method, path) = (request.method.clone(), request.path.clone());
-    let relative = path.trim_start_matches('/');
-    let (kind, rest) = relative.split_once('/').unwrap_or((relative, ""));
-    match (method.as_str(), path.as_str(), kind) {
+    let kind = path.split('/').find(|part| !part.is_empty());
+    match (method.as_str(), path.as_str(), kind.unwrap_or_default()) {
         ("GET" | "HEAD", "/_ping", _) => system::ping(site, request).await,
         ("GET", "/version", _) => system::version(site, request).await,
         ("GET", "/info", _) => system::info(site, request).await,
@@ -73,18 +68,15 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
             Ok(response::ok(&site.nodes().ask_all(&request).await?.total()))
         }
         ("POST", "/commit", _) => {
-            let engine = inventories
-                .find(request.query.get("container"))
-                .await?
-                .into_engine()?;
-            proxy::forward(site, &engine, request).await
+            let found = inventories.find(request.query.get("container")).await?;
+            proxy::forward(site, &found.into_engine()?, request).await
         }
-        (_, _, "containers") => containers::route(api, rest, request).await,
-        (_, _, "exec") => containers::route_exec(site, rest, request).await,
-        (_, _, "networks") => networks::route(inventories, rest, request).await,
-        (_, _, "volumes") => volumes::route(inventories, rest, request).await,
-        (_, _, "images") => images::route(catalog, rest, request).await,
-        ("POST", "/build" | "/grpc", _) => images::build(catalog, request).await,
+        (_, _, "containers") => containers::route(api, request).await,
+        (_, _, "exec") => containers::route_exec(site, request).await,
+        (_, _, "networks") => networks::route(inventories, request).await,
+        (_, _, "volumes") => volumes::route(inventories, request).await,
+        (_, _, "images") => images::route(&api.services.images, request).await,
+        ("POST", "/build" | "/grpc", _) => images::build(&api.services.images, request).await,
         _ => proxy::forward(site, &site.local, request).await,
     }
 }

@@ -35,11 +35,8 @@ pub(crate) async fn ping(site: &Site, request: Request) -> Result<Response> {
     if let Some(header) = response.headers_mut().get_mut("api-version")
         && let Some(max) = header.to_str().ok().and_then(|text| text.parse().ok())
     {
-        let min = site
-            .inventory()
-            .info
-            .as_ref()
-            .map_or(ApiVersion(0, 0), |info| info.api.min);
+        let accepted = site.inventory().info.as_ref().map(|info| info.api);
+        let min = accepted.map_or(ApiVersion(0, 0), |accepted| accepted.min);
         let common = common_versions(site, ApiVersions { min, max }).max;
         *header = HeaderValue::try_from(common.to_string()).unwrap_or_else(|_| header.clone());
     }
@@ -64,10 +61,8 @@ pub(crate) async fn version(site: &Site, request: Request) -> Result<Response> {
 pub(crate) async fn info(site: &Site, request: Request) -> Result<Response> {
     let nodes = site.nodes();
     let label = [labels::KEEPER.to_owned()];
-    let (infos, lists) = tokio::try_join!(
-        nodes.ask_all(&request),
-        nodes.list(Selection::Labels(&label))
-    )?;
+    let keepers = nodes.list(Selection::Labels(&label));
+    let (infos, lists) = tokio::try_join!(nodes.ask_all(&request), keepers)?;
     let mut found = infos.found;
     for (engine, info) in &mut found {
         let own_lists = lists.found.iter();

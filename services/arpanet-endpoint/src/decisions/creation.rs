@@ -8,7 +8,6 @@ use super::occupants::{self, Creation, Occupant};
 use super::overlap::Succession;
 use super::placement::{Candidate, Needs, Placement, place};
 use super::publication::Publication;
-use super::request::ContainerRequest;
 use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
@@ -51,27 +50,21 @@ pub(crate) struct Plan {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Plans a container that gets this [key](AnyContainer::key).
+/// Plans a container that gets this [key](crate::model::AnyContainer::key).
 ///
 /// # Errors
 /// If no node fits, or the container would not get its data.
-pub(crate) fn plan(
-    request: &ContainerRequest,
-    survey: &Survey,
-    creations: &[Creation],
-    key: &str,
-) -> Result<Plan> {
-    let lost_predecessor = check_predecessor(request, survey)?;
-    check_no_second_writer(request, survey)?;
-    let occupants = occupants::with_creations(request, survey, creations);
-    let hosts = describe_hosts(request, survey, &occupants, creations);
+pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result<Plan> {
+    let request = &survey.request;
+    let lost_predecessor = check_predecessor(survey)?;
+    check_no_second_writer(survey)?;
+    let occupants = occupants::with_creations(survey, creations);
+    let hosts = describe_hosts(survey, &occupants, creations);
     let candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
-    let publication = Publication::new(request, survey, &occupants)?;
-    let Succession {
-        generation,
-        warning,
-    } = Succession::decide(request, survey, &publication)?;
-    let ties = Ties::find(request, survey, &publication, &candidates)?;
+    let publication = Publication::new(survey, &occupants)?;
+    let succession = Succession::decide(survey, &publication)?;
+    let generation = succession.generation;
+    let ties = Ties::find(survey, &publication, &candidates)?;
     let needs = Needs {
         constraint: request.constraint.clone(),
         ties: ties.all.clone(),
@@ -83,17 +76,14 @@ pub(crate) fn plan(
             Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
             _ => error,
         })?;
-    let (node_name, ports) = (
-        survey.nodes.name(node),
-        publication.plan(node, key, generation.is_some())?,
-    );
+    let node_name = survey.nodes.name(node);
+    let ports = publication.plan(node, key, generation.is_some())?;
     let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
         id: key.to_owned(),
         source: survey.entry,
         originals: ties.copies.clone(),
     });
     let rewrite = Rewrite {
-        request,
         survey,
         target: node,
         bindings: ports.bindings,
@@ -113,27 +103,24 @@ pub(crate) fn plan(
         ..Stamp::default()
     });
     let mut occupant = Occupant::new(node, key, request.shown_name(), settings.labels());
-    occupant.has_volume = ties
-        .volumes
-        .iter()
-        .any(|volume| !is_anonymous(&volume.name));
+    let volumes = &ties.volumes;
+    occupant.has_volume = volumes.iter().any(|volume| !is_anonymous(&volume.name));
 
     // Compose shows only one warning for each container, so the first one has all clauses.
     let mut clauses = Vec::new();
     if survey.nodes.engines().count() > 1 && !ties.causes.is_empty() {
-        clauses.push(format!(
-            "runs on {node_name}, because it {}",
-            ties.causes.join(", and it ")
-        ));
+        let causes = ties.causes.join(", and it ");
+        clauses.push(format!("runs on {node_name}, because it {causes}"));
     }
-    clauses.extend(ports.warnings.into_iter().chain(warning));
-    clauses.extend(warn_about_memory(request, &candidates, node));
+    clauses.extend(ports.warnings.into_iter().chain(succession.warning));
+    clauses.extend(warn_about_memory(survey, &candidates, node));
     let warning = (!clauses.is_empty())
         .then(|| format!("{} {}", request.shown_name(), clauses.join(". It ")));
 
     let is_kept = generation.is_some()
         || (survey.live_predecessor()).is_some_and(|(_, old)| old.is_running());
-    let has_new_data = ties.volumes.iter().any(|volume| volume.is_new())
+    let data_warning = warn_about_new_data(survey, &ties);
+    let has_new_data = volumes.iter().any(|volume| volume.is_new())
         || survey.paths.iter().any(|path| path.is_writable);
     let overlapping = request.predecessor.clone().filter(|_| generation.is_some());
     Ok(Plan {
@@ -144,11 +131,7 @@ pub(crate) fn plan(
         },
         settings,
         files,
-        volumes: Vec::from_iter(
-            ties.volumes
-                .iter()
-                .filter_map(|volume| volume.missing_on(node)),
-        ),
+        volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
         is_kept,
         is_announced: is_kept || has_new_data,
         predecessor: match (lost_predecessor, overlapping) {
@@ -156,21 +139,13 @@ pub(crate) fn plan(
             (None, Some(id)) => Predecessor::Overlapping(id),
             (None, None) => Predecessor::Ordinary,
         },
-        warnings: Vec::from_iter(
-            warning
-                .into_iter()
-                .chain(warn_about_new_data(request, survey, &ties)),
-        ),
+        warnings: warning.into_iter().chain(data_warning).collect(),
     })
 }
 
 /// Returns all nodes, each with its obstacle for this container, and with its number of the container's replicas.
-fn describe_hosts(
-    request: &ContainerRequest,
-    survey: &Survey,
-    occupants: &[Occupant],
-    creations: &[Creation],
-) -> Vec<Host> {
+fn describe_hosts(survey: &Survey, occupants: &[Occupant], creations: &[Creation]) -> Vec<Host> {
+    let request = &survey.request;
     let recent = Vec::from_iter(creations.iter().map(|creation| creation.occupant.node));
     let mut hosts = Host::all(&survey.nodes, &survey.statuses, occupants, &recent);
     // The replicas of a service that is no longer tied are all placed again, so those of the earlier version do not count.
@@ -184,14 +159,10 @@ fn describe_hosts(
     for (host, node) in hosts.iter_mut().zip(survey.nodes.iter()) {
         host.candidate.obstacle = match survey.is_unreachable(node.address) {
             true => Some(node.absence().to_owned()),
-            false => host
-                .exclusion(&demands)
-                .or_else(|| survey.image.obstacle(node)),
+            false => (host.exclusion(&demands)).or_else(|| survey.image.obstacle(node)),
         };
-        host.candidate.instances = instances
-            .iter()
-            .filter(|other| other.node == node.address)
-            .count();
+        let here = instances.iter().filter(|other| other.node == node.address);
+        host.candidate.instances = here.count();
         // The entry node gets the project's containers with paths in any case.
         host.candidate.containers +=
             usize::from(node.address == survey.entry && !request.project.is_empty());
@@ -200,14 +171,14 @@ fn describe_hosts(
 }
 
 /// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
-fn check_predecessor(request: &ContainerRequest, survey: &Survey) -> Result<Option<String>> {
+fn check_predecessor(survey: &Survey) -> Result<Option<String>> {
     if let Some((node, old)) = survey.live_predecessor() {
         duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
     }
     let Some(Found::Lost(lost)) = &survey.predecessor else {
         return Ok(None);
     };
-    let is_given_up = request.is_disposable() && lost.summary.has_only_anonymous_volumes();
+    let is_given_up = survey.request.is_disposable() && lost.summary.has_only_anonymous_volumes();
     match (lost.summary.data.is_none() || is_given_up) && !lost.is_on_hidden_node() {
         true => Ok(Some(lost.summary.id.clone())),
         false => Err(lost.unreachable()),
@@ -215,21 +186,15 @@ fn check_predecessor(request: &ContainerRequest, survey: &Survey) -> Result<Opti
 }
 
 /// A container that was removed while its node is unreachable can still write to a volume of a file server.
-fn check_no_second_writer(request: &ContainerRequest, survey: &Survey) -> Result<()> {
+fn check_no_second_writer(survey: &Survey) -> Result<()> {
+    let volumes = survey.request.volumes();
     for node in survey.unreachable_nodes() {
-        for old in node
-            .containers()
-            .filter(|old| old.is_running && survey.removals.covers(*old))
-        {
-            if let Some(name) = request
-                .volumes()
-                .iter()
-                .find(|name| old.has_data(DataKind::Volume, name))
-            {
-                let subject = format!(
-                    "the removed container {} can still use the volume {name}",
-                    old.name
-                );
+        let running = node.containers().filter(|old| old.is_running);
+        for old in running.filter(|old| survey.removals.covers(*old)) {
+            if let Some(name) = (volumes.iter()).find(|name| old.has_data(DataKind::Volume, name)) {
+                let user = &old.name;
+                let subject =
+                    format!("the removed container {user} can still use the volume {name}");
                 return Err(node.unreachable(&subject));
             }
         }
@@ -237,26 +202,19 @@ fn check_no_second_writer(request: &ContainerRequest, survey: &Survey) -> Result
     Ok(())
 }
 
-fn warn_about_memory(
-    request: &ContainerRequest,
-    candidates: &[Candidate],
-    node: NodeAddr,
-) -> Option<String> {
-    let Candidate {
-        name, free_memory, ..
-    } = candidates.iter().find(|other| other.address == node)?;
+fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) -> Option<String> {
+    let chosen = candidates.iter().find(|other| other.address == node)?;
+    let name = &chosen.name;
     let is_known = candidates.iter().any(|other| other.free_memory > 0);
-    let [needed, free] = [request.settings.memory(), *free_memory].map(|bytes| bytes >> 20);
+    let needed = survey.request.settings.memory() >> 20;
+    let free = chosen.free_memory >> 20;
     (free < needed && is_known)
         .then(|| format!("can use {needed} MiB of memory, and {name} has only {free} MiB left"))
 }
 
 /// Both sides of a partition accept commands, so an unreachable node can have created the same data.
-fn warn_about_new_data(
-    request: &ContainerRequest,
-    survey: &Survey,
-    ties: &Ties<'_>,
-) -> Option<String> {
+fn warn_about_new_data(survey: &Survey, ties: &Ties<'_>) -> Option<String> {
+    let request = &survey.request;
     let absent = &survey.unreachable_nodes().next()?.name;
     let mut mounts = survey.image.mounts_with(&request.settings);
     mounts.retain(|mount| {

@@ -123,7 +123,7 @@ impl Host {
     }
 
     /// Describes all nodes. `recent` has the node of each container whose memory is not part of that node's report yet.
-    pub(super) fn all(
+    pub(crate) fn all(
         nodes: &Nodes,
         statuses: &[NodeStatus],
         occupants: &[Occupant],
@@ -133,27 +133,17 @@ impl Host {
         let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
         let describe = |node: &Node| {
             let mut host = Self::new(Candidate::new(node.address, &node.name));
-            let status = statuses
-                .iter()
-                .find(|status| status.address == node.address);
-            let resources = status
-                .and_then(|status| status.resources)
-                .unwrap_or_default();
-            let here = occupants
-                .iter()
-                .filter(|occupant| occupant.node == node.address);
-            let (replaced, others): (Vec<_>, Vec<_>) =
-                here.partition(|occupant| occupant.is_replaced);
-            let active = Vec::from_iter(others.into_iter().filter(|occupant| occupant.is_active));
+            let address = node.address;
+            let status = statuses.iter().find(|status| status.address == address);
+            let resources = status.and_then(|own| own.resources).unwrap_or_default();
+            let here = occupants.iter().filter(|occupant| occupant.node == address);
+            let (replaced, mut active): (Vec<_>, Vec<_>) = here.partition(|own| own.is_replaced);
+            active.retain(|occupant| occupant.is_active);
             let limits = |all: &[&Occupant]| {
-                all.iter()
-                    .map(|occupant| occupant.memory)
-                    .fold(0, u64::saturating_add)
+                let limits = all.iter().map(|occupant| occupant.memory);
+                limits.fold(0, u64::saturating_add)
             };
-            let new = recent
-                .iter()
-                .filter(|other| **other == node.address)
-                .count() as u64;
+            let new = recent.iter().filter(|other| **other == address).count() as u64;
             let used = resources.memory_used_bytes + ASSUMED_MEMORY_BYTES * new;
             let used = used.saturating_sub(limits(&replaced)).max(limits(&active));
             host.candidate.free_memory = resources.memory_bytes.saturating_sub(used);
@@ -161,14 +151,11 @@ impl Host {
             host.candidate.labels = status.map(|own| own.labels.clone()).unwrap_or_default();
             host.candidate.obstacle = match node.engine {
                 None => Some(node.absence().to_owned()),
-                Some(_) => status
-                    .filter(|own| own.drained)
-                    .map(|_| "is drained".to_owned()),
+                Some(_) if status.is_some_and(|own| own.drained) => Some("is drained".to_owned()),
+                Some(_) => None,
             };
             host.cpus = resources.cpus.into();
-            host.free_disk = resources
-                .disk_bytes
-                .saturating_sub(resources.disk_used_bytes);
+            host.free_disk = (resources.disk_bytes).saturating_sub(resources.disk_used_bytes);
             host.info = node.info().cloned();
             if let Some(info) = node.info().filter(|info| !info.runtimes.is_empty()) {
                 host.missing_runtimes = &runtimes - &info.runtimes;
@@ -178,13 +165,8 @@ impl Host {
         nodes.iter().map(describe).collect()
     }
 
-    /// Describes all nodes as the targets of moves and as deputies. These must also take part in a replacement.
-    pub(crate) fn all_for_successors(
-        nodes: &Nodes,
-        statuses: &[NodeStatus],
-        occupants: &[Occupant],
-    ) -> Vec<Self> {
-        let mut hosts = Self::all(nodes, statuses, occupants, &[]);
+    /// Restricts the result of [`all`](Self::all) for the targets of moves and for deputies. These must also take part in a replacement.
+    pub(crate) fn adapt_to_successors(hosts: &mut [Self], nodes: &Nodes) {
         for (host, node) in hosts.iter_mut().zip(nodes.iter()) {
             let obstacle = match node.info().filter(|_| node.engine.is_some()) {
                 Some(info) if info.is_stopped || info.is_hidden => Some(node.absence()),
@@ -201,32 +183,24 @@ impl Host {
                 candidate.free_memory = u64::MAX;
             }
         }
-        hosts
     }
 
     /// Returns why the node cannot run a container, as the end of a sentence about the node.
     pub(crate) fn exclusion(&self, demands: &Demands) -> Option<String> {
         let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
         let by_engine = |info: &EngineInfo| {
-            let too_new = demands
-                .min_version
-                .filter(|version| *version > info.api.max);
-            let unsupported =
-                (demands.client_version).filter(|version| !info.api.contains(*version));
+            let (api, architecture) = (info.api, &info.architecture);
+            let too_new = demands.min_version.filter(|version| *version > api.max);
+            let unsupported = (demands.client_version).filter(|version| !api.contains(*version));
             if let Some(version) = too_new.or(unsupported) {
-                Some(format!(
-                    "accepts the API versions {}, not {version}",
-                    info.api
-                ))
-            } else if !demands.architecture.is_empty() && demands.architecture != info.architecture
-            {
-                Some(format!("has the architecture {}", info.architecture))
+                Some(format!("accepts the API versions {api}, not {version}"))
+            } else if !demands.architecture.is_empty() && demands.architecture != *architecture {
+                Some(format!("has the architecture {architecture}"))
             } else if self.missing_runtimes.contains(&demands.runtime) {
                 Some(format!("does not have the runtime {}", demands.runtime))
             } else {
-                (1..demands.cpus)
-                    .contains(&self.cpus)
-                    .then(|| format!("has only {} CPUs", self.cpus))
+                let lacks_cpus = (1..demands.cpus).contains(&self.cpus);
+                lacks_cpus.then(|| format!("has only {} CPUs", self.cpus))
             }
         };
         (self.candidate.obstacle.clone())
@@ -249,32 +223,19 @@ pub(crate) fn sort_as_deputies(
     let is_sibling = |other: &&ContainerSummary| {
         other.is_running && other.id != container.id && other.labels().get(labels::GROUP) == group
     };
-    let own = nodes
-        .container(&container.id)
-        .into_iter()
-        .flat_map(|(node, _)| node.containers());
+    let own_node = nodes.container(&container.id).map(|(node, _)| node);
+    let own = own_node.into_iter().flat_map(Node::containers);
     let neighbours = Vec::from_iter(own.filter(|other| other.id != container.id));
     hosts.sort_by_cached_key(|Host { candidate, .. }| {
-        let planned = neighbours
-            .iter()
-            .copied()
-            .filter(|other| other.deputies().first() == Some(&candidate.address));
-        let present = nodes
-            .get(candidate.address)
-            .into_iter()
-            .flat_map(Node::containers);
+        let address = candidate.address;
+        let is_planned = |other: &&ContainerSummary| other.deputies().first() == Some(&address);
+        let planned = neighbours.iter().copied().filter(is_planned);
+        let present = nodes.get(address).into_iter().flat_map(Node::containers);
         let mut load = candidate.load(demands.memory);
         load.containers += planned.clone().count();
         load.instances = present.chain(planned).filter(is_sibling).count();
-        let turn = container
-            .deputies()
-            .iter()
-            .position(|node| *node == candidate.address);
-        (
-            load.lack > 0,
-            load.instances,
-            turn.unwrap_or(usize::MAX),
-            load,
-        )
+        let turn = (container.deputies().iter()).position(|node| *node == address);
+        let turn = turn.unwrap_or(usize::MAX);
+        (load.lack > 0, load.instances, turn, load)
     });
 }

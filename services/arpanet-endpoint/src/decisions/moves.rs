@@ -20,7 +20,7 @@ const JOB_OBSTACLE: &str = "it has neither a restart policy, nor ports, nor othe
 pub(crate) struct Resident {
     pub(crate) id: String,
     pub(crate) name: String,
-    /// See [`ServiceId::group`].
+    /// See [`ServiceId::group`](crate::model::ServiceId::group).
     pub(crate) group: String,
     #[serde(flatten)]
     pub(crate) demands: Demands,
@@ -52,10 +52,7 @@ impl Host {
         let (mut party, mut checked) = (vec![first], 0);
         while let Some(member) = party.get(checked).copied() {
             for name in &member.volumes {
-                let users = self
-                    .residents
-                    .iter()
-                    .filter(|user| user.volumes.contains(name));
+                let users = (self.residents.iter()).filter(|user| user.volumes.contains(name));
                 let is_new = |user: &&Resident| party.iter().all(|known| known.id != user.id);
                 party.extend(Vec::from_iter(users.filter(is_new)));
             }
@@ -67,10 +64,8 @@ impl Host {
     /// Returns the size of the volumes of a party.
     fn bytes(&self, party: &[&Resident]) -> u64 {
         let names = BTreeSet::from_iter(party.iter().flat_map(|member| &member.volumes));
-        names
-            .iter()
-            .filter_map(|name| self.disk.volumes.get(*name))
-            .sum()
+        let size = |name| self.disk.volumes.get(name);
+        names.into_iter().filter_map(size).sum()
     }
 }
 
@@ -143,31 +138,21 @@ impl<'a> Planner<'a> {
 
     /// Returns why a container cannot move to any node. The message is a clause about it.
     fn obstacle(&self, resident: &Resident) -> Option<Error> {
-        let is_job = || {
-            resident.can_be_job
-                && !self.named.contains(&resident.id)
-                && !self.has_replicas(resident)
-        };
-        match &resident.obstacle {
-            Some(obstacle) if resident.needs_volumes => Some(
-                Error::conflict(obstacle)
-                    .with_hint("add --volumes, which stops it during the copy"),
-            ),
-            Some(obstacle) => Some(Error::conflict(obstacle)),
-            None => is_job().then(|| {
-                let (name, flag) = (
-                    &resident.name,
-                    if resident.has_volumes {
-                        " --volumes"
-                    } else {
-                        ""
-                    },
-                );
-                Error::conflict(format!(
-                    "{JOB_OBSTACLE}; arpanet2 move {name}{flag} moves it"
-                ))
-            }),
+        if let Some(obstacle) = &resident.obstacle {
+            let mut error = Error::conflict(obstacle);
+            let hint = "add --volumes, which stops it during the copy";
+            error.hint = resident.needs_volumes.then(|| hint.to_owned());
+            return Some(error);
         }
+        let Resident { id, name, .. } = resident;
+        let is_job =
+            resident.can_be_job && !self.named.contains(id) && !self.has_replicas(resident);
+        let flag = match resident.has_volumes {
+            true => " --volumes",
+            false => "",
+        };
+        let message = || format!("{JOB_OBSTACLE}; arpanet2 move {name}{flag} moves it");
+        is_job.then(message).map(Error::conflict)
     }
 
     /// Returns why a host cannot get a party with volumes of this size, as the end of a sentence about the host.
@@ -176,14 +161,12 @@ impl<'a> Planner<'a> {
     fn exclusion(&self, party: &[&Resident], bytes: u64, to: usize) -> Option<String> {
         let (host, free) = (&self.hosts[to], self.nodes[to].free_memory);
         let running = party.iter().filter(|member| member.is_running);
-        let memory = running
-            .map(|member| member.demands.memory)
-            .fold(0, u64::saturating_add);
-        (party
-            .iter()
-            .find_map(|member| host.exclusion(&member.demands)))
-        .or_else(|| (free < memory).then(|| format!("has only {} MiB of memory left", free >> 20)))
-        .or_else(|| Disk::shortage(self.rooms[to], bytes))
+        let limits = running.map(|member| member.demands.memory);
+        let memory = limits.fold(0, u64::saturating_add);
+        let shortage = || format!("has only {} MiB of memory left", free >> 20);
+        (party.iter().find_map(|own| host.exclusion(&own.demands)))
+            .or_else(|| (free < memory).then(shortage))
+            .or_else(|| Disk::shortage(self.rooms[to], bytes))
     }
 
     /// Returns the fitting host with the lowest load.
@@ -192,38 +175,26 @@ impl<'a> Planner<'a> {
         for member in party {
             if let Some(mut obstacle) = self.obstacle(member) {
                 if member.id != first.id {
-                    obstacle.message = format!(
-                        "it shares a volume with {}, and {}",
-                        member.name, obstacle.message
-                    );
+                    let start = format!("it shares a volume with {}, and ", member.name);
+                    obstacle.message.insert_str(0, &start);
                 }
                 return Err(obstacle);
             }
         }
-        let with_project = self
-            .projects
-            .get(first.project.as_str())
-            .filter(|_| first.has_volumes);
+        let with_project = (self.projects.get(&*first.project)).filter(|_| first.has_volumes);
         let is_offered =
             |to: &usize| *to != from && only.is_none_or(|node| node == self.nodes[*to].address);
         let offered = (0..self.hosts.len()).filter(is_offered);
-        let fitting = offered
-            .clone()
-            .filter(|to| self.exclusion(party, bytes, *to).is_none());
+        let exclusion = |to: usize| self.exclusion(party, bytes, to);
+        let fitting = offered.clone().filter(|to| exclusion(*to).is_none());
         let best = fitting.min_by_key(|to| {
             let mut load = self.nodes[*to].load(0);
-            (load.instances, load.is_apart) =
-                (self.instances(&first.group, *to), with_project != Some(to));
+            load.instances = self.instances(&first.group, *to);
+            load.is_apart = with_project != Some(to);
             load
         });
         best.ok_or_else(|| {
-            let cause = |to: usize| {
-                Some(format!(
-                    "{} {}",
-                    self.nodes[to].name,
-                    self.exclusion(party, bytes, to)?
-                ))
-            };
+            let cause = |to: usize| Some(format!("{} {}", self.nodes[to].name, exclusion(to)?));
             match Vec::from_iter(offered.filter_map(cause).take(MAX_NAMED_NODES)) {
                 causes if causes.is_empty() => Error::conflict("the cluster has no other node"),
                 causes => Error::conflict(causes.join(", and ")),
@@ -253,15 +224,11 @@ impl<'a> Planner<'a> {
                 self.nodes[to].free_memory -= memory;
             }
         }
-        let (from, to) = (
-            &self.hosts[from].candidate,
-            to.map(|to| &self.hosts[to].candidate),
-        );
         self.moves.push(Move {
             party,
             bytes,
-            from,
-            to,
+            from: &self.hosts[from].candidate,
+            to: to.map(|to| &self.hosts[to].candidate),
             starts_first,
         });
     }
@@ -274,11 +241,8 @@ impl<'a> Planner<'a> {
     ) {
         for (from, host) in self.hosts.iter().enumerate() {
             let node = host.candidate.address;
-            for resident in &host.residents {
-                if Some(node) != to
-                    && is_selected(node, resident)
-                    && !self.planned.contains(&*resident.id)
-                {
+            for resident in host.residents.iter().filter(|_| Some(node) != to) {
+                if is_selected(node, resident) && !self.planned.contains(&*resident.id) {
                     let mut party = host.party(resident);
                     let target = self.best_host(&party, from, to);
                     // Each container of a refused party gets its own reason.
@@ -301,9 +265,8 @@ impl<'a> Planner<'a> {
             if usable.all(|node| node.containers + 1 >= self.nodes[from].containers) {
                 break;
             }
-            match remaining[from]
-                .find_map(|resident| Some((resident, self.lighter_host(resident, from)?)))
-            {
+            let with_target = |resident| Some((resident, self.lighter_host(resident, from)?));
+            match remaining[from].find_map(with_target) {
                 Some((resident, to)) => self.add(vec![resident], from, Ok(to)),
                 None => open.retain(|host| *host != from),
             }
@@ -333,10 +296,8 @@ impl<'a> Planner<'a> {
 
     /// Returns a host with at least two containers less, on which the group is no more crowded than before.
     fn lighter_host(&self, resident: &Resident, from: usize) -> Option<usize> {
-        if !resident.is_running
-            || self.planned.contains(&*resident.id)
-            || self.obstacle(resident).is_some()
-        {
+        let is_present = resident.is_running && !self.planned.contains(&*resident.id);
+        if !is_present || self.obstacle(resident).is_some() {
             return None;
         }
         let lighter = (0..self.hosts.len()).filter(|to| {

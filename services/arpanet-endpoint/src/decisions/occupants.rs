@@ -50,11 +50,8 @@ impl Occupant {
     pub(crate) fn new(node: NodeAddr, key: &str, name: &str, labels: Labels<'_>) -> Self {
         let published = labels.home_ports();
         let forwarded = published.iter().flat_map(|home| &home.ports);
-        let ports = BTreeSet::from_iter(
-            labels
-                .bound_ports()
-                .chain(forwarded.map(PublishedPort::public)),
-        );
+        let forwarded = forwarded.map(PublishedPort::public);
+        let ports = BTreeSet::from_iter(labels.bound_ports().chain(forwarded));
         let home = published.as_ref().map_or(node, |ports| ports.home);
         Self {
             key: key.to_owned(),
@@ -112,22 +109,13 @@ pub(crate) struct Creation {
 }
 
 /// Returns the containers of a survey, and the creations that were too late for it.
-pub(super) fn with_creations(
-    request: &ContainerRequest,
-    survey: &Survey,
-    creations: &[Creation],
-) -> Vec<Occupant> {
+pub(super) fn with_creations(survey: &Survey, creations: &[Creation]) -> Vec<Occupant> {
     // The survey for a container with ports asks the engines, which have no delay.
-    let delay = INVENTORY_DELAY * u32::from(request.ports.is_empty());
+    let delay = INVENTORY_DELAY * u32::from(survey.request.ports.is_empty());
     let mut all = BTreeMap::from_iter(&survey.occupants);
-    for Creation {
-        occupant,
-        completed,
-    } in creations
-    {
-        let is_replaced = all
-            .get(&occupant.key)
-            .is_some_and(|found| found.is_replaced);
+    for creation in creations {
+        let (occupant, completed) = (&creation.occupant, creation.completed);
+        let is_replaced = (all.get(&occupant.key)).is_some_and(|found| found.is_replaced);
         if !is_replaced && completed.is_none_or(|time| time + delay >= survey.started) {
             all.insert(&occupant.key, occupant);
         }

@@ -4,7 +4,6 @@ use arpanet_core::label;
 use arpanet_core::replacement::MAX_NAME_LENGTH;
 
 use super::publication::Publication;
-use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{Labels, Settings, labels};
 use crate::error::{Error, Result};
@@ -73,43 +72,33 @@ pub(super) struct Succession {
 
 impl Succession {
     /// # Errors
-    /// [`Fault::Invalid`] if its label requests `start-first`, and it could never run beside a successor.
-    pub(super) fn decide(
-        request: &ContainerRequest,
-        survey: &Survey,
-        ports: &Publication<'_>,
-    ) -> Result<Self> {
-        let (labels, name) = (request.labels(), request.shown_name());
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) if its label requests `start-first`, and it could never run beside a successor.
+    pub(super) fn decide(survey: &Survey, ports: &Publication<'_>) -> Result<Self> {
+        let (labels, name) = (survey.request.labels(), survey.request.shown_name());
         let service = ServiceId::of(name, labels);
-        if service.project().is_none() || !may_overlap(request, survey, ports)? {
+        if service.project().is_none() || !may_overlap(survey, ports)? {
             return Ok(Self::default());
         }
         let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
         for node in survey.nodes.iter() {
             let is_reachable = node.engine.is_some() && !survey.is_unreachable(node.address);
-            for known in node
-                .containers()
-                .filter(|known| known.unit() == service && !survey.removals.covers(*known))
-            {
+            let of_service = node.containers().filter(|known| known.unit() == service);
+            for known in of_service.filter(|known| !survey.removals.covers(*known)) {
                 members.push(known);
                 replicas += usize::from(known.is_serving());
                 serving.extend((known.is_serving() && is_reachable).then_some(known));
             }
         }
         let is_same_version = |other: &&ContainerSummary| {
-            [labels::CONFIG_HASH, labels::IMAGE]
-                .iter()
-                .all(|name| other.labels().get(name) == labels.get(name))
+            let is_same = |name| other.labels().get(name) == labels.get(name);
+            is_same(labels::CONFIG_HASH) && is_same(labels::IMAGE)
         };
         let has_predecessor = serving.iter().any(|other| other.name == name);
         let is_new_version = has_predecessor || !serving.iter().all(is_same_version);
         if !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
             return Ok(Self::default());
         }
-        let outdated = survey
-            .nodes
-            .iter()
-            .find(|node| node.is(|info| !info.replaces_containers));
+        let outdated = (survey.nodes.iter()).find(|node| node.is(|info| !info.replaces_containers));
         let cause =
             outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
         if let Some(cause) = cause.or_else(|| serving.into_iter().find_map(obstacle_of_earlier)) {
@@ -128,10 +117,9 @@ impl Succession {
             number.saturating_add((!is_waiting || !is_same_version(member)).into())
         });
         let number = numbers.max().unwrap_or_default();
-        let order = if has_predecessor {
-            Order::Deploy
-        } else {
-            Order::DeployAdded
+        let order = match has_predecessor {
+            true => Order::Deploy,
+            false => Order::DeployAdded,
         };
         Ok(Self {
             generation: Some(Generation { number, order }),
@@ -141,11 +129,8 @@ impl Succession {
 }
 
 /// Whether two containers with the requested settings can run at the same time. Fails if they cannot, although the label requests it.
-fn may_overlap(
-    request: &ContainerRequest,
-    survey: &Survey,
-    ports: &Publication<'_>,
-) -> Result<bool> {
+fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
+    let request = &survey.request;
     let (name, labels) = (request.shown_name(), request.labels());
     let data = data_of(&survey.image.mounts_with(&request.settings), labels);
     let footprint = Footprint {
@@ -157,10 +142,8 @@ fn may_overlap(
         exclusive_port: ports.engine_feature.as_deref(),
     };
     let collision = footprint.collision();
-    let Some(cause) = collision
-        .as_ref()
-        .filter(|_| policy::starts_first(labels) == Ok(Some(true)))
-    else {
+    let is_requested = policy::starts_first(labels) == Ok(Some(true));
+    let Some(cause) = collision.as_ref().filter(|_| is_requested) else {
         return Ok(collision.is_none());
     };
     let (label, order) = (label::UPDATE, policy::START_FIRST);

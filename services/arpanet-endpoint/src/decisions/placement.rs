@@ -3,7 +3,7 @@
 //! 1. A node is excluded by its own [obstacle](Candidate::obstacle), by a [`Constraint`], or by a [`Tie`] to other nodes.
 //! 2. The first [`Preference`] for a remaining node decides.
 //! 3. Otherwise, the nodes with enough free memory remain. If no node has enough, the node with the
-//! most free memory wins.
+//!    most free memory wins.
 //! 4. Among those, the fewest containers of the service decide, then the fewest containers, the most free memory, and the lowest address.
 //!
 //! ```
@@ -141,19 +141,16 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
         ([node], Some(tie), _) => (*node, format!("has {}", tie.object)),
         ([node], ..) => (*node, "is the only node that fits".to_owned()),
         (_, _, Some(preferred)) => preferred,
-        ([node, next, ..], ..) if lack(node) < lack(next) => {
-            (*node, "had the most free memory".to_owned())
-        }
-        ([node, next, ..], ..) if node.instances < next.instances => (
-            *node,
-            "had the fewest containers of this service".to_owned(),
-        ),
-        ([node, next, ..], ..) if node.containers < next.containers => {
-            (*node, "had the fewest containers".to_owned())
-        }
-        ([node, ..], ..) => {
-            let reason =
-                "had the most free memory of the nodes with the fewest containers of this service";
+        ([node, next, ..], ..) => {
+            let reason = if lack(node) < lack(next) {
+                "had the most free memory"
+            } else if node.instances < next.instances {
+                "had the fewest containers of this service"
+            } else if node.containers < next.containers {
+                "had the fewest containers"
+            } else {
+                "had the most free memory of the nodes with the fewest containers of this service"
+            };
             (*node, reason.to_owned())
         }
     };

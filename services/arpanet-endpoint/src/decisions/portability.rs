@@ -38,31 +38,23 @@ pub(crate) struct Emigrant {
 impl Emigrant {
     /// Returns the ports of its successor, or else why it cannot leave even with its volumes, as a clause.
     pub(crate) fn check(&self, neighbours: &[Neighbour]) -> Result<Option<HomePorts>, String> {
-        match self.obstacle(neighbours) {
-            Some(obstacle) => Err(obstacle),
-            None => self
-                .ports()
-                .map_err(|feature| format!("it publishes a port {feature}")),
+        if let Some(obstacle) = self.obstacle(neighbours) {
+            return Err(obstacle);
         }
+        (self.ports()).map_err(|feature| format!("it publishes a port {feature}"))
     }
 
     fn obstacle(&self, neighbours: &[Neighbour]) -> Option<String> {
         let (container, dependencies) = (&self.inspected, &self.dependencies);
-        let mut others = neighbours
-            .iter()
-            .filter(|other| other.listed.id() != container.id());
-        let is_shared = |name: &&String| {
-            self.cluster_networks
-                .iter()
-                .any(|network| network.name == **name)
-        };
+        let mut others = (neighbours.iter()).filter(|other| other.listed.id() != container.id());
+        let is_needed = |other: &&Neighbour| dependencies.needs_container(&other.listed);
+        let is_dependent = |other: &&Neighbour| other.dependencies.needs_container(container);
+        let shared = &self.cluster_networks;
+        let is_shared = |name: &&String| shared.iter().any(|network| network.name == **name);
+        let data = container.data();
         Some(if !container.is_placed() {
             "it was not created through the cluster endpoint".to_owned()
-        } else if let Some(path) = container
-            .data()
-            .iter()
-            .find(|data| data.kind == DataKind::Path)
-        {
+        } else if let Some(path) = data.iter().find(|data| data.kind == DataKind::Path) {
             format!("it uses {path}")
         } else if container.labels().is_one_off() {
             "it runs only once".to_owned()
@@ -72,16 +64,11 @@ impl Emigrant {
             "it is paused".to_owned()
         } else if let Some(feature) = dependencies.host_features.first() {
             format!("it uses {}", feature.name)
-        } else if let Some(other) = others
-            .clone()
-            .find(|other| dependencies.needs_container(&other.listed))
-        {
+        } else if let Some(other) = others.clone().find(is_needed) {
             format!("it needs the container {} on its node", other.listed.name())
         } else if let Some(other) = dependencies.joined.first() {
             format!("it needs the container {other:.12} on its node")
-        } else if let Some(other) =
-            others.find(|other| other.dependencies.needs_container(container))
-        {
+        } else if let Some(other) = others.find(is_dependent) {
             format!("{} needs it on its node", other.listed.name())
         } else if let Some(network) = dependencies.networks.iter().find(|name| !is_shared(name)) {
             format!("it uses the network {network}, which not all nodes have")
@@ -93,9 +80,8 @@ impl Emigrant {
     /// The present node forwards the ports that its engine has bound. The error is the end of "it publishes a port …".
     fn ports(&self) -> Result<Option<HomePorts>, String> {
         let bindings = self.settings.bindings();
-        if let Some(feature) =
-            ports::engine_feature(&self.settings, &bindings, &self.cluster_networks, &[])
-        {
+        let networks = &self.cluster_networks;
+        if let Some(feature) = ports::engine_feature(&self.settings, &bindings, networks, &[]) {
             return Err(feature);
         }
         let none = || HomePorts::new(self.node, Vec::new(), BTreeSet::new());
@@ -133,10 +119,9 @@ impl Emigrant {
     /// Whether nothing but further replicas would show that it is a server. A move would make a job, such as a migration, begin again.
     pub(crate) fn can_be_job(&self) -> bool {
         let labels = self.inspected.labels();
-        let has_ports = !self.settings.bindings().is_empty()
-            || [label::PUBLISHED, label::INGRESS, label::PORT]
-                .iter()
-                .any(|name| labels.is_set(name));
+        let port_labels = [label::PUBLISHED, label::INGRESS, label::PORT];
+        let has_label = port_labels.iter().any(|name| labels.is_set(name));
+        let has_ports = has_label || !self.settings.bindings().is_empty();
         self.inspected.is_running() && !self.settings.has_restart_policy() && !has_ports
     }
 }

@@ -34,10 +34,9 @@ impl Binding {
 
     /// Returns what keeps a node from forwarding this port.
     fn engine_feature(&self) -> Option<String> {
-        let number = if self.is_random() {
-            "1"
-        } else {
-            &self.host_port
+        let number = match self.is_random() {
+            true => "1",
+            false => &self.host_port,
         };
         match self.with_number(number) {
             Some(port) if HomePorts::supports(port.host_ip()) => None,
@@ -91,7 +90,7 @@ pub(crate) struct RequestedPorts {
 
 impl RequestedPorts {
     /// # Errors
-    /// [`Fault::Invalid`] for an invalid label.
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) for an invalid label.
     pub(super) fn parse(settings: &Settings) -> Result<Self> {
         let (labels, name) = (settings.labels(), label::INGRESS);
         let mut items = labels.get(name).split([',', ' ', '"', '\'']);
@@ -111,18 +110,14 @@ impl RequestedPorts {
             ingress: config.ingress,
             has_ingress_for_all: short.is_some() && !labels.is_one_off(),
         };
-        let public = ports
-            .bindings
-            .iter()
-            .filter(|binding| ports.is_for_ingress(binding));
+        let public = (ports.bindings.iter()).filter(|binding| ports.is_for_ingress(binding));
         let (count, limit) = (public.count(), HomePorts::MAX_PORTS);
         if ports.has_ingress_for_all && !(1..=limit).contains(&count) {
             let message = format!(
                 "{name}={ALL_PUBLISHED_PORTS} needs 1 to {limit} published ports without an address, and the container has {count}"
             );
-            return Err(
-                Error::invalid(message).with_hint(format!("list the ports, as in {name}=8080:80"))
-            );
+            let hint = format!("list the ports, as in {name}=8080:80");
+            return Err(Error::invalid(message).with_hint(hint));
         }
         Ok(ports)
     }

@@ -9,7 +9,6 @@ use arpanet_core::{NodeAddr, label};
 
 use super::occupants::Occupant;
 use super::ports;
-use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::Binding;
 use crate::error::{Error, Result};
@@ -21,7 +20,6 @@ const RANDOM_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// The ports of a container, before its node is known.
 #[derive(Debug)]
 pub(super) struct Publication<'a> {
-    request: &'a ContainerRequest,
     survey: &'a Survey,
     occupants: &'a [Occupant],
     /// The home node of its project, or else the entry node.
@@ -49,28 +47,21 @@ pub(super) struct PortPlan {
 
 impl<'a> Publication<'a> {
     /// # Errors
-    /// [`Fault::Invalid`] if the label `arpanet.home` names no node.
-    pub(super) fn new(
-        request: &'a ContainerRequest,
-        survey: &'a Survey,
-        occupants: &'a [Occupant],
-    ) -> Result<Self> {
-        let (project_home, home) = homes(request, survey, occupants)?;
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) if the label `arpanet.home` names no node.
+    pub(super) fn new(survey: &'a Survey, occupants: &'a [Occupant]) -> Result<Self> {
+        let request = &survey.request;
+        let (project_home, home) = homes(survey, occupants)?;
         let (settings, networks) = (&request.settings, &survey.cluster_networks);
         let has_address = settings.requests_address() || !networks.is_empty();
         let bindings = request.ports.bindings.iter().cloned();
         let (for_ingress, others): (Vec<_>, Vec<_>) =
             bindings.partition(|binding| has_address && request.ports.is_for_ingress(binding));
-        let can_forward = survey
-            .nodes
-            .with(|info| info.forwards_ports)
-            .contains(&home);
+        let can_forward = (survey.nodes.info(home)).is_some_and(|info| info.forwards_ports);
         let outdated = (!can_forward && !others.is_empty())
             .then(|| "on a node whose version does not forward ports".to_owned());
         let engine_feature =
             ports::engine_feature(settings, &others, networks, &for_ingress).or(outdated);
         Ok(Self {
-            request,
             survey,
             occupants,
             project_home,
@@ -83,9 +74,9 @@ impl<'a> Publication<'a> {
     }
 
     /// Whether its node must have a version that reads the label with its ports.
-    pub(super) const fn needs_forwarding(&self) -> bool {
+    pub(super) fn needs_forwarding(&self) -> bool {
         (self.engine_feature.is_none() && !self.others.is_empty())
-            || self.request.ports.has_ingress_for_all
+            || self.survey.request.ports.has_ingress_for_all
     }
 
     /// The container's `key` selects its random ports. If it `starts_first`, it shares its ports with its predecessor.
@@ -93,7 +84,7 @@ impl<'a> Publication<'a> {
     /// # Errors
     /// A conflict if no random port is left.
     pub(super) fn plan(&self, node: NodeAddr, key: &str, starts_first: bool) -> Result<PortPlan> {
-        let (request, mut plan) = (self.request, PortPlan::default());
+        let (request, mut plan) = (&self.survey.request, PortPlan::default());
         let fixed = Vec::from_iter(self.others.iter().filter_map(Binding::public));
         let mut sharing = self.occupants.iter().filter(|other| {
             other.is_replica_of(request)
@@ -104,9 +95,7 @@ impl<'a> Publication<'a> {
         let stays = |other: &Occupant| {
             other.config_hash == request.config_hash() && request.predecessor.is_none()
         };
-        let exclusive = sharing
-            .clone()
-            .find(|other| !other.shares_ports && stays(other));
+        let exclusive = (sharing.clone()).find(|other| !other.shares_ports && stays(other));
         let is_bound = self.engine_feature.is_some()
             || (node == self.home && !starts_first && sharing.next().is_none());
         let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());
@@ -122,9 +111,7 @@ impl<'a> Publication<'a> {
             }
             let port = choose(&binding, key, &mut taken)?;
             // Clients list a port once for each family.
-            published
-                .ports
-                .retain(|other| other.public() != port.public());
+            (published.ports).retain(|other| other.public() != port.public());
             published.ports.push(port);
         }
         if self.for_ingress.len() > limit || !(self.for_ingress.is_empty() || self.can_forward) {
@@ -157,7 +144,7 @@ impl<'a> Publication<'a> {
 
     /// `opening` is the node on which the ports open.
     fn warn(&self, opening: NodeAddr) -> Option<String> {
-        let (ports, node) = (&self.request.ports, self.survey.nodes.name(opening));
+        let (ports, node) = (&self.survey.request.ports, self.survey.nodes.name(opening));
         let port = match (self.others.first()?.public(), self.others.len() - 1) {
             (None, _) => "a port".to_owned(),
             (Some(port), 0) => format!("the port {port}"),
@@ -192,11 +179,8 @@ fn choose(binding: &Binding, key: &str, taken: &mut BTreeSet<u16>) -> Result<Pub
 /// Returns the home node of a container's project, and that of its ports. The containers of the project store both.
 ///
 /// A container of version 0.1.2 has its ports on its own node, and passes that on to its service.
-fn homes(
-    request: &ContainerRequest,
-    survey: &Survey,
-    occupants: &[Occupant],
-) -> Result<(NodeAddr, NodeAddr)> {
+fn homes(survey: &Survey, occupants: &[Occupant]) -> Result<(NodeAddr, NodeAddr)> {
+    let request = &survey.request;
     let is_related =
         |other: &&Occupant| !other.project.is_empty() && other.project == request.project;
     let mut related = Vec::from_iter(occupants.iter().filter(is_related));
@@ -209,12 +193,11 @@ fn homes(
     let mut replicas = inherited.filter(|other| other.group == request.group);
     let of_service = replicas.find_map(|other| member(other.port_home));
     let name = request.labels().setting(label::HOME);
-    match survey.nodes.iter().find(|node| node.is_named(name)) {
-        _ if name.is_empty() => Ok((project_home, of_service.unwrap_or(project_home))),
-        Some(node) => Ok((project_home, node.address)),
-        None => Err(
-            Error::invalid(format!("{name:?} in {} is not a node", label::HOME))
-                .with_hint("arpanet2 nodes lists them"),
-        ),
+    if name.is_empty() {
+        return Ok((project_home, of_service.unwrap_or(project_home)));
     }
+    let unknown = || Error::invalid(format!("{name:?} in {} is not a node", label::HOME));
+    let node = survey.nodes.iter().find(|node| node.is_named(name));
+    let node = node.ok_or_else(|| unknown().with_hint("arpanet2 nodes lists them"))?;
+    Ok((project_home, node.address))
 }

@@ -17,7 +17,7 @@ pub(crate) struct ContainerRequest {
     pub(crate) name: String,
     pub(crate) settings: Settings,
     pub(crate) parameters: Parameters,
-    /// The start of the id of the container that this one replaces. This one then has a [temporary name](temporary_name).
+    /// The start of the id of the container that this one replaces. This one then has a [temporary name](crate::model::temporary_name).
     pub(crate) predecessor: Option<String>,
     /// Empty outside of a project.
     pub(crate) project: String,
@@ -31,7 +31,7 @@ pub(crate) struct ContainerRequest {
 
 impl ContainerRequest {
     /// # Errors
-    /// [`Fault::Invalid`] for an invalid label.
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) for an invalid label.
     pub(crate) fn new(name: &str, settings: Settings, parameters: Parameters) -> Result<Self> {
         let labels = settings.labels();
         policy::validate(labels)?;

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::{NodeAddr, label};
 
-use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{Binding, Settings};
 use crate::files::copies::CopiedFiles;
@@ -17,7 +16,6 @@ const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// The decisions of a plan that change the request.
 #[derive(Debug)]
 pub(super) struct Rewrite<'a> {
-    pub(super) request: &'a ContainerRequest,
     pub(super) survey: &'a Survey,
     pub(super) target: NodeAddr,
     /// The bindings for the engine, if they differ from the requested ones.
@@ -30,7 +28,7 @@ pub(super) struct Rewrite<'a> {
 impl Rewrite<'_> {
     /// Returns the settings for the engine. The stamp gets what is needed to show the client its own request.
     pub(super) fn apply(&self, mut stamp: Stamp) -> Settings {
-        let (mut settings, image) = (self.request.settings.clone(), &self.survey.image);
+        let (mut settings, image) = (self.survey.request.settings.clone(), &self.survey.image);
         stamp.original.sources = self.replace_sources(&mut settings);
         stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
         if let Some(bindings) = &self.bindings {
@@ -50,7 +48,7 @@ impl Rewrite<'_> {
         }
         stamp.apply(&mut settings, |name| image.has_label(name));
         // Only the creator of a container can give up its data.
-        if image.has_label(label::DISPOSABLE) && !self.request.is_disposable() {
+        if image.has_label(label::DISPOSABLE) && !self.survey.request.is_disposable() {
             settings.set_label(label::DISPOSABLE, false);
         }
         settings
@@ -60,7 +58,7 @@ impl Rewrite<'_> {
     fn replace_sources(&self, settings: &mut Settings) -> BTreeMap<String, String> {
         let (info, own_socket) = (self.survey.nodes.info(self.target), &self.survey.socket);
         let mut sockets = vec![own_socket.as_path()];
-        if policy::keeps_engine_socket(self.request.labels()) != Ok(true) {
+        if policy::keeps_engine_socket(self.survey.request.labels()) != Ok(true) {
             sockets.extend(ENGINE_SOCKETS.map(Path::new));
         }
         let originals = self.files.iter().flat_map(|files| &files.originals);
@@ -68,9 +66,7 @@ impl Rewrite<'_> {
         settings.replace_sources(|mount| {
             let new = match sockets.contains(&Path::new(&mount.source)) {
                 true => info.map_or(own_socket, |info| &info.socket).clone(),
-                false => self
-                    .files?
-                    .copy_of(&mount.source, &originals, info?.files.as_ref()?)?,
+                false => (self.files?).copy_of(&mount.source, &originals, info?.files.as_ref()?)?,
             };
             Some(new.to_string_lossy().into_owned())
         })

@@ -38,10 +38,8 @@ struct Replica<'a> {
 impl<'a> Replica<'a> {
     /// Returns the latest container in a place.
     fn find(&self, place: Place) -> Option<&'a Member> {
-        self.members
-            .iter()
-            .copied()
-            .rfind(|member| member.place == place)
+        let mut members = self.members.iter().copied();
+        members.rfind(|member| member.place == place)
     }
 
     /// Returns the container that takes over the name next.
@@ -131,10 +129,7 @@ impl<'a> Situation<'a> {
 
     fn advance(&self, replica: &Replica<'a>) -> Option<Step<'a>> {
         let (successor, current) = (replica.successor(), replica.find(Place::Current));
-        let mut next = replica
-            .members
-            .iter()
-            .filter(|next| next.place == Place::Next);
+        let mut next = (replica.members.iter()).filter(|next| next.place == Place::Next);
         if let Some(superseded) = next.find(|member| Some(**member) != successor) {
             // If the successor of a move is lost, another node can have given up the move and be
             // restoring this container. It must then not be discarded.

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::occupants::Occupant;
 use super::placement::Tie;
+use super::request::ContainerRequest;
 use crate::docker::Container;
 use crate::files::paths::PathLocation;
 use crate::files::{ProjectFiles, Readiness};
@@ -31,6 +32,7 @@ pub(crate) struct ResolvedTie {
 
 #[derive(Debug)]
 pub(crate) struct Survey {
+    pub(crate) request: Arc<ContainerRequest>,
     pub(crate) entry: NodeAddr,
     /// The socket of the entry node's endpoint.
     pub(crate) socket: PathBuf,

@@ -9,7 +9,6 @@ use super::fit::Host;
 use super::occupants::Occupant;
 use super::placement::{Candidate, Constraint, Preference, Tie};
 use super::publication::Publication;
-use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::mounts::is_anonymous;
 use crate::docker::{Labels, labels};
@@ -26,7 +25,6 @@ const ENTRY_ADVANTAGE: f64 = 1.25;
 /// Everything that holds a container.
 #[derive(Debug)]
 pub(super) struct Ties<'a> {
-    request: &'a ContainerRequest,
     survey: &'a Survey,
     /// The volumes that it must get.
     pub(super) volumes: Vec<&'a VolumeLocation>,
@@ -44,16 +42,15 @@ impl<'a> Ties<'a> {
     /// # Errors
     /// If the container would not get its data, or a read-only path does not exist.
     pub(super) fn find(
-        request: &'a ContainerRequest,
         survey: &'a Survey,
         ports: &Publication<'_>,
         candidates: &[Candidate],
     ) -> Result<Self> {
+        let request = &survey.request;
         // The inherited volumes of a cache stay behind if their node does not fit.
         let is_cache = request.is_disposable() && survey.predecessor.is_some();
         let is_required = |volume: &&VolumeLocation| !(is_cache && is_anonymous(&volume.name));
         let mut ties = Self {
-            request,
             survey,
             volumes: survey.volumes.iter().filter(is_required).collect(),
             path_homes: BTreeMap::new(),
@@ -64,17 +61,12 @@ impl<'a> Ties<'a> {
         };
         ties.add_volumes();
         ties.add_paths()?;
-        let mounted = survey
-            .mounted_images
-            .iter()
-            .map(|(name, image)| (name.as_str(), image));
+        let mounted = (survey.mounted_images.iter()).map(|(name, image)| (name.as_str(), image));
         for (name, image) in mounted.chain([(request.settings.image(), &survey.image)]) {
             if !image.is_portable() {
-                (ties.causes).push(format!(
-                    "uses the image {name}, which other nodes cannot get"
-                ));
-                ties.all
-                    .push(Tie::new(format!("the image {name}"), image.holders()));
+                let object = format!("the image {name}");
+                (ties.causes).push(format!("uses {object}, which other nodes cannot get"));
+                ties.all.push(Tie::new(object, image.holders()));
             }
         }
         // A constraint that excludes the usual host means that the user has chosen another one.
@@ -82,10 +74,7 @@ impl<'a> Ties<'a> {
             let mut all = candidates.iter();
             all.any(|other| other.address == node && request.constraint.violation(other).is_none())
         };
-        let is_held_elsewhere = ties
-            .all
-            .iter()
-            .any(|tie| !tie.nodes.contains(&survey.entry));
+        let is_held_elsewhere = !ties.allow(survey.entry);
         if let Some(feature) = request.dependencies.feature_with(Pull::NeedsEntry)
             && is_allowed(survey.entry)
             && !(is_held_elsewhere && survey.predecessor.is_some())
@@ -106,6 +95,11 @@ impl<'a> Ties<'a> {
         Ok(ties)
     }
 
+    /// Whether a node has everything that holds the container.
+    fn allow(&self, node: NodeAddr) -> bool {
+        self.all.iter().all(|tie| tie.nodes.contains(&node))
+    }
+
     fn add(&mut self, object: impl Into<String>, node: NodeAddr) {
         self.all.push(Tie::new(object.into(), [node].into()));
     }
@@ -120,12 +114,12 @@ impl<'a> Ties<'a> {
     fn add_volumes(&mut self) {
         let mut cause = None;
         for volume in self.volumes.clone() {
-            let mut mounts = self.request.mounts.iter();
-            let object =
-                match mounts.find(|mount| mount.source == volume.name && mount.is_anonymous()) {
-                    Some(mount) => format!("the anonymous volume at {}", mount.target),
-                    None => format!("the volume {}", volume.name),
-                };
+            let mut anonymous =
+                (self.survey.request.mounts.iter()).filter(|mount| mount.is_anonymous());
+            let object = match anonymous.find(|mount| mount.source == volume.name) {
+                Some(mount) => format!("the anonymous volume at {}", mount.target),
+                None => format!("the volume {}", volume.name),
+            };
             if volume.is_new() || volume.node().is_some() {
                 cause.get_or_insert_with(|| format!("uses {object}"));
             }
@@ -134,28 +128,26 @@ impl<'a> Ties<'a> {
             }
         }
         // Only the containers of a project get a warning about their volumes.
-        (self.causes).extend(cause.filter(|_| !self.request.project.is_empty()));
+        (self.causes).extend(cause.filter(|_| !self.survey.request.project.is_empty()));
     }
 
     fn add_paths(&mut self) -> Result<()> {
-        let (request, survey, mut causes) = (self.request, self.survey, Vec::new());
+        let (request, survey, mut causes) = (&self.survey.request, self.survey, Vec::new());
         let owner = ServiceId::owner_of_paths(&request.name, request.labels());
         let directory = request.labels().get(labels::WORKING_DIR).trim();
         for location in &survey.paths {
-            let (path, home) = (&location.path, path_home(request, survey, location)?);
-            self.path_homes
-                .extend(home.map(|home| (path.as_str(), home)));
+            let path = &location.path;
+            let home = path_home(survey, location)?;
+            (self.path_homes).extend(home.map(|home| (path.as_str(), home)));
             let (node, uses) = (home.unwrap_or(survey.entry), || location.uses.iter());
             let other = uses().find(|(other, used)| *other != node && used.path == *path);
             let is_in_project = !directory.is_empty() && Path::new(path).starts_with(directory);
             // A path of the entry node can be copied again after its only writer has made the mount read-only.
             let mut owners = uses().flat_map(|(_, used)| &used.owners);
             let is_freed = node == survey.entry && owners.all(|other| *other == owner);
-            let addition = match (
-                home.filter(|_| !is_freed),
-                survey.files.mounts.get(path),
-                other,
-            ) {
+            let other_name = other.map(|(other, _)| survey.nodes.name(*other));
+            let readiness = survey.files.mounts.get(path);
+            let addition = match (home.filter(|_| !is_freed), readiness, other_name) {
                 (None, Some(Readiness::Copyable(original)), _) => {
                     (self.copies)
                         .extend((!self.copies.contains(original)).then(|| original.clone()));
@@ -164,10 +156,7 @@ impl<'a> Ties<'a> {
                 (None, Some(Readiness::Missing), _) if uses().all(|(other, _)| *other != node) => {
                     return Err(missing_path(path, &survey.nodes.name(node)));
                 }
-                (.., Some((other, _))) => format!(
-                    "; {} has other data in that path",
-                    survey.nodes.name(*other)
-                ),
+                (.., Some(other)) => format!("; {other} has other data in that path"),
                 _ if node != survey.entry => ", which was first used there".to_owned(),
                 (_, Some(Readiness::Uncopyable(reason)), _) => {
                     format!(", which is not copied, because {reason}")
@@ -191,9 +180,7 @@ impl<'a> Ties<'a> {
         let more = (more > 0).then(|| format!("has {more} more such paths"));
         self.causes.extend(causes.into_iter().take(1).chain(more));
         if !self.copies.is_empty() {
-            let mut nodes = survey
-                .nodes
-                .with(|info| info.capability() >= Capability::MOVES);
+            let mut nodes = (survey.nodes).with(|info| info.capability() >= Capability::MOVES);
             nodes.insert(survey.entry);
             self.add_capability("a version that receives copies of files", nodes);
         }
@@ -207,7 +194,8 @@ impl<'a> Ties<'a> {
         hosts: &[Host],
         occupants: &[Occupant],
     ) -> Vec<Preference> {
-        let (request, survey, mut preferences) = (self.request, self.survey, Vec::new());
+        let (request, survey) = (&self.survey.request, self.survey);
+        let mut preferences = Vec::new();
         let mut prefer =
             |node, reason: &str| preferences.push(Preference::new(node, reason.to_owned()));
         if let Some(feature) = request.dependencies.feature_with(Pull::PrefersEntry) {
@@ -234,10 +222,8 @@ impl<'a> Ties<'a> {
                     .for_each(|node| prefer(node, reason));
             }
             if let Some(node) = volume.requested_on() {
-                prefer(
-                    node,
-                    "has received the request for the container's new volume",
-                );
+                let reason = "has received the request for the container's new volume";
+                prefer(node, reason);
             }
             prefer(survey.entry, "is the client's host, which gets new volumes");
         }
@@ -252,15 +238,11 @@ impl<'a> Ties<'a> {
     /// Returns the hint for a container that no node fits, if its ties are the cause.
     pub(super) fn remedy(&self) -> Option<String> {
         let survey = self.survey;
-        let has_all = |node: &Node| self.all.iter().all(|tie| tie.nodes.contains(&node.address));
         let homes = self.volumes.iter().filter_map(|volume| volume.node());
         let homes = BTreeSet::from_iter(homes.chain(self.path_homes.values().copied()));
         let name = survey.nodes.name(*homes.first().unwrap_or(&survey.entry));
-        let is_conflict = !survey.nodes.iter().any(has_all);
-        let needs_entry = self
-            .all
-            .iter()
-            .any(|tie| tie.nodes == [survey.entry].into());
+        let is_conflict = !survey.nodes.iter().any(|node| self.allow(node.address));
+        let needs_entry = (self.all.iter()).any(|tie| tie.nodes == [survey.entry].into());
         if is_conflict && homes.len() > 1 {
             Some("bring the data to one node: arpanet2 move CONTAINER --volumes --to NODE moves volumes".to_owned())
         } else if self.has_port_tie && (homes.is_empty() != is_conflict) {
@@ -272,7 +254,7 @@ impl<'a> Ties<'a> {
         {
             Some(format!("run the command on {name}"))
         } else if is_conflict {
-            self.request.dependencies.references().next()?;
+            self.survey.request.dependencies.references().next()?;
             Some(format!(
                 "give the containers that it needs the label arpanet.node={name}"
             ))
@@ -299,11 +281,8 @@ fn by_room(survey: &Survey, hosts: &[Host], occupants: &[Occupant]) -> Vec<NodeA
     for (host, node) in hosts.iter().zip(survey.nodes.iter()) {
         let disk = share(host, |host| host.free_disk);
         let room = disk.min(share(host, |host| host.candidate.free_memory));
-        let advantage = if node.address == survey.entry {
-            ENTRY_ADVANTAGE
-        } else {
-            1.0
-        };
+        let is_entry = node.address == survey.entry;
+        let advantage = if is_entry { ENTRY_ADVANTAGE } else { 1.0 };
         let projects = projects_with_volumes(node, occupants).len();
         rooms.push((room * advantage / (projects + 1) as f64, node.address));
     }
@@ -327,12 +306,8 @@ fn missing_path(path: &str, node: &str) -> Error {
 }
 
 /// Returns the node that has the data of a path, or `None` for a new path and for files of the entry node.
-fn path_home(
-    request: &ContainerRequest,
-    survey: &Survey,
-    location: &PathLocation,
-) -> Result<Option<NodeAddr>> {
-    let path = &location.path;
+fn path_home(survey: &Survey, location: &PathLocation) -> Result<Option<NodeAddr>> {
+    let (request, path) = (&survey.request, &location.path);
     if let Some((node, old)) = survey.live_predecessor()
         && (old.mounts().iter()).any(|mount| mount.source == *path && mount.is_writable)
     {

@@ -116,22 +116,16 @@ impl Settings {
 
     /// Returns the version of the API without which an engine would ignore any of the settings.
     pub(crate) fn min_version(&self) -> Option<ApiVersion> {
-        let has_priority = |(_, endpoint): (_, &Value)| endpoint.field("GwPriority").has_value();
+        let has_priority = self.endpoint_values("GwPriority").any(Json::has_value);
+        let has_annotations = self.host("Annotations").has_value();
+        let has_start_interval = !self.check_time("StartInterval").is_zero();
         let versions = [
-            (self.host("Annotations").has_value(), ApiVersion(1, 43)),
-            (
-                !self.check_time("StartInterval").is_zero(),
-                ApiVersion(1, 44),
-            ),
-            (
-                self.requested_endpoints().any(has_priority),
-                ApiVersion(1, 48),
-            ),
+            has_annotations.then_some(ApiVersion(1, 43)),
+            has_start_interval.then_some(ApiVersion(1, 44)),
+            has_priority.then_some(ApiVersion(1, 48)),
+            self.min_version_for_data(),
         ];
-        let used = versions
-            .into_iter()
-            .filter_map(|(is_used, version)| is_used.then_some(version));
-        used.chain(self.min_version_for_data()).max()
+        versions.into_iter().flatten().max()
     }
 }
 

@@ -24,9 +24,8 @@ pub(crate) trait Json {
 
 impl Json for Value {
     fn field(&self, name: &str) -> &Value {
-        let found = self
-            .entries()
-            .find(|(key, _)| key.eq_ignore_ascii_case(name));
+        let mut fields = self.entries();
+        let found = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map_or(&Value::Null, |(_, value)| value)
     }
 

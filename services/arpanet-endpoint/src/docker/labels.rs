@@ -23,19 +23,19 @@ pub(crate) const PORTS: &str = "arpanet.placement.ports";
 pub(crate) const HOME: &str = "arpanet.placement.home";
 /// The larger one of the container's memory limit and reservation, in bytes.
 pub(crate) const MEMORY: &str = "arpanet.placement.memory";
-/// The [originals](crate::files::CopiedFiles) of the files that the container mounts as copies.
+/// The [originals](crate::files::copies::CopiedFiles) of the files that the container mounts as copies.
 pub(crate) const FILES: &str = "arpanet.placement.files";
-/// The [generation](crate::replacement::Generation) of a container that starts before its predecessor stops.
+/// The [generation](crate::model::Generation) of a container that starts before its predecessor stops.
 pub(crate) const GENERATION: &str = "arpanet.placement.generation";
 /// The parts of the client's request that the engine has not received.
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
 /// The ids by which clients can still know a container that has moved or was restored, separated by commas.
 pub(crate) const FORMER_IDS: &str = "arpanet.placement.former-ids";
-/// Marks a [keeper](crate::pruning::keepers). It lacks the usual prefix, so that runtimes ignore the container.
+/// Marks a [keeper](crate::keepers). It lacks the usual prefix, so that runtimes ignore the container.
 pub(crate) const KEEPER: &str = "arpanet2.keeper";
 /// The start of the name of each keeper.
 pub(crate) const KEEPER_PREFIX: &str = "arpanet2-keeper-";
-/// Marks a [staging volume](crate::volumes::disk::LocalVolume::stage).
+/// Marks a [staging volume](crate::volumes::disk::Staging::open).
 pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
 
 /// The settings of a container of `arpanet2 run`, as JSON.
@@ -151,9 +151,7 @@ impl<'a> Labels<'a> {
 
     /// Reads the labels that define the public ports of a container.
     pub(crate) fn public_ports(self) -> label::LabelConfig {
-        label::parse(
-            &self.select(&[label::INGRESS, label::PUBLISHED, ONE_OFF]),
-            None,
-        )
+        let labels = self.select(&[label::INGRESS, label::PUBLISHED, ONE_OFF]);
+        label::parse(&labels, None)
     }
 }

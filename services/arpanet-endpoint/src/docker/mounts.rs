@@ -97,12 +97,9 @@ pub(crate) fn add_anonymous(mounts: &mut Vec<Mount>, volumes: &Value) {
 
 /// Reads an item of `Binds`, which is `[SOURCE:]TARGET[:OPTIONS]`.
 fn parse_bind(text: &str) -> Mount {
+    let is_writable = |options: &str| !options.split(',').any(|option| option == "ro");
     match Vec::from_iter(text.splitn(3, ':'))[..] {
-        [source, target, options] => Mount::new(
-            source,
-            target,
-            !options.split(',').any(|option| option == "ro"),
-        ),
+        [source, target, options] => Mount::new(source, target, is_writable(options)),
         [source, target] => Mount::new(source, target, true),
         _ => Mount::new("", text, true),
     }
@@ -164,10 +161,8 @@ impl Settings {
     /// Names the volume of a mount, also an anonymous one. With `no_copy`, the engine does not fill it from the image.
     pub(crate) fn pin_volume(&mut self, mount: &Mount, no_copy: bool) {
         let mut binds = self.host("Binds").items().to_vec();
-        if let Some(index) = binds
-            .iter()
-            .position(|bind| parse_bind(bind.text()).target == mount.target)
-        {
+        let has_target = |bind: &Value| parse_bind(bind.text()).target == mount.target;
+        if let Some(index) = binds.iter().position(has_target) {
             let text = binds.remove(index).text().to_owned();
             let options = Vec::from_iter(text.split([':', ',']).skip(2));
             let addition = match options[..] {
@@ -176,10 +171,8 @@ impl Settings {
                 _ => ",nocopy",
             };
             let has_source = text.contains(':');
-            binds.splice(
-                index..index,
-                has_source.then(|| format!("{text}{addition}").into()),
-            );
+            let pinned = has_source.then(|| format!("{text}{addition}").into());
+            binds.splice(index..index, pinned);
             *self.host_mut("Binds") = binds.into();
             if has_source {
                 return;

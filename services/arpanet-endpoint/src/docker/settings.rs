@@ -65,8 +65,8 @@ impl Settings {
     }
 
     pub(crate) fn set_label(&mut self, name: &str, value: impl ToString) {
-        self.json.field_mut("Labels").object_mut();
-        self.json.field_mut("Labels")[name] = value.to_string().into();
+        let labels = self.json.field_mut("Labels").object_mut();
+        labels.insert(name.to_owned(), value.to_string().into());
     }
 
     pub(crate) fn remove_labels(&mut self, prefix: &str) {
@@ -170,6 +170,11 @@ impl Settings {
         networking.field("EndpointsConfig").entries()
     }
 
+    /// Iterates over the values of a field in each of its networks.
+    pub(super) fn endpoint_values(&self, field: &str) -> impl Iterator<Item = &Value> {
+        (self.requested_endpoints()).map(move |(_, endpoint)| endpoint.field(field))
+    }
+
     pub(crate) fn endpoints(&self) -> Endpoints {
         let endpoints = self.requested_endpoints();
         Endpoints::from_iter(endpoints.map(|(name, endpoint)| (name.clone(), endpoint.clone())))
@@ -201,13 +206,8 @@ impl Settings {
     }
 
     pub(crate) fn has_fixed_endpoint_address(&self) -> bool {
-        let address = |endpoint: &Value| {
-            endpoint
-                .field("IPAMConfig")
-                .field("IPv4Address")
-                .has_value()
-        };
-        (self.requested_endpoints()).any(|(_, endpoint)| address(endpoint))
+        let mut configs = self.endpoint_values("IPAMConfig");
+        configs.any(|config| config.field("IPv4Address").has_value())
     }
 
     pub(crate) fn uses_host_namespace(&self) -> bool {
@@ -238,13 +238,8 @@ impl Settings {
     /// Returns the aliases of each container that it links to. An inspection writes a link as `/TARGET:/CONTAINER/ALIAS`.
     pub(crate) fn links(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut links = BTreeMap::<String, BTreeSet<String>>::new();
-        let of_endpoints = self
-            .requested_endpoints()
-            .map(|(_, endpoint)| endpoint.field("Links"));
-        for link in of_endpoints
-            .chain([self.host("Links")])
-            .flat_map(Json::texts)
-        {
+        let lists = self.endpoint_values("Links").chain([self.host("Links")]);
+        for link in lists.flat_map(Json::texts) {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
             let aliases = links.entry(target.trim_start_matches('/').to_owned());
             let alias = alias.rsplit('/').next().map(str::to_owned);

@@ -23,10 +23,8 @@ impl FromStr for ApiVersion {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (major, minor) = text.split_once('.').ok_or(())?;
-        Ok(Self(
-            major.parse().map_err(drop)?,
-            minor.parse().map_err(drop)?,
-        ))
+        let number = |digits: &str| digits.parse().map_err(drop);
+        Ok(Self(number(major)?, number(minor)?))
     }
 }
 

@@ -48,27 +48,21 @@ struct Service {
     read: Vec<PathBuf>,
 }
 
-impl Outline {
-    /// Reads the compose files in `names`, with blocking I/O. Relative paths in the files start at
-    /// `directory`.
-    pub(super) fn read(
-        root: &Path,
-        directory: &Path,
-        names: &[PathBuf],
-        is_cluster_network: &dyn Fn(&str) -> bool,
-    ) -> Self {
-        let read = |name: &PathBuf| {
-            let file = open_in_root(root, name, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
-            let (file, mut text) = (File::from(file), String::new());
-            let metadata = file.metadata().ok();
-            metadata.filter(|metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES)?;
-            (&file).read_to_string(&mut text).ok().map(|_| text)
-        };
-        let texts = Option::<Vec<String>>::from_iter(names.iter().map(read));
-        Self::parse(&texts.unwrap_or_default(), directory, is_cluster_network)
-    }
+/// Reads the compose files in `names`, with blocking I/O. Returns `None` if one is unreadable.
+pub(super) fn read_all(root: &Path, names: &[PathBuf]) -> Option<Vec<String>> {
+    let read = |name: &PathBuf| {
+        let file = open_in_root(root, name, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
+        let (file, mut text) = (File::from(file), String::new());
+        let metadata = file.metadata().ok();
+        metadata.filter(|metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES)?;
+        (&file).read_to_string(&mut text).ok().map(|_| text)
+    };
+    names.iter().map(read).collect()
+}
 
-    fn parse(
+impl Outline {
+    /// Relative paths in the texts of the compose files start at `directory`.
+    pub(super) fn parse(
         texts: &[String],
         directory: &Path,
         is_cluster_network: &dyn Fn(&str) -> bool,
@@ -76,11 +70,8 @@ impl Outline {
         let load = |text: &String| YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
         let documents = Result::<Vec<_>, _>::from_iter(texts.iter().map(load)).unwrap_or_default();
         let documents = Vec::from_iter(documents.iter().flatten().map(to_json));
-        let all = |key| {
-            documents
-                .iter()
-                .flat_map(move |document| document.field(key).entries())
-        };
+        let sections = |key| documents.iter().map(move |document| document.field(key));
+        let all = |key| sections(key).flat_map(Json::entries);
         let has_include = |document: &Value| !document["include"].is_null();
         let has_bridge =
             all("networks").any(|(name, network)| can_be_bridge(name, network, is_cluster_network));
@@ -175,11 +166,9 @@ fn can_need_engine(port: &Value) -> bool {
 fn can_be_bridge(key: &str, network: &Value, is_cluster_network: &dyn Fn(&str) -> bool) -> bool {
     match network["external"] {
         Value::Null | Value::Bool(false) => {
-            let has_setting = |key: &&str| !network[key].is_null();
+            let mut settings = ["ipam", "driver_opts", "enable_ipv6"].into_iter();
             !["", "bridge", "arpanet"].contains(&network["driver"].text())
-                || ["ipam", "driver_opts", "enable_ipv6"]
-                    .iter()
-                    .any(has_setting)
+                || settings.any(|key| !network[key].is_null())
         }
         _ => !is_cluster_network(network["name"].as_str().unwrap_or(key)),
     }
@@ -193,10 +182,8 @@ fn to_json(yaml: &Yaml) -> Value {
         Yaml::Boolean(value) => (*value).into(),
         Yaml::Array(items) => items.iter().map(to_json).collect(),
         Yaml::Hash(entries) => {
-            let entries = entries.iter();
-            let entries =
-                entries.map(|(key, value)| (to_json(key).text().to_owned(), to_json(value)));
-            let mut object = Map::from_iter(entries);
+            let convert = |(key, value)| (to_json(key).text().to_owned(), to_json(value));
+            let mut object = Map::from_iter(entries.iter().map(convert));
             let merged = object.remove("<<").unwrap_or_default();
             let sources = merged.items().iter().chain([&merged]);
             for (key, value) in sources.flat_map(Json::entries) {

@@ -2,7 +2,6 @@
 //! the originals, so the node stores no other state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,10 +157,8 @@ pub(crate) async fn refresh_on(site: &Site, engine: &Engine, container: &Contain
 }
 
 /// Handles [`CopyFiles`].
-pub(crate) async fn update_on_request(
-    copies: &Copies,
-    CopyFiles { pending, files }: CopyFiles,
-) -> Result<()> {
+pub(crate) async fn update_on_request(copies: &Copies, request: CopyFiles) -> Result<()> {
+    let CopyFiles { pending, files } = request;
     if !files.has_valid_id() {
         return Err(Error::invalid("the id of the copies is invalid"));
     }
@@ -272,9 +269,8 @@ async fn maintain(
         let is_busy = state.is_some_and(|state| state.try_lock().is_err());
         if container.is_running() && !is_busy {
             let shared = Arc::clone(copies);
-            copies
-                .site
-                .spawn(async move { refresh(&shared, &files).await });
+            let update = async move { refresh(&shared, &files).await };
+            copies.site.spawn(update);
         }
     }
     (copies.states.lock()).retain(|id, _| !unused.contains(id));
@@ -303,12 +299,9 @@ pub(crate) async fn read_original(site: &Site, wanted: ReadRequest) -> Result<Op
         _ => original.read(&root).map(Some),
     };
     run_blocking(move || Ok(read())).await?.map_err(|error| {
-        let is_missing =
-            matches!(&error, ReadError::Io(cause) if cause.kind() == std::io::ErrorKind::NotFound);
-        let fault = if is_missing {
-            Fault::NotFound
-        } else {
-            Fault::Conflict
+        let fault = match &error {
+            ReadError::Io(cause) if cause.kind() == std::io::ErrorKind::NotFound => Fault::NotFound,
+            _ => Fault::Conflict,
         };
         Error::new(fault, format!("could not copy {path}, because {error}"))
     })

@@ -20,12 +20,12 @@ pub(crate) async fn is_present(site: &Site, path: &str) -> bool {
     site.inventory().is_mounted(path) || site.host.has_path(path).await != Some(false)
 }
 
-/// How closely an earlier use of a path is related to a new container. The closest one is first.
+/// The property that an earlier use of a path shares with a new container. The closest relation is first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Relation {
-    SameOwner,
-    SameProject,
-    SamePath,
+    Owner,
+    Project,
+    Path,
 }
 
 /// A requested bind mount, with the nodes that have used its path, or one above or below it.
@@ -69,25 +69,20 @@ impl PathLocation {
             let is_related = is_equal || self.is_writable || !self.is_on_entry_node;
             let mut services = used.services();
             if is_related && used.owners.contains(owner) {
-                Some(Relation::SameOwner)
+                Some(Relation::Owner)
             } else if has_constraint {
                 None
             } else if is_related && services.any(|service| project(service) == project(owner)) {
-                Some(Relation::SameProject)
+                Some(Relation::Project)
             } else {
-                (is_equal && !self.is_on_entry_node).then_some(Relation::SamePath)
+                (is_equal && !self.is_on_entry_node).then_some(Relation::Path)
             }
         };
-        let closest = self
-            .uses
-            .iter()
-            .filter_map(|(_, used)| relation(used))
-            .min();
-        let uses = self
-            .uses
-            .iter()
-            .filter(|(_, used)| closest.is_some() && relation(used) == closest);
-        uses.map(|(node, _)| *node).collect()
+        let uses = self.uses.iter();
+        let related = uses.filter_map(|(node, used)| Some((relation(used)?, *node)));
+        let closest = related.clone().map(|(relation, _)| relation).min();
+        let homes = related.filter(|(relation, _)| Some(*relation) == closest);
+        homes.map(|(_, node)| node).collect()
     }
 }
 

@@ -8,7 +8,7 @@ use arpanet_core::blocking::run_blocking;
 use tokio::time::timeout;
 
 use super::Original;
-use super::compose_file::Outline;
+use super::compose_file::{self, Outline};
 use crate::docker::{Labels, Mount, labels};
 use crate::error::Result;
 use crate::transport::Site;
@@ -114,7 +114,8 @@ impl Project {
         is_cluster_network: &dyn Fn(&str) -> bool,
     ) -> Option<ProjectFiles> {
         let root = self.root.as_ref()?;
-        let outline = Outline::read(root, &self.directory, &self.names, is_cluster_network);
+        let texts = compose_file::read_all(root, &self.names).unwrap_or_default();
+        let outline = Outline::parse(&texts, &self.directory, is_cluster_network);
         let readiness = |path: &Path, is_secret: bool| {
             let is_below = |written: &PathBuf| written.starts_with(path);
             if outline.written.iter().any(is_below) {
@@ -140,10 +141,10 @@ impl Project {
             // because the engine then creates the directory.
             let is_created = |other: &PathBuf| other.starts_with(path) || path.starts_with(other);
             if !files.mounts.contains_key(&mount.source) || outline.written.iter().any(is_created) {
-                let found = readiness(path, Path::new(&mount.target).starts_with(SECRETS));
-                files.mounts.remove(&mount.source);
-                let entry = found.map(|readiness| (mount.source.clone(), readiness));
-                files.mounts.extend(entry);
+                match readiness(path, Path::new(&mount.target).starts_with(SECRETS)) {
+                    Some(found) => files.mounts.insert(mount.source.clone(), found),
+                    None => files.mounts.remove(&mount.source),
+                };
             }
         }
         let is_tied =

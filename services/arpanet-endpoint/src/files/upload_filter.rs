@@ -153,10 +153,8 @@ impl<'a> UploadFilter<'a> {
             if let FileKind::Link(target) = kind {
                 links += 1;
                 if links > MAX_LINKS {
-                    let path = path.display();
-                    return Err(Error::conflict(format!(
-                        "its path {path} has a loop of links"
-                    )));
+                    let message = format!("its path {} has a loop of links", path.display());
+                    return Err(Error::conflict(message));
                 }
                 resolved.pop();
                 pending.extend(parts(&target));
@@ -201,9 +199,8 @@ pub(super) async fn stat(engine: &Engine, id: &str, path: &str) -> Result<Value>
     if response.status() == StatusCode::NOT_FOUND {
         return Ok(Value::Null);
     }
-    let failed = || {
-        Error::internal(format!("could not look up {path} in the container")).on_node(&engine.name)
-    };
+    let message = format!("could not look up {path} in the container");
+    let failed = || Error::internal(&message).on_node(&engine.name);
     let response = check_status(response).await.map_err(|_| failed())?;
     let header = response.headers().get("x-docker-container-path-stat");
     let text = header.and_then(|header| BASE64_STANDARD.decode(header).ok());
@@ -216,12 +213,11 @@ fn read_archive(archive: &[u8]) -> io::Result<(Vec<u8>, Vec<Entry>)> {
     let mut plain = Vec::new();
     if !archive.starts_with(&GZIP_MAGIC) {
         plain.extend(archive);
-    } else if MultiGzDecoder::new(archive)
-        .take(MAX_UNPACKED_BYTES)
-        .read_to_end(&mut plain)? as u64
-        == MAX_UNPACKED_BYTES
-    {
-        return Err(io::ErrorKind::FileTooLarge.into());
+    } else {
+        let mut decoder = MultiGzDecoder::new(archive).take(MAX_UNPACKED_BYTES);
+        if decoder.read_to_end(&mut plain)? as u64 == MAX_UNPACKED_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
     }
     // Some clients leave out the padding of the last file.
     plain.resize(plain.len().next_multiple_of(BLOCK_BYTES), 0);
@@ -230,9 +226,8 @@ fn read_archive(archive: &[u8]) -> io::Result<(Vec<u8>, Vec<Entry>)> {
         let entry = entry?;
         let end = usize::try_from(entry.raw_file_position().saturating_add(entry.size()));
         let end = end.ok().filter(|end| *end <= plain.len());
-        let end = end
-            .ok_or(io::ErrorKind::UnexpectedEof)?
-            .next_multiple_of(BLOCK_BYTES);
+        let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let end = end.next_multiple_of(BLOCK_BYTES);
         let kind = match (entry.header().entry_type(), entry.link_name()?) {
             (tar::EntryType::Symlink, Some(target)) => FileKind::Link(target.into_owned()),
             (tar::EntryType::Directory, _) => FileKind::Directory,

@@ -66,17 +66,13 @@ impl Layer {
 }
 
 /// The configuration and the layers of an image.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Constructor)]
 pub(super) struct Archive {
     config: Bytes,
     pub(super) layers: Vec<Layer>,
 }
 
 impl Archive {
-    pub(super) const fn new(config: Bytes, layers: Vec<Layer>) -> Self {
-        Self { config, layers }
-    }
-
     /// Reads the headers and the metadata of the first image, but not its layers.
     pub(super) fn read(mut file: impl Read + Seek) -> io::Result<Self> {
         let files = list_files(&mut file)?;
@@ -103,11 +99,8 @@ impl Archive {
         for (own_path, id) in paths.iter().zip(ids) {
             // Docker 20.10 stores a repeated layer as a link. The content is then at the path of
             // another layer with the same id.
-            let equal = paths
-                .iter()
-                .zip(ids)
-                .filter(|(_, other_id)| *other_id == id);
-            let equal = equal.map(|(path, _)| path);
+            let layers_with_ids = paths.iter().zip(ids);
+            let equal = layers_with_ids.filter_map(|(path, other)| (other == id).then_some(path));
             let mut candidates = [own_path].into_iter().chain(equal).map(Json::text);
             let path = candidates.find(|path| files.contains_key(*path));
             let (path, id) = (path.unwrap_or(own_path.text()), id.text());

@@ -16,6 +16,7 @@ const ATTEMPTS_WITH_TAG: usize = 5;
 type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
 /// The result of bringing an image to an engine.
+#[derive(derive_more::Constructor)]
 pub(crate) struct Delivered {
     /// The image's id on the target.
     pub(crate) local_id: String,
@@ -23,79 +24,59 @@ pub(crate) struct Delivered {
     pub(crate) bytes: u64,
 }
 
-impl Delivered {
-    pub(crate) const fn new(local_id: String, bytes: u64) -> Self {
-        Self { local_id, bytes }
+impl ImageCatalog {
+    /// Ensures that the image's name refers to this image on an engine, and copies the image if needed.
+    pub(crate) async fn provide(&self, image: &ClusterImage, target: &Engine) -> Result<()> {
+        image.attempts.lock().start();
+        let copied = copy(self, image, target, &|_, _| {}).await.map(drop);
+        copied.inspect_err(|error| image.attempts.lock().fail(target.node, error))
     }
-}
 
-/// Ensures that the image's name refers to this image on an engine, and copies the image if needed.
-pub(crate) async fn provide(
-    catalog: &ImageCatalog,
-    image: &ClusterImage,
-    target: &Engine,
-) -> Result<()> {
-    image.attempts.lock().start();
-    let copied = copy(catalog, image, target, &|_, _| {}).await.map(drop);
-    copied.inspect_err(|error| image.attempts.lock().fail(target.node, error))
-}
-
-/// Copies an image of this node to another engine, and returns its id there. A container knows the image by `name`.
-///
-/// If that name now refers to another image, the copy gets no tag.
-pub(crate) async fn replicate(
-    catalog: &ImageCatalog,
-    name: &str,
-    id: &str,
-    target: &Engine,
-) -> Result<String> {
-    let is_usable = |image: &ClusterImage| {
-        let local = image.local_on(catalog.site.local.node);
-        image.is_portable() && local.is_some_and(|local| local.local_id == id)
-    };
-    for _ in 0..ATTEMPTS_WITH_TAG {
-        let Some(image) = resolve(catalog, name).await?.filter(is_usable) else {
-            break;
+    /// Copies an image of this node to another engine, and returns its id there. A container knows the image by `name`.
+    ///
+    /// If that name now refers to another image, the copy gets no tag.
+    pub(crate) async fn replicate(&self, name: &str, id: &str, target: &Engine) -> Result<String> {
+        let is_usable = |image: &ClusterImage| {
+            let local = image.local_on(self.site.local.node);
+            image.is_portable() && local.is_some_and(|local| local.local_id == id)
         };
-        if provide(catalog, &image, target).await.is_ok()
-            && let Ok(copy) = target.ask(InspectImage::with(name)).await
-        {
-            return Ok(copy.local_id);
+        for _ in 0..ATTEMPTS_WITH_TAG {
+            let Some(image) = resolve(self, name).await?.filter(is_usable) else {
+                break;
+            };
+            if self.provide(&image, target).await.is_ok()
+                && let Ok(copy) = target.ask(InspectImage::with(name)).await
+            {
+                return Ok(copy.local_id);
+            }
         }
+        let local = local::inspect(self, id).await?;
+        let lock = ClusterLock::Image(id.to_owned(), target.node);
+        let _lock = self.site.lock(lock).await?;
+        let engine = self.site.local.clone();
+        let source = ImageCopy { engine, local };
+        let architecture = &source.local.content.architecture;
+        let delivered = send_from(&source, target, architecture, &|_, _| {}).await??;
+        Ok(delivered.local_id)
     }
-    let local = local::inspect(catalog, id).await?;
-    let lock = ClusterLock::Image(id.to_owned(), target.node);
-    let _lock = catalog.site.lock(lock).await?;
-    let overlap = target.ask(Compare::with(&local.content)).await?;
-    let order = Consignment {
-        local_id: local.local_id,
-        target: target.node,
-        present_layers: overlap.layers,
-        architecture: None,
-    };
-    if let Some(id) = overlap.equal_id {
-        return Ok(id);
-    }
-    let delivered = send_from(&catalog.site.local, &order, &|_, _| {}).await??;
-    Ok(delivered.local_id)
-}
 
-/// Updates the outdated tags of the entry node before a build. The endpoint cannot see which base
-/// images a build uses, so it updates all of them.
-///
-/// A failed copy is only logged: one image that this engine cannot load must not prevent all builds.
-pub(crate) async fn update_outdated(catalog: &ImageCatalog) -> Result<()> {
-    let (nodes, local) = (catalog.site.nodes(), &catalog.site.local);
-    let native = nodes.info(local.node).map(|info| &*info.architecture);
-    for name in ClusterTags::read(catalog).await?.superseded(local.node) {
-        if let Some(image) = resolve(catalog, name).await?
-            && native.is_some_and(|native| image.variant_for(native) == native)
-            && let Err(error) = provide(catalog, &image, local).await
-        {
-            tracing::warn!(%error, "a build can use an outdated image");
+    /// Updates the outdated tags of the entry node before a build. The endpoint cannot see which base
+    /// images a build uses, so it updates all of them.
+    ///
+    /// A failed copy is only logged: one image that this engine cannot load must not prevent all builds.
+    pub(crate) async fn update_outdated(&self) -> Result<()> {
+        let (nodes, local) = (self.site.nodes(), &self.site.local);
+        let native = nodes.info(local.node).map(|info| &*info.architecture);
+        for name in ClusterTags::read(self).await?.superseded(local.node) {
+            if let Some(image) = resolve(self, name).await?
+                && native.is_some_and(|native| image.variant_for(native) == native)
+                && let Err(error) = self.provide(&image, local).await
+            {
+                tracing::warn!(%error, "a build can use an outdated image");
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Brings an image, its identity and its tag to an engine. Returns the number of transferred bytes.
@@ -134,22 +115,22 @@ pub(crate) async fn copy(
         }
     };
     let named = async {
-        origin::inherit_on(target, image, &local_id).await?;
+        image.inherit_on(target, &local_id).await?;
         match image.latest.tagging() {
-            Some(tagging) => local::set_tag_on(target, name, &local_id, &tagging).await,
+            Some(tagging) => tagging.set_on(target, name, &local_id).await,
             None => Ok(()),
         }
     };
-    named.await.map_err(|error| delivery.copy_failed(&error))?;
+    named.await.map_err(|error| delivery.copy_failed(error))?;
     Ok(bytes)
 }
 
 /// The task to bring a variant of an image to an engine that lacks it.
-struct Delivery<'a> {
-    catalog: &'a ImageCatalog,
-    image: &'a ClusterImage,
-    target: &'a Engine,
-    architecture: &'a str,
+pub(super) struct Delivery<'a> {
+    pub(super) catalog: &'a ImageCatalog,
+    pub(super) image: &'a ClusterImage,
+    pub(super) target: &'a Engine,
+    pub(super) architecture: &'a str,
     progress: Progress<'a>,
 }
 
@@ -176,13 +157,12 @@ impl Delivery<'_> {
             (!local.is_exported, local.is_inherited, engine.node)
         });
         for source in sources {
-            match self.load_from(source).await {
-                Ok(result) => return result.map_err(|error| self.copy_failed(&error)),
-                Err(error) => failure = Some(self.copy_failed(&error)),
+            match send_from(source, self.target, self.architecture, self.progress).await {
+                Ok(result) => return result.map_err(|error| self.copy_failed(error)),
+                Err(error) => failure = Some(self.copy_failed(error)),
             }
         }
-        let pulled = registry::pull(self.catalog, image, self.target, self.architecture).await;
-        match (pulled, failure) {
+        match (registry::pull(self).await, failure) {
             (Ok(Some(pulled)), _) => Ok(pulled),
             (_, Some(failure)) => Err(failure),
             (Ok(None), None) => Err(Error::conflict(format!(
@@ -200,35 +180,9 @@ impl Delivery<'_> {
         }
     }
 
-    /// Copies the image from one source, without the layers that the target has. The nested result
-    /// is that of [`send_from`].
-    async fn load_from(&self, source: &ImageCopy) -> Result<Result<Delivered>> {
-        let ImageCopy { engine, local } = source;
-        let mut order = Consignment {
-            local_id: local.local_id.clone(),
-            target: self.target.node,
-            present_layers: 0,
-            architecture: None,
-        };
-        if local.content.architecture == self.architecture {
-            match self.target.ask(Compare::with(&local.content)).await {
-                Ok(Overlap {
-                    equal_id: Some(id), ..
-                }) => return Ok(Ok(Delivered::new(id, 0))),
-                Ok(overlap) => order.present_layers = overlap.layers,
-                Err(error) => return Ok(Err(error)),
-            }
-        } else if local.content.is_known() {
-            order.architecture = Some(self.architecture.to_owned());
-        }
-        send_from(engine, &order, self.progress).await
-    }
-
-    fn copy_failed(&self, error: &Error) -> Error {
+    fn copy_failed(&self, error: Error) -> Error {
         let (name, node) = (&self.image.name, &self.target.name);
-        let error = error
-            .clone()
-            .context(format!("could not copy the image {name} to {node}"));
+        let error = error.context(format!("could not copy the image {name} to {node}"));
         // A missing object would make clients pull the image.
         match error.fault.status() {
             500.. => error,
@@ -237,20 +191,38 @@ impl Delivery<'_> {
     }
 }
 
-/// Makes a source send an image, and waits for the result.
+/// Makes a source send a variant of an image, without the layers that the target has. Waits for the result.
 ///
 /// The outer error is a failure of the source, after which another source can still succeed. The
 /// inner error is a failure of the target.
 async fn send_from(
-    source: &Engine,
-    order: &Consignment,
+    ImageCopy { engine, local }: &ImageCopy,
+    target: &Engine,
+    architecture: &str,
     progress: Progress<'_>,
 ) -> Result<Result<Delivered>> {
-    let mut lines = JsonLines::new(source.ask(SendImage::with(order)).await?.response);
+    let mut order = Consignment {
+        local_id: local.local_id.clone(),
+        target: target.node,
+        present_layers: 0,
+        architecture: None,
+    };
+    if local.content.architecture == architecture {
+        match target.ask(Compare::with(&local.content)).await {
+            Ok(Overlap {
+                equal_id: Some(id), ..
+            }) => return Ok(Ok(Delivered::new(id, 0))),
+            Ok(overlap) => order.present_layers = overlap.layers,
+            Err(error) => return Ok(Err(error)),
+        }
+    } else if local.content.is_known() {
+        order.architecture = Some(architecture.to_owned());
+    }
+    let mut lines = JsonLines::new(engine.ask(SendImage::with(&order)).await?.response);
     loop {
         let line = lines.next().await;
-        let line = line.map_err(|error| source.unreachable(&error))?;
-        let line = line.ok_or_else(|| source.unreachable(&"its agent has stopped"))?;
+        let line = line.map_err(|error| engine.unreachable(&error))?;
+        let line = line.ok_or_else(|| engine.unreachable(&"its agent has stopped"))?;
         match serde_json::from_value(line) {
             Ok(Report::Progress { current, total }) => progress(current, total),
             Ok(Report::Loaded { id, bytes }) => return Ok(Ok(Delivered::new(id, bytes))),
@@ -260,12 +232,10 @@ async fn send_from(
                 at_target,
                 typed,
             }) => {
-                let error =
-                    typed.unwrap_or_else(|| Error::new(Fault::from_status(status), message));
-                return if at_target {
-                    Ok(Err(error))
-                } else {
-                    Err(error)
+                let error = typed.unwrap_or(Error::new(Fault::from_status(status), message));
+                return match at_target {
+                    true => Ok(Err(error)),
+                    false => Err(error),
                 };
             }
             Err(_) => {}

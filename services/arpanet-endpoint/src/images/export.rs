@@ -21,7 +21,7 @@ use super::ImageCatalog;
 use super::archive::{Archive, Layer};
 use super::store::UnpackedLayer;
 use crate::error::{Error, Result};
-use crate::transport::{BodySender, Request, SharedByName};
+use crate::transport::{PartWriter, Request, SharedByName};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of frames of the engine's response that wait to be written to disk. A frame
@@ -59,20 +59,6 @@ impl LayerSource {
             }
         }
         output.flush()
-    }
-}
-
-/// A writer that passes bytes from a blocking thread to a task.
-struct ChunkWriter<'a>(&'a BodySender);
-
-impl Write for ChunkWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len()).map_err(io::Error::other)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -127,7 +113,9 @@ impl Export {
         let (sender, chunks) = mpsc::channel(1);
         let (source, range) = (self.sources.get(&layer.hash).cloned(), layer.range.clone());
         spawn_blocking(move || {
-            let mut output = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(&sender));
+            let parts = sender.clone();
+            let send = move |part| parts.blocking_send(Ok(part)).map_err(io::Error::other);
+            let mut output = BufWriter::with_capacity(CHUNK_BYTES, PartWriter(Box::new(send)));
             let source = source.ok_or_else(|| io::ErrorKind::NotFound.into());
             if let Err(error) = source.and_then(|source| source.write(range, &mut output)) {
                 let _ = sender.blocking_send(Err(error));

@@ -66,10 +66,8 @@ pub(super) async fn release(catalog: Arc<ImageCatalog>) {
         if Arc::strong_count(&builds) == 1
             && let Ok(images) = engine.get("/images/json").await
         {
-            let tags = images
-                .items()
-                .iter()
-                .flat_map(|image| image["RepoTags"].texts());
+            let images = images.items().iter();
+            let tags = images.flat_map(|image| image["RepoTags"].texts());
             for tag in Vec::from_iter(tags.filter(|tag| tag.starts_with(PREFIX))) {
                 let _ = untag(engine, tag).await;
             }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::origin::{Origin, share_later};
-use super::tags::{Tag, TagTable, Tagging, is_digest, normalize};
+use super::tags::{Tag, TagTable, Tagging, Tags, is_digest, normalize};
 use super::{ImageCatalog, SetTag, holds};
 use crate::docker::Json;
 use crate::error::{Fault, Optional, Result};
@@ -49,9 +49,10 @@ impl Content {
         let empty = [json!(null), json!(""), json!([]), json!({})];
         let settings = SETTINGS.map(|name| (name, image["Config"][name].clone()));
         let is_set = |(_, value): &(&str, Value)| !empty.contains(value);
+        let layers = image["RootFS"]["Layers"].texts();
         Self {
             architecture: image["Architecture"].text().to_owned(),
-            layers: texts(&image["RootFS"]["Layers"]).collect(),
+            layers: layers.map(str::to_owned).collect(),
             settings: settings.into_iter().filter(is_set).collect(),
         }
     }
@@ -117,15 +118,12 @@ impl LocalImage {
     }
 }
 
-pub(crate) fn texts(list: &Value) -> impl Iterator<Item = String> {
-    list.items().iter().map(|item| item.text().to_owned())
-}
-
 /// Returns the normalized tags of a listed or inspected image. The containerd store lists digests among them.
 pub(crate) fn tags_of(image: &Value) -> Vec<String> {
     let is_hidden = |tag: &str| tag == "<none>:<none>" || tag.starts_with(holds::PREFIX);
-    let tags = texts(&image["RepoTags"]).filter(|tag| !is_hidden(tag) && !is_digest(tag));
-    tags.map(|tag| normalize(&tag)).collect()
+    let names = image["RepoTags"].texts();
+    let tags = names.filter(|name| !is_hidden(name) && !is_digest(name));
+    tags.map(normalize).collect()
 }
 
 /// Calls the local engine. An error lacks this node's name, because the requesting endpoint adds
@@ -159,7 +157,7 @@ pub(crate) async fn inspect(catalog: &ImageCatalog, name: &str) -> Result<LocalI
         // The table does not match the inspection. Either the tag's event has not arrived yet, or a
         // copy changed the tag while this call waited for the lock.
         image = inspect_in_engine(catalog, name).await?;
-        record(catalog, &mut table, &image, None).await;
+        record(&catalog.tags, &mut table, &image, None).await;
     }
     let local_id = image["Id"].text();
     let tagging = table.get(&tag, local_id).filter(|_| is_tag);
@@ -195,13 +193,8 @@ fn find_alias<'a>(table: &'a TagTable, name: &str) -> Option<&'a str> {
 ///
 /// A tag can be set again to the same image, which only its event reveals. `repeated` holds the tag
 /// and the time of such an event.
-async fn record(
-    catalog: &ImageCatalog,
-    table: &mut TagTable,
-    image: &Value,
-    repeated: Option<(&str, u64)>,
-) {
-    let (tags, local_id) = (&catalog.tags, image["Id"].text());
+async fn record(tags: &Tags, table: &mut TagTable, image: &Value, repeated: Option<(&str, u64)>) {
+    let local_id = image["Id"].text();
     for name in tags_of(image) {
         let is_repeated = |tag: &Tag| {
             repeated.is_some_and(|(set_name, time)| set_name == name && time > tag.recorded)
@@ -258,7 +251,7 @@ pub(crate) async fn on_event(catalog: &ImageCatalog, event: Option<&Value>) {
     if let Ok(image) = inspect_in_engine(catalog, subject).await {
         let time = event["timeNano"].as_u64().unwrap_or_default();
         let before = table.tags.get(&name).cloned();
-        record(catalog, &mut table, &image, Some((&name, time))).await;
+        record(&catalog.tags, &mut table, &image, Some((&name, time))).await;
         if table.tags.get(&name) != before.as_ref() {
             share_later(catalog, &name);
         }
@@ -275,7 +268,7 @@ pub(crate) async fn tags(catalog: &ImageCatalog) -> Result<BTreeMap<String, Tag>
     for image in list.items() {
         let names = tags_of(image);
         if (names.iter()).any(|name| table.get(name, image["Id"].text()).is_none()) {
-            record(catalog, &mut table, image, None).await;
+            record(&catalog.tags, &mut table, image, None).await;
         }
         for name in names {
             tags.extend(table.tags.get(&name).cloned().map(|tag| (name, tag)));
@@ -293,18 +286,15 @@ pub(crate) struct NewTag {
     tagging: Tagging,
 }
 
-pub(crate) async fn set_tag_on(
-    engine: &Engine,
-    name: &str,
-    local_id: &str,
-    tagging: &Tagging,
-) -> Result<()> {
-    let tag = NewTag {
-        name: name.to_owned(),
-        local_id: local_id.to_owned(),
-        tagging: tagging.clone(),
-    };
-    engine.ask(SetTag::with(&tag)).await.map(drop)
+impl Tagging {
+    pub(crate) async fn set_on(&self, engine: &Engine, name: &str, local_id: &str) -> Result<()> {
+        let tag = NewTag {
+            name: name.to_owned(),
+            local_id: local_id.to_owned(),
+            tagging: self.clone(),
+        };
+        engine.ask(SetTag::with(&tag)).await.map(drop)
+    }
 }
 
 /// Sets a tag on the local engine, unless the tag has a later tagging on this node.

@@ -99,11 +99,8 @@ impl ClusterImage {
 
 /// Looks up a name on all engines. Returns `None` if no reachable engine has the image.
 pub(crate) async fn resolve(catalog: &ImageCatalog, name: &str) -> Result<Option<ClusterImage>> {
-    let answers = catalog
-        .site
-        .nodes()
-        .ask_each(InspectImage::with(name))
-        .await?;
+    let nodes = catalog.site.nodes();
+    let answers = nodes.ask_each(InspectImage::with(name)).await?;
     let unreachable = BTreeSet::from_iter(answers.unreachable.iter().map(|node| node.address));
     let found = answers.found.into_iter();
     let mut found = Vec::from_iter(found.map(|(engine, local)| ImageCopy { engine, local }));
@@ -155,9 +152,8 @@ pub(crate) async fn resolve(catalog: &ImageCatalog, name: &str) -> Result<Option
 /// # Errors
 /// 404 if no reachable engine has the image.
 pub(crate) async fn require(catalog: &ImageCatalog, name: &str) -> Result<ClusterImage> {
-    resolve(catalog, name)
-        .await?
-        .ok_or_else(|| missing_image(name))
+    let image = resolve(catalog, name).await?;
+    image.ok_or_else(|| missing_image(name))
 }
 
 /// Returns the error after which clients pull an image.
@@ -185,10 +181,8 @@ pub(crate) struct ClusterTags {
 impl ClusterTags {
     pub(crate) async fn read(catalog: &ImageCatalog) -> Result<Self> {
         let found = catalog.site.nodes().ask_each(ListTags::with()).await?.found;
-        let by_node = found
-            .into_iter()
-            .map(|(engine, tags)| (engine.node, tags))
-            .collect();
+        let pairs = found.into_iter().map(|(engine, tags)| (engine.node, tags));
+        let by_node = pairs.collect();
         Ok(Self { by_node })
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::local::{LocalImage, tags_of, texts};
+use super::local::{LocalImage, tags_of};
 use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{Tagging, normalize, repository};
 use super::{Identify, ImageCatalog, Inherit, Share};
@@ -47,7 +47,7 @@ impl Origin {
         }
         Self {
             id: image["Id"].text().to_owned(),
-            registry_digests: texts(&image["RepoDigests"]).collect(),
+            registry_digests: image["RepoDigests"].texts().map(str::to_owned).collect(),
             descriptor: image["Descriptor"].clone(),
             manifests,
         }
@@ -78,7 +78,7 @@ impl Origin {
         let mut digests = Vec::from_iter(self.registry_digests.iter().filter(is_named).cloned());
         // The containerd store lists the id of a copy as a digest, although no registry has it.
         let hides_id = local_id != self.id && !digests.is_empty();
-        for digest in texts(&image["RepoDigests"]) {
+        for digest in image["RepoDigests"].texts().map(str::to_owned) {
             if !(digests.contains(&digest) || hides_id && digest.ends_with(local_id)) {
                 digests.push(digest);
             }
@@ -113,29 +113,42 @@ pub(crate) fn requested_architecture(request: &Request) -> String {
     platform["architecture"].text().to_owned()
 }
 
-/// Gives the inspection of one of an image's copies the identity that clients know.
-pub(crate) fn translate_image(
-    image: &ClusterImage,
-    local: &LocalImage,
-    inspected: &mut Value,
-    request: &Request,
-) {
-    let (origin, own) = (image.latest.origin(), inspected["Descriptor"].clone());
-    if let Some(origin) = origin
-        && (local.is_inherited || local.origin() != Some(origin))
-    {
-        origin.describe(inspected, request);
+impl ClusterImage {
+    /// Gives the inspection of one of its copies the identity that clients know.
+    pub(crate) fn translate(&self, local: &LocalImage, inspected: &mut Value, request: &Request) {
+        let (origin, own) = (self.latest.origin(), inspected["Descriptor"].clone());
+        if let Some(origin) = origin
+            && (local.is_inherited || local.origin() != Some(origin))
+        {
+            origin.describe(inspected, request);
+        }
+        *inspected.field_mut("Id") = self.latest.id.clone().into();
+        // For a platform, the containerd store reports the manifest in place of the index.
+        let architecture = requested_architecture(request);
+        if !architecture.is_empty()
+            && uses_at_least(request, PLATFORM_VERSION)
+            && let Some(origin) = origin
+            && let Some(descriptor) = origin.descriptor_for(&own, &architecture)
+        {
+            inspected["Id"] = descriptor["digest"].clone();
+            inspected["Descriptor"] = descriptor;
+        }
     }
-    *inspected.field_mut("Id") = image.latest.id.clone().into();
-    // For a platform, the containerd store reports the manifest in place of the index.
-    let architecture = requested_architecture(request);
-    if !architecture.is_empty()
-        && uses_at_least(request, PLATFORM_VERSION)
-        && let Some(origin) = origin
-        && let Some(descriptor) = origin.descriptor_for(&own, &architecture)
-    {
-        inspected["Id"] = descriptor["digest"].clone();
-        inspected["Descriptor"] = descriptor;
+
+    /// Makes another node store the identity of this image for its copy `local_id`. Changes nothing in
+    /// that node's engine.
+    pub(crate) async fn inherit_on(&self, engine: &Engine, local_id: &str) -> Result<()> {
+        let Some(origin) = self.latest.origin() else {
+            return Ok(());
+        };
+        let inheritance = Inheritance {
+            name: self.name.clone(),
+            local_id: local_id.to_owned(),
+            tagging: self.latest.tagging(),
+            origin: origin.clone(),
+        };
+        let stored = engine.ask(Inherit::with(&inheritance)).await;
+        stored.unless(Fault::Unsupported).map(drop)
     }
 }
 
@@ -181,26 +194,6 @@ pub(crate) struct Inheritance {
     origin: Origin,
 }
 
-/// Makes another node store the identity of `image` for its copy `local_id`. Changes nothing in
-/// that node's engine.
-pub(crate) async fn inherit_on(
-    engine: &Engine,
-    image: &ClusterImage,
-    local_id: &str,
-) -> Result<()> {
-    let Some(origin) = image.latest.origin() else {
-        return Ok(());
-    };
-    let inheritance = Inheritance {
-        name: image.name.clone(),
-        local_id: local_id.to_owned(),
-        tagging: image.latest.tagging(),
-        origin: origin.clone(),
-    };
-    let stored = engine.ask(Inherit::with(&inheritance)).await;
-    stored.unless(Fault::Unsupported).map(drop)
-}
-
 /// Stores the origin of a local copy, unless the tag has a later tagging on this node.
 pub(crate) async fn inherit(catalog: &ImageCatalog, new: Inheritance) {
     let tags = &catalog.tags;
@@ -239,7 +232,7 @@ pub(crate) async fn share(image: &ClusterImage) {
     let mut updates = Vec::new();
     for ImageCopy { engine, local } in &image.copies {
         if is_stale(local, image) {
-            updates.push(inherit_on(engine, image, &local.local_id));
+            updates.push(image.inherit_on(engine, &local.local_id));
         }
     }
     let _ = timeout(IDENTIFY_TIMEOUT, join_all(updates)).await;

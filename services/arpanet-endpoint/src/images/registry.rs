@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::copy::Delivered;
+use super::copy::{Delivered, Delivery};
 use super::lookup::{ClusterImage, ImageCopy};
 use super::tags::{is_digest, normalize, repository};
 use super::transfer::wait_for_end;
@@ -60,12 +60,10 @@ pub(crate) async fn forward(
 }
 
 /// Handles [`LookUp`].
-pub(crate) async fn look_up(
-    catalog: &ImageCatalog,
-    LookUp { node, name }: LookUp,
-) -> Result<Value> {
+pub(crate) async fn look_up(catalog: &ImageCatalog, wanted: LookUp) -> Result<Value> {
+    let LookUp { node, name } = wanted;
     let request = Request::get(format!("/distribution/{name}/json"));
-    let response = relay(catalog, node, &name, request).await?;
+    let response = catalog.relay(node, &name, request).await?;
     catalog.site.local.read_json(response).await
 }
 
@@ -74,48 +72,38 @@ pub(crate) async fn pull_for(catalog: &ImageCatalog, pull: PullImage) -> Result<
     let invalid = || Error::invalid(format!("{} has no digest", pull.name));
     let (repository, digest) = pull.name.split_once('@').ok_or_else(invalid)?;
     let request = Request::post("/images/create").param("fromImage", repository);
-    let request = request
-        .param("tag", digest)
-        .param("platform", &pull.platform);
-    let response = relay(catalog, pull.node, &pull.name, request).await?;
+    let request = request.param("tag", digest);
+    let request = request.param("platform", &pull.platform);
+    let response = catalog.relay(pull.node, &pull.name, request).await?;
     Ok(Streamed { response })
 }
 
-/// Sends a request to the engine of a node, with the credentials that this node has for an image.
-async fn relay(
-    catalog: &ImageCatalog,
-    node: NodeAddr,
-    name: &str,
-    mut request: Request,
-) -> Result<Response> {
-    if let Some(header) = catalog.credentials.get(name) {
-        request.headers.insert(AUTH_HEADER, header);
+impl ImageCatalog {
+    /// Sends a request to the engine of a node, with the credentials that this node has for an image.
+    async fn relay(&self, node: NodeAddr, name: &str, mut request: Request) -> Result<Response> {
+        if let Some(header) = self.credentials.get(name) {
+            request.headers.insert(AUTH_HEADER, header);
+        }
+        let nodes = self.site.nodes();
+        let response = timeout(REGISTRY_TIMEOUT, nodes.live_engine(node)?.send(request)).await;
+        let silent = |_| Error::new(Fault::RegistryTimeout, "the registry does not respond");
+        check_status(response.map_err(silent)??).await
     }
-    let nodes = catalog.site.nodes();
-    let response = timeout(REGISTRY_TIMEOUT, nodes.live_engine(node)?.send(request)).await;
-    let silent = |_| Error::new(Fault::RegistryTimeout, "the registry does not respond");
-    check_status(response.map_err(silent)??).await
 }
 
 /// Pulls the variant for an architecture, and returns its id and size on the target. Returns `None` if the registry has no such variant.
-pub(crate) async fn pull(
-    catalog: &ImageCatalog,
-    image: &ClusterImage,
-    target: &Engine,
-    architecture: &str,
-) -> Result<Option<Delivered>> {
-    let mut relays = Vec::new();
-    for ImageCopy { engine, local } in &image.copies {
-        if local.has_credentials && engine.node != catalog.site.local.node {
-            relays.push(engine);
-        }
-    }
-    relays.push(&catalog.site.local);
+pub(super) async fn pull(delivery: &Delivery<'_>) -> Result<Option<Delivered>> {
+    let (image, local) = (delivery.image, &delivery.catalog.site.local);
+    let has_credentials = |copy: &&ImageCopy| copy.local.has_credentials;
+    let holders = image.copies.iter().filter(has_credentials);
+    let mut relays = Vec::from_iter(holders.map(|copy| &copy.engine));
+    relays.retain(|engine| engine.node != local.node);
+    relays.push(local);
     let mut failure = None;
     for relay in relays {
-        let registry = Registry { relay, target };
+        let registry = Registry { relay, delivery };
         for digest in registry.digests_of(image).await {
-            match registry.pull(image, digest, architecture).await {
+            match registry.pull(digest).await {
                 Err(error) if error.fault != Fault::RegistryTimeout => {
                     failure.get_or_insert(error);
                 }
@@ -130,7 +118,7 @@ pub(crate) async fn pull(
 struct Registry<'a> {
     /// The node whose credentials are used.
     relay: &'a Engine,
-    target: &'a Engine,
+    delivery: &'a Delivery<'a>,
 }
 
 impl Registry<'_> {
@@ -151,12 +139,9 @@ impl Registry<'_> {
         digests
     }
 
-    async fn pull(
-        &self,
-        image: &ClusterImage,
-        digest: &str,
-        architecture: &str,
-    ) -> Result<Option<Delivered>> {
+    async fn pull(&self, digest: &str) -> Result<Option<Delivered>> {
+        let (image, target) = (self.delivery.image, self.delivery.target);
+        let architecture = self.delivery.architecture;
         // An engine pulls a single-platform image even if the architecture does not match, so the
         // platforms are checked first.
         if !image.is_built_for(architecture) {
@@ -168,16 +153,17 @@ impl Registry<'_> {
                 return Ok(None);
             }
         }
-        let pull = PullImage::with(self.target.node, digest, image.platform_text());
-        wait_for_end(self.target, self.relay.relay(pull).await?.response).await?;
-        let pulled = self.target.image(digest).await?;
+        let pull = PullImage::with(target.node, digest, image.platform_text());
+        wait_for_end(target, self.relay.relay(pull).await?.response).await?;
+        let pulled = target.image(digest).await?;
         let local_id = pulled["Id"].text().to_owned();
         let bytes = pulled["Size"].as_u64().unwrap_or_default();
         Ok(Some(Delivered { local_id, bytes }))
     }
 
     async fn look_up(&self, name: &str) -> Result<Value> {
-        self.relay.relay(LookUp::with(self.target.node, name)).await
+        let call = LookUp::with(self.delivery.target.node, name);
+        self.relay.relay(call).await
     }
 }
 

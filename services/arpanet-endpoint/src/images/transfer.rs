@@ -14,7 +14,7 @@ use super::export::{Export, SharedExport};
 use super::local::{Content, tags_of};
 use super::{ImageCatalog, store};
 use crate::docker::Json;
-use crate::error::{Error, Fault, Result};
+use crate::error::{Error, Fault, Optional, Result};
 use crate::transport::response::{self, json_line};
 use crate::transport::{BodySender, Engine, JsonLines, Request, Response, Streamed};
 
@@ -148,7 +148,7 @@ async fn deliver(
         let parts = export.archive.parts(skipped);
         bytes += parts.iter().map(Part::size).sum::<u64>();
         let loaded = async {
-            load(export, target, parts, reports).await?;
+            export.load(target, parts, reports).await?;
             verify(&export.archive, target).await
         };
         let error = match loaded.await {
@@ -167,28 +167,25 @@ async fn deliver(
     }
 }
 
-async fn load(
-    export: &Export,
-    target: &Engine,
-    parts: Vec<Part>,
-    reports: &BodySender,
-) -> Result<()> {
-    let (sender, body) = response::streamed_body();
-    let request = Request::post("/images/load").param("quiet", true);
-    let result = async {
-        let response = target.call(request.body("application/x-tar", body)).await?;
-        wait_for_end(target, response).await
-    };
-    let feed = async {
-        if let Err(error) = feed(export, parts, &sender, reports).await {
-            let _ = sender.send(Err(error)).await;
+impl Export {
+    async fn load(&self, target: &Engine, parts: Vec<Part>, reports: &BodySender) -> Result<()> {
+        let (sender, body) = response::streamed_body();
+        let request = Request::post("/images/load").param("quiet", true);
+        let result = async {
+            let response = target.call(request.body("application/x-tar", body)).await?;
+            wait_for_end(target, response).await
+        };
+        let feed = async {
+            if let Err(error) = feed(self, parts, &sender, reports).await {
+                let _ = sender.send(Err(error)).await;
+            }
+            drop(sender);
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = result => result,
+            never = feed => never,
         }
-        drop(sender);
-        std::future::pending().await
-    };
-    tokio::select! {
-        result = result => result,
-        never = feed => never,
     }
 }
 
@@ -235,9 +232,8 @@ async fn feed(
 async fn verify(archive: &Archive, target: &Engine) -> Result<String> {
     for id in archive.ids() {
         let request = Request::get(format!("/images/{id}/json")).param("manifests", true);
-        let image = match target.json(request).await {
-            Err(error) if error.is_not_found() => continue,
-            image => image?,
+        let Some(image) = target.json(request).await.unless(Fault::NotFound)? else {
+            continue;
         };
         let mut manifests = image["Manifests"].items().iter();
         if Content::of(&image).layers == archive.layer_ids()

@@ -88,23 +88,14 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
     let mut changes = site.nodes.subscribe();
     loop {
         let nodes = site.nodes();
-        let members = Vec::from_iter(nodes.iter().filter_map(|node| {
-            Some(Source::member(
-                node.address,
-                node.engine.is_some(),
-                node.inventory.as_ref()?,
-            ))
+        let mut sources = Vec::from_iter(nodes.iter().filter_map(|node| {
+            let (is_up, inventory) = (node.engine.is_some(), node.inventory.as_ref()?);
+            Some(Source::member(node.address, is_up, inventory))
         }));
         let absent = inventories.absent(&nodes);
-        let former = absent
-            .iter()
-            .map(|(node, inventory)| Source::new(*node, Presence::Former, inventory));
-        let current = apply(
-            &site.cluster,
-            &members,
-            &Vec::from_iter(former),
-            &inventories.removals(),
-        );
+        let former = (absent.iter()).map(|(node, last)| Source::new(*node, Presence::Former, last));
+        sources.extend(former);
+        let current = apply(&site.cluster, &sources, &inventories.removals());
         hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
         let _ = changes.changed().await;
     }
@@ -122,57 +113,39 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
         let publishers = BTreeSet::from_iter(discovered.records.keys().map(|(node, _)| *node));
         let published = |node| (node, records::published_by(node, &discovered.records));
         let inventories = BTreeMap::from_iter(publishers.into_iter().map(published));
-        let members = inventories
-            .iter()
-            .map(|(node, inventory)| Source::member(*node, discovered.is_up(*node), inventory));
-        let pending = inventories
-            .values()
-            .flat_map(|inventory| inventory.removals.clone())
-            .collect();
-        apply(
-            &cluster,
-            &Vec::from_iter(members),
-            &[],
-            &Removals { pending },
-        );
+        let (mut members, mut removals) = (Vec::new(), Removals::default());
+        for (node, inventory) in &inventories {
+            members.push(Source::member(*node, discovered.is_up(*node), inventory));
+            removals.pending.extend(inventory.removals.clone());
+        }
+        apply(&cluster, &members, &removals);
         sleep(OBSERVER_INTERVAL).await;
         discovered.changed().await;
     }
     Ok(())
 }
 
-fn apply(
-    cluster: &Cluster,
-    members: &[Source<'_>],
-    former: &[Source<'_>],
-    removals: &Removals,
-) -> ContainerSet {
-    let (applications, hidden) = summarize(members, former, removals);
-    let names = hidden
-        .iter()
-        .filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
+fn members_of<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = Source<'a>> {
+    (sources.iter().copied()).filter(|source| source.presence != Presence::Former)
+}
+
+fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> ContainerSet {
+    let (applications, hidden) = summarize(sources, removals);
+    let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
     cluster.set_hidden_containers(names.collect());
     cluster.set_applications(applications);
-    let networks = members
-        .iter()
-        .flat_map(|member| member.inventory.kept_networks.clone());
+    let networks = members_of(sources).flat_map(|member| member.inventory.kept_networks.clone());
     cluster.set_kept_networks(networks.collect());
     hidden
 }
 
-fn summarize(
-    members: &[Source<'_>],
-    former: &[Source<'_>],
-    removals: &Removals,
-) -> (Applications, ContainerSet) {
+fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, ContainerSet) {
+    let members = &Vec::from_iter(members_of(sources));
     let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
     let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
-    let transfers = Transfers::new(
-        members
-            .iter()
-            .map(|member| (member.node, &member.inventory.transfers)),
-    );
-    for &source in members.iter().chain(former) {
+    let published = (members.iter()).map(|member| (member.node, &member.inventory.transfers));
+    let transfers = Transfers::new(published);
+    for &source in sources {
         let (node, inventory) = (source.node, source.inventory);
         let is_former = source.presence == Presence::Former;
         let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
@@ -186,27 +159,20 @@ fn summarize(
                 hidden.insert((node, container.name.clone()));
                 continue;
             }
-            let rank = if is_former {
-                UNRANKED
-            } else {
-                container.rank()
-            };
             if container.data.is_some() {
-                contenders.push(Contender {
-                    node,
-                    container,
-                    rank,
-                });
+                let rank = match is_former {
+                    true => UNRANKED,
+                    false => container.rank(),
+                };
+                contenders.push(Contender::new(node, container, rank));
             }
             remaining.extend((!is_former).then_some((source, container)));
         }
     }
-    for Source {
-        node, inventory, ..
-    } in members
-    {
+    for member in members {
+        let (node, inventory) = (member.node, member.inventory);
         let data = Some(inventory.local_data()).filter(|data| !data.is_empty());
-        applications.data.extend(data.map(|data| (*node, data)));
+        applications.data.extend(data.map(|data| (node, data)));
         (applications.stuck_removals).extend(inventory.stuck_removals.values().cloned());
     }
     let found = &mut applications.duplicates;
@@ -217,17 +183,15 @@ fn summarize(
         let copies = Vec::from_iter(group.iter().map(describe));
         found.extend((copies.len() > 1).then(|| Duplicate::new(DuplicateKind::Data, copies)));
     }
-    found.extend(duplicate_volumes(members, &transfers).chain(duplicate_paths(members)));
+    found.extend(duplicate_volumes(members, &transfers));
+    found.extend(duplicate_paths(members));
 
     let mut entries = Vec::new();
     for (source, container) in remaining {
         let (node, name) = (source.node, &container.name);
         if let Some(reason) = container.protection().and_then(|own| own.obstacle.clone()) {
-            (applications.failover_obstacles).push(FailoverObstacle::new(
-                node,
-                name.clone(),
-                reason,
-            ));
+            let obstacle = FailoverObstacle::new(node, name.clone(), reason);
+            applications.failover_obstacles.push(obstacle);
         }
         let condition = match hidden.contains(&(node, name.clone())) {
             true => Condition::new(ServingState::Hidden),
@@ -238,10 +202,9 @@ fn summarize(
     found.extend(duplicate_names(&entries));
     let inventories = Vec::from_iter(members.iter().map(|member| member.inventory));
     for vanished in vanished::unsettled_in(&inventories) {
-        let cause = if vanished.is_given_up {
-            Cause::GivenUp
-        } else {
-            Cause::Vanished
+        let cause = match vanished.is_given_up {
+            true => Cause::GivenUp,
+            false => Cause::Vanished,
         };
         let condition = Condition::caused(ServingState::Lost, cause);
         entries.push(Entry::new(vanished.node, &vanished.container, condition));
@@ -263,11 +226,8 @@ fn summarize(
 }
 
 fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
-    let describe = |Entry {
-                        node,
-                        container,
-                        condition,
-                    }: &Entry<'_>| {
+    let describe = |entry: &Entry<'_>| {
+        let (container, condition) = (entry.container, &entry.condition);
         let has = |place| {
             let mut others = entries.iter().map(|other| other.container);
             others.any(|other| other.place() == place && other.replica() == container.replica())
@@ -279,12 +239,8 @@ fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
             Place::Temporary | Place::Next => ServingState::Standby,
             Place::Old | Place::Failed => ServingState::Replaced,
         };
-        let mut described = ServiceContainer::new(
-            *node,
-            container.name.clone(),
-            state,
-            condition.reason.clone(),
-        );
+        let (name, reason) = (container.name.clone(), condition.reason.clone());
+        let mut described = ServiceContainer::new(entry.node, name, state, reason);
         described.cause = condition.cause;
         described
     };
@@ -296,17 +252,11 @@ fn describe_transfer(
     transfers: &Transfers,
     members: &[Source<'_>],
 ) -> Option<Deploy> {
-    let concerns = |transfer: &&Transfer| {
-        entries
-            .iter()
-            .any(|entry| transfer.has_container(entry.container.key()))
-    };
+    let keys = entries.iter().map(|entry| entry.container.key());
+    let concerns = |transfer: &&Transfer| keys.clone().any(|key| transfer.has_container(key));
     let transfer = transfers.open.iter().find(concerns)?;
-    let is_up = |node| {
-        members
-            .iter()
-            .any(|member| member.node == node && member.presence == Presence::Up)
-    };
+    let up = (members.iter()).filter(|member| member.presence == Presence::Up);
+    let is_up = |node| up.clone().any(|member| member.node == node);
     let state = match is_up(transfer.from) && is_up(transfer.to) {
         true => DeployState::Deploying,
         false => DeployState::Stuck,
@@ -315,29 +265,19 @@ fn describe_transfer(
 }
 
 fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
-    let (current, others): (Vec<_>, Vec<_>) = entries
-        .iter()
-        .partition(|entry| entry.container.place() == Place::Current);
-    others.first()?;
-    let in_place = |place| {
-        others
-            .iter()
-            .filter(move |entry| entry.container.place() == place)
-    };
-    let is_waiting = others.iter().all(|entry| !entry.container.is_running)
+    let in_place = |place| (entries.iter()).filter(move |entry| entry.container.place() == place);
+    let mut others = (entries.iter()).filter(|entry| entry.container.place() != Place::Current);
+    others.clone().next()?;
+    let is_waiting = others.clone().all(|entry| !entry.container.is_running)
         && in_place(Place::Next).next().is_some()
         && in_place(Place::Next).all(|entry| entry.condition.state == ServingState::Crashed);
-    let is_lost = others
-        .iter()
-        .any(|entry| entry.condition.state == ServingState::Lost);
+    let is_lost = others.any(|entry| entry.condition.state == ServingState::Lost);
     let state = match in_place(Place::Failed).next() {
         _ if is_waiting || is_lost => DeployState::Stuck,
         Some(_) => DeployState::RollingBack,
         None => DeployState::Deploying,
     };
-    let generations = entries
-        .iter()
-        .filter_map(|entry| entry.container.generation());
+    let generations = (entries.iter()).filter_map(|entry| entry.container.generation());
     let latest = generations.max_by_key(|generation| generation.number);
     let kind = match latest.unwrap_or_default().order {
         Order::Deploy | Order::DeployAdded => DeployKind::Deploy,
@@ -345,9 +285,8 @@ fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
         _ => DeployKind::Move,
     };
     let number = |generation: Option<Generation>| generation.map(|own| own.number);
-    let replaced = current
-        .iter()
-        .filter(|entry| number(entry.container.generation()) == number(latest));
+    let current = in_place(Place::Current);
+    let replaced = current.filter(|entry| number(entry.container.generation()) == number(latest));
     let replicas = BTreeSet::from_iter(entries.iter().map(|entry| entry.container.replica()));
     Some(Deploy::new(kind, state, replaced.count(), replicas.len()))
 }
@@ -355,14 +294,10 @@ fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
 /// Returns the names of several containers that get traffic. That is no problem unless an endpoint has created one of them.
 fn duplicate_names(entries: &[Entry<'_>]) -> Vec<Duplicate> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    for entry in entries
-        .iter()
-        .filter(|entry| entry.condition.state != ServingState::Hidden)
-    {
-        by_name
-            .entry(&entry.container.name)
-            .or_default()
-            .push(entry);
+    let is_visible = |entry: &&Entry<'_>| entry.condition.state != ServingState::Hidden;
+    for entry in entries.iter().filter(is_visible) {
+        let name = &entry.container.name;
+        by_name.entry(name).or_default().push(entry);
     }
     by_name.retain(|_, all| all.len() > 1 && all.iter().any(|entry| entry.container.is_placed()));
     let describe = |(name, all): (&String, Vec<&Entry<'_>>)| {
@@ -372,22 +307,16 @@ fn duplicate_names(entries: &[Entry<'_>]) -> Vec<Duplicate> {
     by_name.into_iter().map(describe).collect()
 }
 
-fn duplicate_volumes(
-    members: &[Source<'_>],
-    transfers: &Transfers,
-) -> impl Iterator<Item = Duplicate> {
+fn duplicate_volumes(members: &[Source<'_>], transfers: &Transfers) -> Vec<Duplicate> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    for Source {
-        node, inventory, ..
-    } in members
-    {
-        for (name, volume) in &inventory.volumes {
-            if !transfers.hides_volume(*node, name) {
-                by_name.entry(name).or_default().push((*node, volume));
+    for member in members {
+        for (name, volume) in &member.inventory.volumes {
+            if !transfers.hides_volume(member.node, name) {
+                by_name.entry(name).or_default().push((member.node, volume));
             }
         }
     }
-    by_name.into_iter().filter_map(|(name, copies)| {
+    let conflicts = by_name.into_iter().filter_map(|(name, copies)| {
         let are_all =
             |has: fn(&VolumeSummary) -> bool| copies.iter().all(|(_, volume)| has(volume));
         let is_conflict = copies.len() > 1
@@ -395,19 +324,17 @@ fn duplicate_volumes(
             && !are_all(|volume| volume.is_private);
         let copies = copies.iter().map(|(node, _)| (*node, name.clone()));
         is_conflict.then(|| Duplicate::new(DuplicateKind::Volume, copies.collect()))
-    })
+    });
+    conflicts.collect()
 }
 
 fn duplicate_paths(members: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
     let mut by_use = BTreeMap::<_, Vec<_>>::new();
-    for Source {
-        node, inventory, ..
-    } in members
-    {
-        for (path, used) in &inventory.paths {
+    for member in members {
+        for (path, used) in &member.inventory.paths {
             for service in used.services() {
                 let copies = by_use.entry((path, service)).or_default();
-                copies.push((*node, path.clone()));
+                copies.push((member.node, path.clone()));
             }
         }
     }
@@ -445,11 +372,8 @@ impl Inventories {
                     return Err(local.unreachable(&"it has not listed its volumes"));
                 }
                 (_, Some(node)) if is_late => {
-                    return Err(Error::unavailable(format!(
-                        "{} {}",
-                        node.name,
-                        node.absence()
-                    )));
+                    let message = format!("{} {}", node.name, node.absence());
+                    return Err(Error::unavailable(message));
                 }
                 _ => sleep(OBSERVER_INTERVAL).await,
             }

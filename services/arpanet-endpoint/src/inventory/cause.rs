@@ -19,19 +19,17 @@ pub(crate) struct Destruction {
 /// Finds the cause of a container's removal. A removal by a command counts as a prune if a prune
 /// has followed it.
 pub(crate) async fn of_removal(engine: &Engine, id: &str) -> Destruction {
-    let destruction = in_history(engine, id).await;
+    let mut destruction = in_history(engine, id).await;
     if !destruction.is_by_command {
         return destruction;
     }
     // The engine sends the event of a prune only after the last removal. A prune can therefore
     // still be running, or can have ended since the history was read.
-    match is_pruning(engine).await {
-        true => Destruction {
-            is_by_command: false,
-            ..destruction
-        },
-        false => in_history(engine, id).await,
+    if !is_pruning(engine).await {
+        return in_history(engine, id).await;
     }
+    destruction.is_by_command = false;
+    destruction
 }
 
 async fn in_history(engine: &Engine, id: &str) -> Destruction {

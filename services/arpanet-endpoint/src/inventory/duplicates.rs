@@ -21,7 +21,7 @@ const FIRST_LOGICAL_RANK: i64 = 1 << 50;
 const LEAD: i64 = 1_000_000;
 
 /// A container with its node and its rank.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, derive_more::Constructor)]
 pub(super) struct Contender<'a> {
     pub(super) node: NodeAddr,
     pub(super) container: &'a ContainerSummary,
@@ -82,7 +82,7 @@ impl Ranking {
         let Site { cluster, local, .. } = &*inventories.site;
         let roster = cluster.discovery().roster().await.unwrap_or_default();
         let nodes = inventories.site.nodes();
-        let others = nodes.iter().filter(|node| node.address != local.node);
+        let others = inventories.others(&nodes);
         let mut absent = inventories.absent(&nodes);
         absent.remove(&local.node);
         // The count grows when a node joins again, so its data follows all that was created during its absence.
@@ -92,7 +92,7 @@ impl Ranking {
         let offset = admissions << 17 | is_minority << 16 | i64::from(local.node.index());
         Self {
             lowest_new: FIRST_LOGICAL_RANK + offset,
-            members: others.filter_map(|node| node.inventory.clone()).collect(),
+            members: others.map(|(_, other)| Arc::clone(other)).collect(),
             absent: absent.into_values().collect(),
             removals: inventories.removals(),
         }
@@ -103,9 +103,8 @@ impl Ranking {
     /// A known container keeps its rank, and a replacement inherits it. Another container follows all known duplicates.
     pub(super) fn rank(&self, container: &ContainerSummary, before: &Inventory) -> i64 {
         let others = (self.members.iter()).flat_map(|other| other.containers.values());
-        let rivals = others
-            .clone()
-            .filter(|other| are_duplicates(container, other) && !self.removals.covers(*other));
+        let duplicates = (others.clone()).filter(|other| are_duplicates(container, other));
+        let rivals = duplicates.filter(|other| !self.removals.covers(*other));
         let last_rival = rivals.map(ContainerSummary::rank).max();
         let local = before.containers.values();
         let replaced = local.filter(|earlier| container.has_same_role(earlier));
@@ -133,10 +132,10 @@ pub(crate) fn check_unique(
     node: NodeAddr,
     name: &str,
 ) -> Result<()> {
-    let (copy, mut all) = ((node, name.to_owned()), applications.duplicates.iter());
-    let Some(duplicate) =
-        all.find(|found| found.kind == DuplicateKind::Data && found.copies.contains(&copy))
-    else {
+    let copy = (node, name.to_owned());
+    let mut all =
+        (applications.duplicates.iter()).filter(|found| found.kind == DuplicateKind::Data);
+    let Some(duplicate) = all.find(|found| found.copies.contains(&copy)) else {
         return Ok(());
     };
     let places =

@@ -184,8 +184,7 @@ impl LocalInventory {
             }
             if summary.state() == ServingState::Created {
                 let checked = now;
-                self.unstarted
-                    .insert(id.to_owned(), Unstarted { since, checked });
+                (self.unstarted).insert(id.to_owned(), Unstarted { since, checked });
             }
             if summary.is_in_cluster() {
                 for path in data.iter().filter(|data| data.kind == DataKind::Path) {
@@ -245,12 +244,11 @@ impl LocalInventory {
         // The summary can be older than the stop command, and then still shows the container as
         // running.
         let was_stopped = container.is_running && self.stops.contains_key(&container.id);
+        let engine = &inventories.site.local;
         vanished::matters(container)
             && container.state().is_expected()
             && !was_stopped
-            && !cause::of_removal(&inventories.site.local, &container.id)
-                .await
-                .is_by_command
+            && !cause::of_removal(engine, &container.id).await.is_by_command
     }
 
     /// Removes the deleted paths from the inventory. Beyond [`MAX_PATHS`], also removes the

@@ -31,9 +31,8 @@ impl LostContainer {
                 "it has hidden its Docker API: run the command on {node}, or arpanet2 expose docker"
             )),
             Some(data) => {
-                let mut error = self
-                    .node
-                    .unreachable(&format!("the container {name} and {data} are"));
+                let subject = format!("the container {name} and {data} are");
+                let mut error = self.node.unreachable(&subject);
                 if container.has_only_anonymous_volumes() {
                     error.hint = error.hint.map(|hint| format!("{hint}; {DISPOSABLE_HINT}"));
                 }
@@ -102,22 +101,13 @@ impl Inventories {
             nodes.by_address.retain(|address, _| *address == owner);
         }
         let (answers, removals) = (nodes.inspect(reference, parameters).await?, self.removals());
-        let mut live = answers.found;
-        live.retain(|(_, inspected)| !removals.covers(inspected));
-        let live = live
-            .into_iter()
-            .map(|(engine, inspected)| Found::Live(engine, inspected));
-        let mut lost = Vec::from_iter(
-            answers
-                .unreachable
-                .iter()
-                .flat_map(|node| self.lost_on(node)),
-        );
-        lost.retain(|lost| {
-            lost.summary.name == reference || lost.summary.id.starts_with(reference)
-        });
-        let lost = lost.into_iter().map(|lost| Found::Lost(lost.into()));
-        Ok(live.chain(lost).collect())
+        let live = (answers.found.into_iter()).filter(|(_, found)| !removals.covers(found));
+        let live = live.map(|(engine, inspected)| Found::Live(engine, inspected));
+        let is_meant =
+            |known: &ContainerSummary| known.name == reference || known.id.starts_with(reference);
+        let lost = (answers.unreachable.iter()).flat_map(|node| self.lost_on(node));
+        let lost = lost.filter(|lost| is_meant(&lost.summary)).map(Box::new);
+        Ok(live.chain(lost.map(Found::Lost)).collect())
     }
 
     pub(crate) async fn find(&self, reference: &str) -> Result<Found> {
@@ -125,7 +115,7 @@ impl Inventories {
     }
 
     /// # Errors
-    /// [`Fault::NotFound`] if no node has the container, and a conflict if the reference is ambiguous, as a name can be after a partition.
+    /// [`Fault::NotFound`](crate::error::Fault::NotFound) if no node has the container, and a conflict if the reference is ambiguous, as a name can be after a partition.
     pub(crate) async fn find_with(
         &self,
         reference: &str,
@@ -141,27 +131,21 @@ impl Inventories {
         let is_successor = |known: &&ContainerSummary| {
             known.replica() == reference && known.place() == Place::Next
         };
-        let successor = found
-            .is_empty()
-            .then(|| self.site.nodes().containers().find(is_successor).cloned());
-        if let Some(successor) = successor.flatten() {
+        if found.is_empty()
+            && let Some(successor) = self.site.nodes().containers().find(is_successor)
+        {
             found = self.find_all(&successor.id, parameters).await?;
         }
         let rank = |found: &Found| {
-            (
-                found.container().id() == reference,
-                found.container().name() == reference,
-            )
+            let container = found.container();
+            (container.id() == reference, container.name() == reference)
         };
         let best = found.iter().map(rank).max();
         found.retain(|found| Some(rank(found)) == best);
         if found.len() > 1 {
             let describe = |found: &Found| {
-                format!(
-                    "{:.12} on {}",
-                    found.container().id(),
-                    nodes.name(found.node())
-                )
+                let node = nodes.name(found.node());
+                format!("{:.12} on {node}", found.container().id())
             };
             let list = Vec::from_iter(found.iter().map(describe)).join(", ");
             let message = format!("{reference} can mean several containers: {list}");
@@ -185,15 +169,10 @@ impl Inventories {
         };
         let mut matches = Vec::new();
         for node in nodes.iter().filter(|_| !reference.is_empty()) {
-            matches.extend(
-                node.containers()
-                    .filter(is_meant)
-                    .filter_map(|known| Some((node.engine.as_ref()?, known))),
-            );
+            let meant = node.containers().filter(is_meant);
+            matches.extend(meant.filter_map(|known| Some((node.engine.as_ref()?, known))));
         }
-        let (engine, known) = matches
-            .into_iter()
-            .max_by_key(|(_, known)| known.is_running)?;
+        let (engine, known) = matches.iter().max_by_key(|(_, known)| known.is_running)?;
         engine.restore(known.key()).await
     }
 
@@ -206,13 +185,9 @@ impl Inventories {
         let (nodes, mut has_restored) = (self.site.nodes(), false);
         for (engine, list) in lists {
             let listed = BTreeSet::from_iter(list.iter().map(AnyContainer::key));
-            let known = nodes
-                .get(engine.node)
-                .into_iter()
-                .flat_map(Node::containers);
-            for known in Vec::from_iter(
-                known.filter(|known| !listed.contains(known.key()) && is_expected(known)),
-            ) {
+            let known = (nodes.get(engine.node).into_iter()).flat_map(Node::containers);
+            let missing = known.filter(|known| !listed.contains(known.key()) && is_expected(known));
+            for known in Vec::from_iter(missing) {
                 has_restored |= engine.restore(known.key()).await.is_some();
             }
         }

@@ -68,7 +68,7 @@ impl StoredState {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, derive_more::Constructor, Serialize, Deserialize)]
 struct StoredNode {
     address: NodeAddr,
     /// Distinguishes the node from a later one with its address.
@@ -83,7 +83,7 @@ pub(crate) struct Inventories {
     pub(crate) claims: Claims,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,
-    /// See [`EngineInfo::joined`].
+    /// See [`EngineInfo::joined`](crate::model::EngineInfo::joined).
     pub(crate) joined: i64,
     stored: PersistedValue<StoredState>,
     local: tokio::sync::Mutex<LocalInventory>,
@@ -150,19 +150,15 @@ impl Inventories {
         former
     }
 
-    /// Calls a function with the inventories of the other nodes.
-    fn with_others<T>(&self, read: impl FnOnce(Vec<(NodeAddr, &Inventory)>) -> T) -> T {
-        let nodes = self.site.nodes();
+    /// Iterates over the inventories of the other nodes.
+    fn others<'a>(&self, nodes: &'a Nodes) -> impl Iterator<Item = (NodeAddr, &'a Arc<Inventory>)> {
         let others = (nodes.iter()).filter(|node| node.address != self.site.local.node);
-        let others = others.filter_map(|node| Some((node.address, node.inventory.as_deref()?)));
-        read(others.collect())
+        others.filter_map(|node| Some((node.address, node.inventory.as_ref()?)))
     }
 
     pub(crate) fn removals(&self) -> Removals {
-        let mut pending = self.own().removals.clone();
-        self.with_others(|others| {
-            pending.extend(others.iter().flat_map(|(_, other)| other.removals.clone()))
-        });
+        let (mut pending, nodes) = (self.own().removals.clone(), self.site.nodes());
+        pending.extend((self.others(&nodes)).flat_map(|(_, other)| other.removals.clone()));
         Removals { pending }
     }
 
@@ -172,11 +168,9 @@ impl Inventories {
     }
 
     pub(crate) fn transfers(&self) -> Transfers {
-        let own = self.own();
-        self.with_others(|others| {
-            let others = others.iter().map(|(node, other)| (*node, &other.transfers));
-            Transfers::new(others.chain([(self.site.local.node, &own.transfers)]))
-        })
+        let (own, nodes) = (self.own(), self.site.nodes());
+        let others = (self.others(&nodes)).map(|(node, other)| (node, &other.transfers));
+        Transfers::new(others.chain([(self.site.local.node, &own.transfers)]))
     }
 
     /// Fails with a conflict if an open transfer concerns the `subject`, such as "the volume db".

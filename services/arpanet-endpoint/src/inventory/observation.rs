@@ -100,10 +100,8 @@ impl Observation<'_> {
         let was = |state| previous.filter(|old| old.condition.state == state);
         let was_stopped =
             was(ServingState::Stopped).is_some_and(|old| old.finished == self.finished());
-        let Some(inspected) = self
-            .inspected
-            .filter(|_| !was_stopped && !self.is_dismissed)
-        else {
+        let is_stopped = was_stopped || self.is_dismissed;
+        let Some(inspected) = self.inspected.filter(|_| !is_stopped) else {
             return self.condition_in_list();
         };
         match Defect::of(inspected, false) {

@@ -1,6 +1,6 @@
 //! Follows the local engine, and publishes its inventory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,9 +56,8 @@ pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>
             }
             // Other nodes still need the last inventory while the engine is down, so it is only
             // marked as stopped.
-            let _ = inventories
-                .amend(|own| own.info.iter_mut().for_each(|info| info.is_stopped = true))
-                .await;
+            let mark = |info: &mut EngineInfo| info.is_stopped = true;
+            let _ = (inventories.amend(|own| own.info.iter_mut().for_each(mark))).await;
             sleep(RETRY_INTERVAL).await;
         }
     };
@@ -112,10 +111,9 @@ async fn read_events(catalog: &ImageCatalog, mut events: JsonLines, queue: &Queu
                 changes.container_ids.insert(id.to_owned());
                 let is_early = ["die", "pause", "unpause"].contains(&event["Action"].text());
                 let has_ingress = Labels(attributes).is_set(label::INGRESS);
-                if is_early
-                    && (has_ingress
-                        || !matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_)))
-                {
+                let is_single =
+                    matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_));
+                if is_early && (has_ingress || !is_single) {
                     changes.unsettled.insert(id.to_owned());
                 }
                 changes.stops.extend(stop_command(&event));
@@ -184,9 +182,7 @@ async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
             let mut changes = std::mem::take(&mut *queue.changes.lock());
             changes.container_ids.extend(unstarted);
             let duplicates = &inventories.site.cluster.applications().duplicates;
-            changes.paths = duplicates
-                .iter()
-                .any(|found| found.kind == DuplicateKind::Path);
+            changes.paths = (duplicates.iter()).any(|found| found.kind == DuplicateKind::Path);
             if changes != Changes::default() {
                 break changes;
             }
@@ -241,30 +237,24 @@ async fn refresh(inventories: &Inventories, changes: Changes) -> Result<bool> {
 }
 
 impl Inventories {
-    /// Publishes the current state of the containers with these ids, and optionally that of the volumes.
-    async fn refresh_now(
-        &self,
-        ids: BTreeSet<String>,
-        volumes: bool,
-        are_dismissed: bool,
-    ) -> Result<()> {
+    /// Publishes the current state of the volumes, and of the container that the request names.
+    pub(crate) async fn refresh_on_request(&self, request: Refresh) -> Result<()> {
         let changes = Changes {
-            volumes,
-            are_dismissed,
-            container_ids: ids,
+            volumes: true,
+            are_dismissed: request.stopped,
+            container_ids: request.container.into_iter().collect(),
             ..Changes::default()
         };
         refresh(self, changes).await.map(drop)
     }
 
-    pub(crate) async fn refresh_on_request(&self, request: Refresh) -> Result<()> {
-        let ids = request.container.into_iter().collect();
-        self.refresh_now(ids, true, request.stopped).await
-    }
-
+    /// Publishes the current state of the containers with these ids.
     pub(crate) async fn refresh_containers(&self, ids: &[&str]) -> Result<()> {
-        let ids = ids.iter().map(ToString::to_string).collect();
-        self.refresh_now(ids, false, false).await
+        let changes = Changes {
+            container_ids: ids.iter().map(ToString::to_string).collect(),
+            ..Changes::default()
+        };
+        refresh(self, changes).await.map(drop)
     }
 
     /// Changes a part of this node's inventory that is not stored, and publishes it.
@@ -290,11 +280,8 @@ impl Inventories {
         protection: Option<Protection>,
     ) -> Result<()> {
         let protect = |own: &mut Inventory| {
-            if let Some(details) = own
-                .containers
-                .get_mut(id)
-                .and_then(|known| known.details.as_mut())
-            {
+            let known = own.containers.get_mut(id);
+            if let Some(details) = known.and_then(|known| known.details.as_mut()) {
                 details.protection = protection;
             }
         };

@@ -57,12 +57,10 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     add_lists(&mut records, "transfers", transfers);
     add_lists(&mut records, "stuck-removals", &inventory.stuck_removals);
     add_lists(&mut records, "vanished", &inventory.vanished);
-    for (kind, names) in [
-        ("kept-networks", &inventory.kept_networks),
-        ("settled", &inventory.settled),
-    ] {
-        add_lists(&mut records, kind, names.iter().map(|name| (name, name)));
-    }
+    let networks = inventory.kept_networks.iter().map(|name| (name, name));
+    add_lists(&mut records, "kept-networks", networks);
+    let settled = inventory.settled.iter().map(|id| (id, id));
+    add_lists(&mut records, "settled", settled);
     let keys = records.keys().cloned().collect();
     let index = json!(Index { info, keys }).to_string();
     records.insert(INDEX_KEY.to_owned(), index);
@@ -125,6 +123,7 @@ pub(super) fn decode(records: &Records) -> Inventory {
     let containers = containers.chain(items(records, "other-containers"));
     let paths = items::<UsedPath>(records, "paths");
     let volumes = items::<VolumeSummary>(records, "volumes");
+    let stuck_removals = items::<StuckRemoval>(records, "stuck-removals");
     let vanished = items::<Vanished>(records, "vanished");
     Inventory {
         info: index.map(|index| index.info),
@@ -132,15 +131,14 @@ pub(super) fn decode(records: &Records) -> Inventory {
         volumes: by_key(volumes, |volume| &volume.name),
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
-        stuck_removals: by_key(items::<StuckRemoval>(records, "stuck-removals"), |stuck| {
-            &stuck.object
-        }),
+        stuck_removals: by_key(stuck_removals, |stuck| &stuck.object),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
     }
 }
+
 fn by_key<T>(items: impl Iterator<Item = T>, key: fn(&T) -> &String) -> BTreeMap<String, T> {
     items.map(|item| (key(&item).clone(), item)).collect()
 }

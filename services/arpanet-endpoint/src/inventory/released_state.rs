@@ -14,7 +14,7 @@ async fn state_format_1_of_an_application_opens_whole() {
             stored
                 .nodes
                 .iter()
-                .map(|it| (it.address, records::decode(&it.records))),
+                .map(|node| (node.address, records::decode(&node.records))),
         );
         let transfers = Transfers::new(
             all.iter()
@@ -27,11 +27,14 @@ async fn state_format_1_of_an_application_opens_whole() {
             ["the path /var/lib/shop/logs", "the volume shop_data"]
         );
 
-        let containers = || all.iter().flat_map(|it| it.1.containers.values());
-        assert!(containers().any(|it| it.place() == Place::Next));
-        let protections = || containers().filter_map(|it| it.protection());
-        assert!(protections().any(|it| it.deputies.len() == 2));
-        assert!(protections().any(|it| it.obstacle.is_some()));
+        let containers = || {
+            all.iter()
+                .flat_map(|(_, inventory)| inventory.containers.values())
+        };
+        assert!(containers().any(|known| known.place() == Place::Next));
+        let protections = || containers().filter_map(|known| known.protection());
+        assert!(protections().any(|protection| protection.deputies.len() == 2));
+        assert!(protections().any(|protection| protection.obstacle.is_some()));
 
         let former = records::decode(&stored.former[0].records);
         assert_eq!(former.local_data(), ["the volume former"]);

@@ -137,10 +137,8 @@ impl Tracker {
         let names: BTreeMap<NodeAddr, String> = holders.chain(members).collect();
         // An empty roster means that discovery is stopping, and not that all nodes were removed.
         if roster.holders().next().is_some() {
-            let removed = self
-                .seen
-                .extract_if(.., |address, _| !names.contains_key(address));
-            for (_, node) in Vec::from_iter(removed) {
+            let is_removed = |address: &NodeAddr, _: &mut SeenNode| !names.contains_key(address);
+            for (_, node) in Vec::from_iter(self.seen.extract_if(.., is_removed)) {
                 self.retire(node);
             }
         }
@@ -202,11 +200,7 @@ impl Tracker {
         let merged = records::merge(stored.as_ref().unwrap_or(&Records::new()), &published);
         let records = merged.or(stored).or_else(|| is_up.then(Records::new))?;
         let unchanged = seen.take_if(|node| node.stored.records == records);
-        let stored = StoredNode {
-            address,
-            key,
-            records,
-        };
+        let stored = StoredNode::new(address, key, records);
         let entry = unchanged.unwrap_or_else(|| SeenNode::new(stored));
         let joined = |node: &SeenNode| node.inventory.info.as_ref().map(|info| info.joined);
         if let Some(earlier) = seen.filter(|earlier| joined(earlier) != joined(&entry)) {
@@ -224,9 +218,8 @@ impl Tracker {
         if address != shared.site.local.node && !given_up.is_empty() {
             // A report waits for the lock of the local inventory. That must not delay the tracker,
             // so the report runs in its own task.
-            self.inventories
-                .site
-                .spawn(async move { shared.report(given_up).await });
+            let report = async move { shared.report(given_up).await };
+            self.inventories.site.spawn(report);
         }
         let mut containers = inventory.containers.values();
         if containers.any(|summary| summary.data.is_some()) || !inventory.local_data().is_empty() {
@@ -239,11 +232,7 @@ impl Tracker {
     fn connect(&self, node: NodeAddr) -> Engine {
         let routes = [Route::RemoteEngine, Route::RemoteEndpoint];
         let routes = routes.map(|route| route(Arc::clone(&self.peers), node));
-        Engine::new(
-            node,
-            "",
-            routes,
-            self.inventories.site.stopped.child_token(),
-        )
+        let down = self.inventories.site.stopped.child_token();
+        Engine::new(node, "", routes, down)
     }
 }

@@ -16,7 +16,7 @@ use crate::transport::Node;
 /// The number of settlements that a node keeps. A node that has missed more can report a settled container again.
 const MAX_SETTLED: usize = 200;
 
-/// Identifies a disappearance. After its node has [`joined`](EngineInfo::joined) again, a container can disappear a second time.
+/// Identifies a disappearance. After its node has [`joined`](crate::model::EngineInfo::joined) again, a container can disappear a second time.
 fn id_of(container: &ContainerSummary, joined: i64) -> String {
     format!("{:.12}-{joined}", container.id)
 }

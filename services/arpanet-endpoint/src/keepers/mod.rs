@@ -23,6 +23,7 @@ use crate::transport::response::full_body;
 use crate::transport::retry::outlast_prunes;
 use crate::transport::{
     Engine, JsonLines, LocalHost, LocalLock, Parameters, RemovalOptions, Request, Route, Selection,
+    Site,
 };
 
 /// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed
@@ -62,9 +63,9 @@ pub(crate) async fn keep(
     let Some(executable) = idle_program::executable() else {
         return Ok(());
     };
-    let (engine, mut prunable) = (&inventories.site.local, BTreeMap::new());
+    let (site, mut prunable) = (&inventories.site, BTreeMap::new());
     for name in Vec::from_iter(volumes) {
-        let mut volume = engine.volume(name).await?;
+        let mut volume = site.local.volume(name).await?;
         // A prune skips the volumes with a driver or options, so these need no keeper.
         if volume.obstacle().is_none() {
             prunable.insert(name, volume.json["Labels"].take());
@@ -72,16 +73,13 @@ pub(crate) async fn keep(
     }
     let content = json!([image, Vec::from_iter(prunable.keys())]).to_string();
     let keeper = Keeper {
-        engine,
+        engine: &site.local,
         name: format!("{}{:014x}", labels::KEEPER_PREFIX, stable_hash(&content)),
         image,
         volumes: prunable,
-        program: install_program(inventories, executable).await?,
+        program: install_program(site, executable).await?,
     };
-    let _lock = inventories
-        .site
-        .lock_locally(LocalLock::Keeper(&keeper.name))
-        .await;
+    let _lock = site.lock_locally(LocalLock::Keeper(&keeper.name)).await;
     let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
     inventories.claims.change(owner, add).await?;
     // A retry cannot bring back a missing image, so that error is wrapped in `Ok` to end the
@@ -92,7 +90,9 @@ pub(crate) async fn keep(
             Ok(settings) => keeper.start(settings).await.map(Ok),
         }
     };
-    if !keeper.is_running().await? {
+    let inspected = site.local.inspect(&keeper.name).await;
+    let existing = inspected.unless(Fault::NotFound)?;
+    if !existing.is_some_and(|existing| existing.is_running()) {
         outlast_prunes(attempt).await??;
     }
     let names = keeper.volumes.keys().map(|name| (*name).to_owned());
@@ -101,12 +101,9 @@ pub(crate) async fn keep(
 }
 
 /// Returns the path of the program on the host.
-async fn install_program(inventories: &Inventories, executable: Vec<u8>) -> Result<PathBuf> {
-    let _lock = inventories
-        .site
-        .lock_locally(LocalLock::Keeper(PROGRAM_FILE))
-        .await;
-    let path = inventories.site.config.state_dir.join(PROGRAM_FILE);
+async fn install_program(site: &Site, executable: Vec<u8>) -> Result<PathBuf> {
+    let _lock = site.lock_locally(LocalLock::Keeper(PROGRAM_FILE)).await;
+    let path = site.config.state_dir.join(PROGRAM_FILE);
     let install = move || {
         if std::fs::read(&path).is_ok_and(|stored| stored == executable) {
             return Ok(path);
@@ -115,7 +112,7 @@ async fn install_program(inventories: &Inventories, executable: Vec<u8>) -> Resu
     };
     run_blocking(move || Ok(install())).await?.map_err(|error| {
         Error::internal(format!("could not store the program of keepers: {error}"))
-            .on_node(&inventories.site.local.name)
+            .on_node(&site.local.name)
     })
 }
 
@@ -140,13 +137,11 @@ pub(crate) async fn release(inventories: &Inventories, owner: &Owner) -> Result<
 
 /// Removes the keepers without an owner, as after the loss of this node's files.
 pub(crate) async fn remove_orphans(inventories: &Inventories) -> Result<()> {
-    for name in names_on(&inventories.site.local).await? {
-        let _lock = inventories
-            .site
-            .lock_locally(LocalLock::Keeper(&name))
-            .await;
+    let site = &inventories.site;
+    for name in names_on(&site.local).await? {
+        let _lock = site.lock_locally(LocalLock::Keeper(&name)).await;
         if inventories.claims.owners_of(&name) == 0 {
-            remove(&inventories.site.local, &name).await?;
+            remove(&site.local, &name).await?;
         }
     }
     Ok(())
@@ -210,15 +205,6 @@ struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
-    async fn is_running(&self) -> Result<bool> {
-        let keeper = self
-            .engine
-            .inspect(&self.name)
-            .await
-            .unless(Fault::NotFound)?;
-        Ok(keeper.is_some_and(|keeper| keeper.is_running()))
-    }
-
     /// Returns the settings of the image to keep, or null without one.
     async fn image_settings(&self) -> Result<Value> {
         let Some(image) = self.image else {

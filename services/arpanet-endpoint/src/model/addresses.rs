@@ -44,8 +44,8 @@ mod tests {
     fn keeps_the_latest_and_the_earliest_addresses_of_each_network() {
         let many = (2..20).map(|host| format!("10.1.0.{host}/24"));
         let all = many.chain(["10.2.0.2/24", "10.1.0.2/24", "10.3.0.2/8"].map(String::from));
-        let merged = merge(all.map(|it| it.parse().unwrap()));
-        let hosts = Vec::from_iter(merged.iter().map(|it| it.ip().octets()[3]));
+        let merged = merge(all.map(|text| text.parse().unwrap()));
+        let hosts = Vec::from_iter(merged.iter().map(|address| address.ip().octets()[3]));
         assert_eq!(hosts, [2, 3, 4, 5, 16, 17, 18, 19, 2]);
     }
 }

@@ -61,13 +61,10 @@ impl Defect {
 
     /// Whether a deploy is rolled back if one of its ready containers gets this defect. Operators and hosts cause the other ones.
     pub(crate) fn blames_version(self) -> bool {
-        let is_external = [
-            Self::Paused,
-            Self::Disconnected,
-            Self::Exited(Self::LOST_EXIT_CODE),
-        ]
-        .contains(&self);
-        !is_external && !self.can_be_stop()
+        match self {
+            Self::Paused | Self::Disconnected | Self::Exited(Self::LOST_EXIT_CODE) => false,
+            _ => !self.can_be_stop(),
+        }
     }
 
     /// Returns what `status` shows for this defect, unless a command has stopped the container.

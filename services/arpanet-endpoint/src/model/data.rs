@@ -1,8 +1,8 @@
 //! The one rule for data: a container has data if it has a named volume of any driver, a writable bind mount, or an anonymous volume.
 
 use std::collections::BTreeSet;
-use std::fmt::{self, Debug};
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::policy;
@@ -11,35 +11,29 @@ use crate::docker::{Container, Labels, Mount};
 /// The end of a hint for a refusal that an anonymous volume has caused.
 pub(crate) const DISPOSABLE_HINT: &str = "if its anonymous volumes are only a cache, give the container the label arpanet.disposable=true";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// `Display` writes the words before the [name](Data::name).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DataKind {
+    #[display("the volume")]
     Volume,
+    #[display("the path")]
     Path,
+    #[display("the anonymous volume at")]
     Anonymous,
     /// A kind of a later version.
+    #[display("the data at")]
     #[serde(other)]
     Other,
 }
 
 /// Something that a container stores outside of its own file system.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[display("{kind} {name}")]
 pub(crate) struct Data {
     pub(crate) kind: DataKind,
     /// The volume's name or the host's path. For an anonymous volume, the path in the container.
     pub(crate) name: String,
-}
-
-impl fmt::Display for Data {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let noun = match self.kind {
-            DataKind::Volume => "the volume",
-            DataKind::Path => "the path",
-            DataKind::Anonymous => "the anonymous volume at",
-            DataKind::Other => "the data at",
-        };
-        write!(f, "{noun} {}", self.name)
-    }
 }
 
 /// Returns the data of a container with these mounts and labels. Anonymous volumes are last.
@@ -58,14 +52,12 @@ pub(crate) fn data_of(mounts: &[Mount], labels: Labels<'_>) -> Vec<Data> {
 impl DataKind {
     /// Returns `None` for a mount that is no data of a container with these labels.
     fn of(mount: &Mount, labels: Labels<'_>) -> Option<Self> {
-        match mount {
-            _ if mount.is_anonymous() => {
-                (policy::is_disposable(labels) != Ok(true)).then_some(Self::Anonymous)
-            }
-            _ if mount.is_bind() => {
-                (mount.is_writable && mount.is_host_path()).then_some(Self::Path)
-            }
-            _ => Some(Self::Volume),
+        if mount.is_anonymous() {
+            (policy::is_disposable(labels) != Ok(true)).then_some(Self::Anonymous)
+        } else if mount.is_bind() {
+            (mount.is_writable && mount.is_host_path()).then_some(Self::Path)
+        } else {
+            Some(Self::Volume)
         }
     }
 }

@@ -28,10 +28,8 @@ impl ServiceId {
     pub(crate) fn of(name: &str, labels: Labels<'_>) -> Self {
         // Each container of an image that Compose has built inherits the project and the service, but not the hash.
         let is_in_project = labels.is_set(labels::PROJECT) && labels.is_set(labels::CONFIG_HASH);
-        match (
-            Self::declared(labels).filter(|_| is_in_project),
-            labels.service(),
-        ) {
+        let declared = Self::declared(labels).filter(|_| is_in_project);
+        match (declared, labels.service()) {
             _ if labels.is_one_off() => Self::Single(name.to_owned()),
             (Some(service), _) => service,
             (None, Some(service)) => Self::Labelled(service.to_lowercase()),

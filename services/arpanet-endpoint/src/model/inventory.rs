@@ -48,11 +48,9 @@ impl Inventory {
         let paths = self.paths.keys().map(|path| format!("the path {path}"));
         let mut data = BTreeSet::from_iter(volumes.chain(paths));
         for container in self.containers.values() {
+            let name = &container.name;
             for path in container.data_of_kind(DataKind::Anonymous) {
-                data.insert(format!(
-                    "the anonymous volume at {path} of {}",
-                    container.name
-                ));
+                data.insert(format!("the anonymous volume at {path} of {name}"));
             }
             let is_only_description = container.details.is_none();
             data.extend(container.data.clone().filter(|_| is_only_description));

@@ -37,20 +37,14 @@ fn flag(labels: Labels<'_>, name: &str) -> Result<Option<bool>> {
 
 /// Reads `arpanet.update`. Returns whether it requests `start-first`.
 pub(crate) fn starts_first(labels: Labels<'_>) -> Result<Option<bool>> {
-    choose(
-        labels,
-        label::UPDATE,
-        &[(START_FIRST, true), (STOP_FIRST, false)],
-    )
+    let values = [(START_FIRST, true), (STOP_FIRST, false)];
+    choose(labels, label::UPDATE, &values)
 }
 
 /// Reads `arpanet.socket`. Returns whether the container gets the socket of its engine in place of that of the endpoint.
 pub(crate) fn keeps_engine_socket(labels: Labels<'_>) -> Result<bool> {
-    Ok(choose(
-        labels,
-        label::SOCKET,
-        &[("cluster", false), ("engine", true)],
-    )? == Some(true))
+    let values = [("cluster", false), ("engine", true)];
+    Ok(choose(labels, label::SOCKET, &values)? == Some(true))
 }
 
 /// Reads `arpanet.disposable`.

@@ -33,16 +33,12 @@ impl OriginalRequest {
     }
 
     /// Returns the value of the label for the container with this key. It is empty if the engine gets the whole request.
-    pub(crate) fn into_label(self, key: &str) -> String {
-        let is_empty = self.ports.is_null() && self.sources.is_empty() && self.image.is_none();
-        match is_empty {
-            true => String::new(),
-            false => json!(Self {
-                id: key.to_owned(),
-                ..self
-            })
-            .to_string(),
+    pub(crate) fn into_label(mut self, key: &str) -> String {
+        if self.ports.is_null() && self.sources.is_empty() && self.image.is_none() {
+            return String::new();
         }
+        key.clone_into(&mut self.id);
+        json!(self).to_string()
     }
 }
 
@@ -71,9 +67,9 @@ impl Stamp {
     ///
     /// An image of `docker commit` has such labels, too. So a label without a value is written as empty if the container `can_inherit` it.
     pub(crate) fn apply(self, settings: &mut Settings, can_inherit: impl Fn(&str) -> bool) {
-        let published = self
-            .published
-            .map(|ports| published_label(&ports, &self.key));
+        let published = (self.published).map(|ports| published_label(&ports, &self.key));
+        let generation = self.generation.map(Generation::to_label);
+        let former_addresses = addresses::to_text(&self.former_addresses);
         let memory = Some(settings.memory()).filter(|bytes| *bytes > 0);
         let bound = Vec::from_iter(self.bound.iter().map(PublicPort::to_string));
         let values = [
@@ -82,14 +78,8 @@ impl Stamp {
             (labels::GROUP, Some(self.group)),
             (labels::HOME, self.project_home.map(|home| home.to_string())),
             (labels::MEMORY, memory.map(|bytes| bytes.to_string())),
-            (
-                labels::GENERATION,
-                self.generation.map(Generation::to_label),
-            ),
-            (
-                label::FORMER_ADDRESSES,
-                Some(addresses::to_text(&self.former_addresses)),
-            ),
+            (labels::GENERATION, generation),
+            (label::FORMER_ADDRESSES, Some(former_addresses)),
             (labels::FORMER_IDS, Some(self.former_id)),
             (labels::FILES, Some(self.files)),
             (labels::REQUEST, Some(self.original.into_label(&self.key))),

@@ -80,11 +80,9 @@ pub(crate) struct Dependencies {
 
 impl Dependencies {
     pub(crate) fn of(settings: &Settings) -> Self {
-        let features = HOST_FEATURES.iter();
+        let is_used = |feature: &&HostFeature| (feature.is_used)(settings);
         Self {
-            host_features: features
-                .filter(|feature| (feature.is_used)(settings))
-                .collect(),
+            host_features: HOST_FEATURES.iter().filter(is_used).collect(),
             networks: settings.networks(),
             joined: settings.joined_containers(),
             links: settings.links(),

@@ -40,10 +40,8 @@ impl Transfers {
             sent.extend(transfers.iter().filter(|transfer| transfer.from == node));
             receipts.extend(transfers.iter().filter(|transfer| transfer.to == node));
         }
-        let (received, open) = sent
-            .into_iter()
-            .cloned()
-            .partition(|transfer| receipts.contains(transfer));
+        let is_received = |transfer: &Transfer| receipts.contains(transfer);
+        let (received, open) = sent.into_iter().cloned().partition(is_received);
         Self { open, received }
     }
 

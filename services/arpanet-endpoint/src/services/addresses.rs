@@ -13,7 +13,7 @@ use super::Services;
 use crate::docker::{Container, Status};
 use crate::model::addresses::{merge, of_label};
 use crate::model::{AnyContainer, Member};
-use crate::transport::{Site, Streamed, Tenure, peer_requests};
+use crate::transport::{Node, Site, Streamed, Tenure, peer_requests};
 
 /// A start that hangs must not delay the others for longer.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,11 +37,8 @@ pub(super) fn claimed(site: &Site, node: NodeAddr, name: &str) -> Vec<AppAddr> {
 /// Returns the addresses that the replica of a container has had, the latest first. Those of networks that it has left are dropped.
 pub(super) fn of_predecessor(site: &Site, predecessor: &dyn AnyContainer) -> Vec<AppAddr> {
     let (nodes, name) = (site.nodes(), predecessor.replica());
-    let current = Vec::from_iter(
-        nodes
-            .iter()
-            .flat_map(|node| claimed(site, node.address, name)),
-    );
+    let on_node = |node: &Node| claimed(site, node.address, name);
+    let current = Vec::from_iter(nodes.iter().flat_map(on_node));
     let networks = BTreeSet::from_iter(current.iter().map(|address| address.net()));
     let mut earlier = of_label(predecessor.labels());
     earlier.retain(|address| networks.is_empty() || networks.contains(&address.net()));
@@ -69,10 +66,8 @@ pub(crate) fn for_first_start(container: &Container) -> Vec<AppAddr> {
 }
 
 /// Handles [`TakeTurn`]. The turn ends when its sender releases it, or when the preferred addresses are in use.
-pub(crate) async fn grant(
-    services: &Services,
-    TakeTurn { preferred, tenure }: TakeTurn,
-) -> Streamed {
+pub(crate) async fn grant(services: &Services, request: TakeTurn) -> Streamed {
+    let TakeTurn { preferred, tenure } = request;
     let (site, starts) = (&services.site, Arc::clone(&services.starts));
     let (reply, released) = tenure.grant();
     if preferred.is_empty() {

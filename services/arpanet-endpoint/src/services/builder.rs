@@ -45,9 +45,8 @@ pub(crate) async fn remember(site: &Site, key: &str, mut request: StoredRequest)
 
 /// Returns the request of a container of this node, unless that is older than version 0.1.4.
 pub(super) async fn stored_request(site: &Site, container: &Container) -> Option<StoredRequest> {
-    let request: StoredRequest = store::read(site, Stored::Request, container.key())
-        .await
-        .ok()??;
+    let stored = store::read(site, Stored::Request, container.key()).await;
+    let request: StoredRequest = stored.ok()??;
     // A container can inherit the key of another one from an image of `docker commit`.
     (request.images.get(request.settings.image())? == container.image_id()).then_some(request)
 }
@@ -78,9 +77,8 @@ impl Blueprint<'_> {
     /// Returns the engine's response, which has the id. After a failure, no incomplete container remains, unless the engine is unreachable.
     pub(super) async fn build(&self, site: &Site, engine: &Engine) -> Result<Container> {
         let networks = self.settings.networks();
-        let copies = networks
-            .iter()
-            .map(|name| networks::wait_on(site, engine, name));
+        let names = networks.iter();
+        let copies = names.map(|name| networks::wait_on(site, engine, name));
         try_join_all(Vec::from_iter(copies)).await?;
         let mut settings = self.settings.clone();
         let further = match self.purpose {
@@ -89,30 +87,25 @@ impl Blueprint<'_> {
         };
         let creation = engine.create(self.name, self.parameters, &settings);
         let (created, ()) = tokio::join!(creation, self.remember(engine));
-        let (created, is_restoration) = (created?, self.purpose == Purpose::Restoration);
+        let created = created?;
+        let id = created.id();
         let completed = async {
             for (network, endpoint) in &further {
-                engine.connect(created.id(), network, endpoint).await?;
+                engine.connect(id, network, endpoint).await?;
             }
-            uploads::replay(site, created.id(), self.uploads).await?;
+            uploads::replay(site, id, self.uploads).await?;
             match self.purpose {
                 // If this failed unnoticed, nothing would keep the volumes after the removal of the predecessor.
-                Purpose::Request { is_kept: true } | Purpose::Succession => {
-                    engine.keep(created.id()).await
-                }
+                Purpose::Request { is_kept: true } | Purpose::Succession => engine.keep(id).await,
                 _ => Ok(()),
             }
         };
         let Err(error) = completed.await else {
             return Ok(created);
         };
-        let _ = match is_restoration {
-            true => {
-                engine
-                    .remove_in_engine(created.id(), RemovalOptions::PLAIN)
-                    .await
-            }
-            false => engine.remove(created.id(), RemovalOptions::PLAIN).await,
+        let _ = match self.purpose {
+            Purpose::Restoration => engine.remove_in_engine(id, RemovalOptions::PLAIN).await,
+            _ => engine.remove(id, RemovalOptions::PLAIN).await,
         };
         Err(error)
     }

@@ -1,6 +1,7 @@
 //! Creates a container for a client: a [`Survey`] has the facts, [`plan`] decides, and this file applies the plan.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -14,7 +15,6 @@ use crate::decisions::survey::Survey;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Result};
 use crate::files::copies;
-use crate::images::copy;
 use crate::inventory::Inventories;
 use crate::inventory::lookup::Found;
 use crate::model::{AnyContainer, Place, Removal};
@@ -33,7 +33,8 @@ pub(crate) struct Created {
     pub(crate) predecessor: Predecessor,
 }
 
-pub(crate) async fn create(services: &Services, request: &ContainerRequest) -> Result<Created> {
+pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Result<Created> {
+    let request = &Arc::new(request);
     let (site, inventories) = (&*services.site, &*services.inventories);
     for name in &request.dependencies.networks {
         if let Err(error) = networks::revive(site, name).await {
@@ -53,7 +54,7 @@ pub(crate) async fn create(services: &Services, request: &ContainerRequest) -> R
         let is_absent =
             |old: &Found| matches!(old, Found::Lost(_)) || survey.is_unreachable(old.node());
         if !restarting().is_some_and(is_absent) {
-            let attempt = || place_and_create(services, request, &survey, &lease);
+            let attempt = || place_and_create(services, &survey, &lease);
             match survey.image.try_nodes(attempt).await {
                 Err(error)
                     if error.is_unavailable() && (restarting().is_some() || lease.is_lost()) => {}
@@ -86,31 +87,22 @@ async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest)
     Ok(())
 }
 
-async fn place_and_create(
-    services: &Services,
-    request: &ContainerRequest,
-    survey: &Survey,
-    lease: &Lease,
-) -> Result<Created> {
+async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -> Result<Created> {
     let key = labels::new_id();
     // Each plan must count the containers of those before, so they are made one at a time.
     let plan = {
         let mut creations = services.creations.lock();
-        creations.retain(|other| {
-            other
-                .completed
-                .is_none_or(|time| time.elapsed() < SETTLING_TIME)
-        });
-        let plan = plan(request, survey, &creations, &key)?;
-        let (occupant, completed) = (plan.occupant.clone(), None);
+        let is_recent = |time: Instant| time.elapsed() < SETTLING_TIME;
+        creations.retain(|other| other.completed.is_none_or(is_recent));
+        let plan = plan(survey, &creations, &key)?;
         creations.push(Creation {
-            occupant,
-            completed,
+            occupant: plan.occupant.clone(),
+            completed: None,
         });
         plan
     };
     let target = survey.nodes.live_engine(plan.occupant.node)?;
-    let attempt = || apply(services, request, survey, &plan, lease);
+    let attempt = || apply(services, survey, &plan, lease);
     // A prune can remove a replacement before its protection has begun.
     let created = match plan.is_kept {
         true => retry_if_missing(attempt).await,
@@ -133,17 +125,14 @@ async fn place_and_create(
 
 async fn apply(
     services: &Services,
-    request: &ContainerRequest,
     survey: &Survey,
     plan: &Plan,
     lease: &Lease,
 ) -> Result<Container> {
     let target = survey.nodes.live_engine(plan.occupant.node)?;
-    for image in [&survey.image]
-        .into_iter()
-        .chain(Vec::from_iter(survey.mounted_images.values()))
-    {
-        copy::provide(&services.images, image, target).await?;
+    let mounted_images = Vec::from_iter(survey.mounted_images.values());
+    for image in [&survey.image].into_iter().chain(mounted_images) {
+        services.images.provide(image, target).await?;
     }
     if let Some(files) = &plan.files {
         copies::provide(target, files).await?;
@@ -155,7 +144,7 @@ async fn apply(
             is_kept: plan.is_kept,
         },
         name: &plan.name,
-        parameters: &request.parameters,
+        parameters: &survey.request.parameters,
         settings: &plan.settings,
         uploads: &[],
     };
@@ -165,32 +154,29 @@ async fn apply(
         }
         blueprint.build(&services.site, target).await
     };
-    let created = create.await;
-    if let Err(error) = &created {
-        undo(&services.inventories, target, plan, error).await?;
-    } else if let Ok(created) = &created
-        && plan.is_announced
-    {
+    let created = match create.await {
+        Ok(created) => created,
+        Err(error) => {
+            undo(services, target, plan, &error).await?;
+            return Err(error);
+        }
+    };
+    if plan.is_announced {
         target.announce(&[created.id()]).await?;
         for volume in &survey.volumes {
             let _ = volume.remove_requests().await;
         }
     }
-    created
+    Ok(created)
 }
 
 /// Removes what a failed creation has left on its node.
-async fn undo(
-    inventories: &Inventories,
-    target: &Engine,
-    plan: &Plan,
-    error: &Error,
-) -> Result<()> {
+async fn undo(services: &Services, target: &Engine, plan: &Plan, error: &Error) -> Result<()> {
     if error.is_unavailable() {
         // The engine can have created the container. Its anonymous volumes are empty, unless a client on its side has started it.
         let mut removal = Removal::new(target.node, &plan.occupant.key);
         (removal.with_volumes, removal.only_if_stopped) = (true, true);
-        return inventories.remove_later(removal).await;
+        return services.inventories.remove_later(removal).await;
     }
     for volume in &plan.volumes {
         let _ = target.remove_volume(volume.name()).await;

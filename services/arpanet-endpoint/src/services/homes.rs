@@ -25,10 +25,8 @@ pub(super) struct Handover {
 
 pub(super) async fn hand_over(cluster: &Cluster, from: NodeAddr, to: NodeAddr) -> Result<()> {
     let time = labels::time_of_id(&labels::new_id()).unwrap_or_default();
-    let (key, value) = (
-        format!("{RECORD_PREFIX}{from}"),
-        json!(Handover { to, time }),
-    );
+    let key = format!("{RECORD_PREFIX}{from}");
+    let value = json!(Handover { to, time });
     Ok(cluster.put_record(&key, &value.to_string()).await?)
 }
 
@@ -52,20 +50,15 @@ pub(super) fn ports_of(
     node: NodeAddr,
     with_volumes: bool,
 ) -> BTreeMap<String, BTreeSet<String>> {
-    let ingress = site
-        .cluster
-        .ingress()
-        .into_iter()
-        .filter(|entry| entry.home.is_none());
-    let on_all_nodes = BTreeSet::from_iter(ingress.map(|entry| entry.port));
+    let ingress = site.cluster.ingress();
+    let without_home = ingress.iter().filter(|entry| entry.home.is_none());
+    let on_all_nodes = BTreeSet::from_iter(without_home.map(|entry| entry.port));
     let (nodes, mut all) = (site.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
     for owner in nodes.iter() {
         for container in owner.containers() {
             let labels = container.labels();
-            let (home, ports) = match labels
-                .home_ports()
-                .filter(|_| !labels.is_set(labels::PORTS))
-            {
+            let published = labels.home_ports();
+            let (home, ports) = match published.filter(|_| !labels.is_set(labels::PORTS)) {
                 Some(forwarded) => (
                     current(&site.cluster, forwarded.home, container.key()),
                     BTreeSet::from_iter(forwarded.ports.iter().map(PublishedPort::public)),
@@ -73,12 +66,12 @@ pub(super) fn ports_of(
                 None if container.data.is_some() && !with_volumes => continue,
                 None => (owner.address, labels.bound_ports().collect()),
             };
-            let project = labels
-                .parse(labels::PROJECT)
-                .filter(|_| labels.is_set(labels::PROJECT));
-            let name = project.unwrap_or_else(|| container.name.clone());
+            let name = match labels.is_set(labels::PROJECT) {
+                true => labels.get(labels::PROJECT),
+                false => &container.name,
+            };
             for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
-                all.entry(name.clone())
+                all.entry(name.to_owned())
                     .or_default()
                     .insert(port.to_string());
             }
@@ -102,10 +95,8 @@ impl Forwarding {
             .retain(|id, _| inventory.containers.contains_key(id));
         let is_usable =
             |node: &NodeAddr| nodes.engine(*node).is_some() && !site.cluster.is_drained(*node);
-        let substitute = nodes
-            .with(|info| info.forwards_ports)
-            .into_iter()
-            .find(is_usable);
+        let forwarders = nodes.with(|info| info.forwards_ports);
+        let substitute = forwarders.into_iter().find(is_usable);
         for container in inventory.containers.values() {
             let forwarded = container.labels().home_ports();
             let Some(ports) =
@@ -133,9 +124,8 @@ impl Forwarding {
 async fn set_home(site: &Site, container: &ContainerSummary, home: NodeAddr) -> Result<()> {
     let (runtime, name) = (site.cluster.runtime()?, container.name.parse()?);
     let mut labels = runtime.inspect(&name).await?.spec.labels;
-    let ports = labels
-        .remove(label::PUBLISHED)
-        .and_then(|text| text.parse::<HomePorts>().ok());
+    let published = labels.remove(label::PUBLISHED);
+    let ports = published.and_then(|text| text.parse::<HomePorts>().ok());
     if let Some(mut ports) = ports.filter(|ports| ports.home != home) {
         tracing::info!(container = %name, %home, "the published ports of a container open on another node");
         ports.home = home;

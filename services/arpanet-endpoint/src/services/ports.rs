@@ -11,12 +11,11 @@ use arpanet_core::runtime::PublishedPort;
 use tokio::time::{Instant, sleep};
 
 use super::homes;
+use super::start::Inspected;
 use crate::docker::{Binding, Container, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::AnyContainer;
-use crate::transport::{
-    Change, ClusterLock, Engine, LocalLock, Parameters, Site, Verb, peer_requests,
-};
+use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,13 +44,10 @@ impl Ports {
     fn of(container: &Container) -> Self {
         let (labels, bindings) = (container.labels(), container.settings().bindings());
         let config = labels.public_ports();
+        let service = labels.service();
         Self {
             name: container.name().to_owned(),
-            owner: port_owner(
-                container.name(),
-                labels.service().as_deref(),
-                &labels.to_map(),
-            ),
+            owner: port_owner(container.name(), service.as_deref(), &labels.to_map()),
             ingress: config.ingress.iter().map(|port| port.public()).collect(),
             published: config.published,
             bound: bindings.iter().filter_map(Binding::public).collect(),
@@ -82,34 +78,28 @@ impl Ports {
     }
 }
 
-/// Starts or restarts an inspected container. While the home node is unreachable, the container starts without a check.
-pub(crate) async fn start(
-    site: &Site,
-    verb: Verb,
-    engine: &Engine,
-    container: &Container,
-    parameters: &Parameters,
-) -> Result<Change> {
-    let (ports, nodes) = (Ports::of(container), site.nodes());
-    let home = match ports
-        .published
-        .as_ref()
-        .filter(|home| home.bound.is_empty())
-    {
-        Some(forwarded) => homes::current(&site.cluster, forwarded.home, container.key()),
-        None => engine.node,
-    };
-    let can_check =
-        !ports.all().is_empty() && nodes.info(home).is_some_and(|info| info.forwards_ports);
-    if let Some(home) = nodes.engine(home).filter(|_| can_check) {
-        let locks = ports.ingress.first().copied().map(ClusterLock::Ingress);
-        let _lease = site.lock_all(locks.into_iter().collect()).await?;
-        let call = StartAtHome::with(parameters.clone(), verb, engine.node, container.id());
-        if let Some(change) = home.relay(call).await.unless(Fault::Unavailable)? {
-            return Ok(change);
+impl Inspected<'_> {
+    /// Starts or restarts the container. While the home node is unreachable, the container starts without a check.
+    pub(super) async fn act_at_home(self, verb: Verb, parameters: &Parameters) -> Result<Change> {
+        let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
+        let (ports, nodes) = (Ports::of(container), site.nodes());
+        let published = ports.published.as_ref();
+        let home = match published.filter(|home| home.bound.is_empty()) {
+            Some(forwarded) => homes::current(&site.cluster, forwarded.home, container.key()),
+            None => engine.node,
+        };
+        let can_check =
+            !ports.all().is_empty() && nodes.info(home).is_some_and(|info| info.forwards_ports);
+        if let Some(home) = nodes.engine(home).filter(|_| can_check) {
+            let locks = ports.ingress.first().copied().map(ClusterLock::Ingress);
+            let _lease = site.lock_all(locks.into_iter().collect()).await?;
+            let call = StartAtHome::with(parameters.clone(), verb, engine.node, container.id());
+            if let Some(change) = home.relay(call).await.unless(Fault::Unavailable)? {
+                return Ok(change);
+            }
         }
+        engine.act(verb, container.id(), parameters).await
     }
-    engine.act(verb, container.id(), parameters).await
 }
 
 /// Handles [`StartAtHome`].
@@ -193,11 +183,8 @@ async fn check_free(site: &Site, ports: &Ports) -> Result<()> {
 /// # Errors
 /// If another service has one of them, or the host does not forward a published one.
 async fn is_open(site: &Site, ports: &Ports, node: NodeAddr) -> Result<bool> {
-    let (name, local, mut missing) = (
-        ports.name.as_str(),
-        &site.local,
-        &ports.all() - &ports.bound,
-    );
+    let (name, local) = (ports.name.as_str(), &site.local);
+    let mut missing = &ports.all() - &ports.bound;
     let mut entries = entries(site, ports).await;
     entries.retain(|entry| {
         entry.home.is_none_or(|home| home == local.node) && missing.contains(&entry.port)
@@ -217,15 +204,12 @@ async fn is_open(site: &Site, ports: &Ports, node: NodeAddr) -> Result<bool> {
     }
     let problems = site.cluster.overlay().ingress_problems().await?;
     let required = &(&ports.at_home() - &ports.bound) - &ports.ingress;
-    let Some((port, problem)) = required
-        .iter()
-        .find_map(|port| problems.get_key_value(port))
-    else {
+    let find_problem = |port| problems.get_key_value(port);
+    let Some((port, problem)) = required.iter().find_map(find_problem) else {
         return Ok(true);
     };
-    let message = format!(
-        "could not start {name}: {} does not forward the port {port}: {problem}",
-        local.name
-    );
+    let home = &local.name;
+    let message =
+        format!("could not start {name}: {home} does not forward the port {port}: {problem}");
     Err(Error::internal(message).with_hint(problem.hint().unwrap_or_default()))
 }

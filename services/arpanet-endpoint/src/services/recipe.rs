@@ -17,7 +17,7 @@ use crate::docker::{ApiVersion, Container, Endpoints, Mount, Settings, Status, V
 use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
-use crate::images::{ImageCatalog, copy};
+use crate::images::ImageCatalog;
 use crate::model::{AnyContainer, DataKind, Dependencies};
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Selection, Site, peer_requests};
@@ -88,15 +88,10 @@ impl Package {
         }
         let request = stored_request(site, &inspected).await;
         let emigrant = describe(site, inspected, request.as_ref());
-        let (mut files, ports) = check(site, &emigrant, &neighbours(services).await?)
-            .await
-            .map_err(Error::conflict)?;
+        let checked = check(site, &emigrant, &neighbours(services).await?).await;
+        let (mut files, ports) = checked.map_err(Error::conflict)?;
         files.read(site).await?;
-        let Emigrant {
-            inspected,
-            settings,
-            ..
-        } = emigrant;
+        let (inspected, settings) = (emigrant.inspected, emigrant.settings);
         let mut images = vec![(settings.image().to_owned(), inspected.image_id().to_owned())];
         for name in settings.mounted_images() {
             let id = match request.as_ref().and_then(|own| own.images.get(&name)) {
@@ -140,7 +135,7 @@ impl Package {
     ) -> Result<()> {
         let recipe = &mut self.arrival.recipe;
         for (index, (name, id)) in self.images.iter().enumerate() {
-            let id = copy::replicate(catalog, name, id, target).await?;
+            let id = catalog.replicate(name, id, target).await?;
             match index {
                 0 => recipe.image = id,
                 _ => drop(recipe.mounted_images.insert(name.clone(), id)),
@@ -189,7 +184,8 @@ async fn check(
 /// Returns all containers of this node, except for keepers and those that count as removed.
 async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
     let (engine, removals) = (&services.site.local, services.inventories.removals());
-    let (mut known, mut all) = (services.dependencies.lock().clone(), Vec::new());
+    let mut known = services.dependencies.lock().clone();
+    let (mut started, mut all) = (BTreeMap::new(), Vec::new());
     for listed in engine.containers(Selection::All).await? {
         if listed.is_keeper() || removals.covers(&listed) {
             continue;
@@ -201,38 +197,29 @@ async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
                 None => continue,
             },
         };
+        // A client can connect a container to further networks, with links, until its start.
+        if listed.status() != Status::Created {
+            started.insert(listed.id().to_owned(), Arc::clone(&dependencies));
+        }
         all.push(Neighbour {
             listed,
             dependencies,
         });
     }
-    // A client can connect a container to further networks, with links, until its start.
-    let started = all
-        .iter()
-        .filter(|other| other.listed.status() != Status::Created);
-    let entries = started.map(|other| {
-        (
-            other.listed.id().to_owned(),
-            Arc::clone(&other.dependencies),
-        )
-    });
-    *services.dependencies.lock() = entries.collect();
+    *services.dependencies.lock() = started;
     Ok(all)
 }
 
 /// Handles [`ListResidents`]. It has the containers that an endpoint has created, and the others that run, or can hold a volume of those.
 pub(crate) async fn residents(services: &Services, with_volumes: bool) -> Result<Vec<Resident>> {
     let (site, neighbours) = (&services.site, neighbours(services).await?);
-    let (mut volumes, mut residents) = (site.local.volumes().await?, Vec::new());
+    let engine = &site.local;
+    let (mut volumes, mut residents) = (engine.volumes().await?, Vec::new());
     volumes.retain(|volume| !volume.is_shared());
     for Neighbour { listed, .. } in &neighbours {
         let has_volume = listed.mounts().iter().any(|mount| !mount.is_bind());
         if (listed.is_running() || listed.is_placed() || (with_volumes && has_volume))
-            && let Some(inspected) = site
-                .local
-                .inspect(listed.id())
-                .await
-                .unless(Fault::NotFound)?
+            && let Some(inspected) = engine.inspect(listed.id()).await.unless(Fault::NotFound)?
         {
             let data = data_obstacle(&inspected).filter(|_| !with_volumes);
             let mut resident = describe_resident(site, inspected, &neighbours, &volumes).await;
@@ -255,19 +242,15 @@ async fn describe_resident(
 ) -> Resident {
     let request = stored_request(site, &inspected).await;
     let emigrant = describe(site, inspected, request.as_ref());
-    let (checked, container) = (
-        check(site, &emigrant, neighbours).await,
-        &emigrant.inspected,
-    );
+    let checked = check(site, &emigrant, neighbours).await;
+    let ports = checked.as_ref().ok().and_then(|(_, ports)| ports.as_ref());
+    let container = &emigrant.inspected;
     let (labels, mounts) = (container.labels(), container.data_volumes());
     let is_mounted = |volume: &&Volume| mounts.iter().any(|mount| mount.source == volume.name());
     let volumes = Vec::from_iter(volumes.iter().filter(is_mounted));
     let volume_obstacle = volumes.iter().find_map(|volume| {
-        Some(format!(
-            "it uses the volume {}, which {}",
-            volume.name(),
-            volume.obstacle()?
-        ))
+        let (name, obstacle) = (volume.name(), volume.obstacle()?);
+        Some(format!("it uses the volume {name}, which {obstacle}"))
     });
     let is_single = container.service().is_none();
     Resident {
@@ -276,8 +259,7 @@ async fn describe_resident(
         group: labels.get(labels::GROUP).to_owned(),
         demands: Demands::of(&container.settings()),
         is_running: container.is_running(),
-        can_overlap: emigrant
-            .can_overlap(checked.as_ref().ok().and_then(|(_, ports)| ports.as_ref())),
+        can_overlap: emigrant.can_overlap(ports),
         obstacle: checked.err().or(volume_obstacle),
         // A planner of version 0.1.3 does not know `is_single`.
         starts_first: requested_order(labels).or(is_single.then_some(false)),

@@ -20,10 +20,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const STUCK_TIME: Duration = Duration::from_secs(5);
 
 /// Handles [`Remove`].
-pub(crate) async fn remove(
-    inventories: Arc<Inventories>,
-    Remove { container, options }: Remove,
-) -> Result<()> {
+pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Result<()> {
+    let Remove { container, options } = request;
     let site = &inventories.site;
     let Ok(inspected) = site.local.inspect(&container).await else {
         return site.local.remove_in_engine(&container, options).await;
@@ -69,36 +67,28 @@ impl Duty for PendingRemovals {
         due.retain(|removal| {
             own.removals.contains(removal) || (is_local(removal) && !site.is_hidden())
         });
-        let results = join_all(Vec::from_iter(
-            due.iter().map(|removal| apply(&nodes, removal)),
-        ))
-        .await;
+        let attempts = Vec::from_iter(due.iter().map(|removal| apply(&nodes, removal)));
+        let results = join_all(attempts).await;
         let (mut done, mut pause) = (BTreeSet::new(), None);
         let mut earlier = std::mem::take(&mut self.refused);
         for (removal, result) in due.iter().zip(results) {
             let Err(error) = result else {
-                done.extend(
-                    (result == Ok(true) && own.removals.contains(removal)).then_some(removal),
-                );
+                let is_done = result == Ok(true) && own.removals.contains(removal);
+                done.extend(is_done.then_some(removal));
                 continue;
             };
             let known = nodes.containers().find(|known| known.key() == removal.key);
-            let object = format!(
-                "the container {}",
-                known.map_or(&removal.key, |known| &known.name)
-            );
+            let name = known.map_or(&removal.key, |known| &known.name);
+            let object = format!("the container {name}");
             let since = earlier.remove(&object).filter(|_| !error.is_unavailable());
             let is_stuck = since.is_some_and(|time| time.elapsed() >= STUCK_TIME);
             if is_stuck && is_local(removal) {
                 inventories.report_stuck(&object, Some(&error)).await;
             }
-            self.refused
-                .insert(object, since.unwrap_or_else(Instant::now));
-            pause = Some(pause.unwrap_or(STUCK_TIME).min(if is_stuck {
-                STUCK_TIME
-            } else {
-                RETRY_INTERVAL
-            }));
+            let since = since.unwrap_or_else(Instant::now);
+            self.refused.insert(object, since);
+            let interval = if is_stuck { STUCK_TIME } else { RETRY_INTERVAL };
+            pause = Some(pause.unwrap_or(STUCK_TIME).min(interval));
         }
         for object in earlier.keys() {
             inventories.report_stuck(object, None).await;
@@ -129,9 +119,7 @@ async fn apply(nodes: &Nodes, removal: &Removal) -> Result<bool> {
         engine.remove(container.id(), options).await?;
     }
     // The node must have published the removal, or another failure would show the container again.
-    let mut published = nodes
-        .get(removal.node)
-        .into_iter()
-        .flat_map(Node::containers);
+    let node = nodes.get(removal.node);
+    let mut published = node.into_iter().flat_map(Node::containers);
     Ok(published.all(|known| known.key() != removal.key))
 }

@@ -110,17 +110,14 @@ async fn find_once(inventories: &Inventories, key: &str) -> Result<Option<Contai
     let Some(spare) = store::read::<Container>(site, Stored::Spare, key).await? else {
         return discard(inventories, key).await.map(|()| listed);
     };
-    match &listed {
-        Some(found) if found.id() == spare.id() || found.status() != Status::Created => {
+    if let Some(found) = &listed {
+        if found.id() == spare.id() || found.status() != Status::Created {
             return Ok(listed);
         }
         // An interrupted restoration has left it, and it can lack networks and files.
-        Some(incomplete) => {
-            engine
-                .remove_in_engine(incomplete.id(), RemovalOptions::PLAIN)
-                .await?
-        }
-        None => {}
+        engine
+            .remove_in_engine(found.id(), RemovalOptions::PLAIN)
+            .await?;
     }
     let Some(id) = restore(inventories, &spare).await? else {
         return discard(inventories, key).await.map(|()| None);
@@ -168,13 +165,8 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
         container = name,
         "has created a container again that a prune had removed"
     );
-    store::write(
-        site,
-        Stored::Spare,
-        spare.key(),
-        &engine.inspect(&id).await?,
-    )
-    .await?;
+    let restored = engine.inspect(&id).await?;
+    store::write(site, Stored::Spare, spare.key(), &restored).await?;
     Ok(Some(id))
 }
 
@@ -208,9 +200,8 @@ async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result
         inspected => inspected?,
     };
     let has_run = current.is_running() || current.started_at() != spare.started_at();
-    let generation = current
-        .generation()
-        .filter(|_| current.status() == Status::Created);
+    let is_new = current.status() == Status::Created;
+    let generation = current.generation().filter(|_| is_new);
     let is_needed = match (current.place(), generation.map(|own| own.order)) {
         (Place::Current, Some(Order::MoveStopped)) => false,
         // No client will start it, and it has the only copy of its data.

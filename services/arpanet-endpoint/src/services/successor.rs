@@ -42,28 +42,21 @@ impl Successor<'_> {
     }
 
     /// Returns the id of the successor. It has a temporary name, and is removed after a minute unless it gets another one.
-    pub(crate) async fn create(
-        self,
-        services: &Services,
-        Arrival { mut recipe, from }: Arrival,
-    ) -> Result<String> {
+    pub(crate) async fn create(self, services: &Services, arrival: Arrival) -> Result<String> {
+        let Arrival { mut recipe, from } = arrival;
         let (site, engine) = (&*services.site, &services.site.local);
         let files = recipe.files.install(&services.copies, &self.key).await?;
         let mut settings = recipe.settings.clone();
         let mut stamp = self.stamp(site, &recipe, &from);
         stamp.files = files.iter().map(CopiedFiles::to_label).collect();
         settings.set_endpoints(recipe.networks.clone());
-        replace_mounts(
-            site,
-            &mut settings,
-            &mut stamp.original,
-            &recipe.files.mounted,
-            files.as_ref(),
-        );
+        let original = &mut stamp.original;
+        let mounted = &recipe.files.mounted;
+        replace_mounts(site, &mut settings, original, mounted, files.as_ref());
         for mount in &recipe.volumes {
             settings.pin_volume(mount, self.empty_volumes.contains(&mount.source.as_str()));
         }
-        pin_image(engine, &mut settings, &mut stamp.original, &recipe.image).await;
+        pin_image(engine, &mut settings, original, &recipe.image).await;
         for (name, id) in &recipe.mounted_images {
             if engine.image_id(name).await.as_ref() != Ok(id) {
                 settings.rename_mounted_image(name, id);
@@ -74,16 +67,10 @@ impl Successor<'_> {
         if settings.host_name().is_empty() {
             settings.set_host_name(&short_id);
         }
-        let mut ids = recipe
-            .settings
-            .labels()
-            .get(labels::FORMER_IDS)
-            .split(',')
-            .chain([&*short_id]);
-        stamp.former_id = ids
-            .find(|id| settings.host_name() == *id)
-            .unwrap_or_default()
-            .to_owned();
+        let earlier_ids = recipe.settings.labels().get(labels::FORMER_IDS);
+        let mut ids = earlier_ids.split(',').chain([&*short_id]);
+        let former_id = ids.find(|id| settings.host_name() == *id);
+        stamp.former_id = former_id.unwrap_or_default().to_owned();
         let had_bindings = !settings.bindings().is_empty();
         let bindings = settings.replace_bindings(&[]);
         if had_bindings && stamp.original.ports.is_null() {
@@ -147,12 +134,8 @@ pub(super) async fn recreate(site: &Site, spare: &Container, name: &str) -> Resu
     if ids.len() > MAX_FORMER_IDS {
         ids.remove(MAX_FORMER_IDS / 2);
     }
-    ids.extend(
-        spare
-            .id()
-            .get(..12)
-            .filter(|id| settings.host_name() == *id),
-    );
+    let short_id = spare.id().get(..12);
+    ids.extend(short_id.filter(|id| settings.host_name() == *id));
     ids.push(spare.id());
     settings.set_label(labels::FORMER_IDS, ids.join(","));
     let blueprint = Blueprint {

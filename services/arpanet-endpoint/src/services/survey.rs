@@ -1,6 +1,7 @@
 //! Asks all engines for the facts that the placement of a new container needs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
@@ -23,30 +24,22 @@ use crate::volumes::VolumeLocation;
 
 /// # Errors
 /// If the name is in use, an image is missing, or something that the container uses is on an unreachable node.
-pub(super) async fn take(services: &Services, request: &ContainerRequest) -> Result<Survey> {
+pub(super) async fn take(services: &Services, request: &Arc<ContainerRequest>) -> Result<Survey> {
     let (site, inventories) = (&*services.site, &*services.inventories);
     let (started, nodes, mounts) = (Instant::now(), site.nodes(), request.paths());
-    let volumes = Vec::from_iter(
-        request
-            .volumes()
-            .into_iter()
-            .map(|name| VolumeLocation::find(inventories, name)),
-    );
+    let names = request.volumes().into_iter();
+    let volumes = Vec::from_iter(names.map(|name| VolumeLocation::find(inventories, name)));
     let paths = Vec::from_iter(mounts.iter().map(|mount| PathLocation::find(site, mount)));
     let find_predecessor = async { inventories.find(request.predecessor.as_ref()?).await.ok() };
+    let infallible =
+        async { tokio::join!(join_all(paths), find_predecessor, site.cluster.nodes()) };
     let (image, (), occupants, volumes, ties, (paths, predecessor, statuses)) = tokio::try_join!(
         resolve(&services.images, request.settings.image()),
         inventories.check_name_is_free(&request.name),
         find_occupants(inventories, request),
         try_join_all(volumes),
         resolve_ties(inventories, &request.dependencies),
-        async {
-            Ok(tokio::join!(
-                join_all(paths),
-                find_predecessor,
-                site.cluster.nodes()
-            ))
-        },
+        async { Ok(infallible.await) },
     )?;
     let mut image = image.ok_or_else(|| missing_image(request.settings.image()))?;
     image.request_platform(request.parameters.query.get("platform"))?;
@@ -59,6 +52,7 @@ pub(super) async fn take(services: &Services, request: &ContainerRequest) -> Res
         .as_ref()
         .map(|old| addresses::of_predecessor(site, old.container()));
     Ok(Survey {
+        request: Arc::clone(request),
         entry: site.local.node,
         socket: site.config.socket.clone(),
         started,
@@ -106,10 +100,8 @@ async fn find_occupants(
             }
         }
     }
-    for occupant in all
-        .values_mut()
-        .filter(|other| other.project == request.project)
-    {
+    let is_in_project = |other: &&mut Occupant| other.project == request.project;
+    for occupant in all.values_mut().filter(is_in_project) {
         let current = |home| homes::current(&inventories.site.cluster, home, &occupant.key);
         occupant.project_home = occupant.project_home.map(current);
         occupant.port_home = occupant.port_home.map(current);
@@ -134,10 +126,8 @@ async fn resolve_ties(
                 Some(feature) => format!("a bridge of that node with {feature}"),
                 None => "which not all nodes have".to_owned(),
             };
-            (
-                network.nodes,
-                Some(format!("uses the network {name}, {kind}")),
-            )
+            let cause = format!("uses the network {name}, {kind}");
+            (network.nodes, Some(cause))
         };
         if (1..nodes.count()).contains(&holders.len()) {
             let tie = Tie::new(format!("the network {name}"), holders);

@@ -23,15 +23,11 @@ impl Duty for Sweep {
     }
 
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
-        let (site, nodes, inventory) = (
-            &services.site,
-            services.site.nodes(),
-            services.site.inventory(),
-        );
+        let site = &services.site;
+        let (nodes, inventory) = (site.nodes(), site.inventory());
         let is_deputy = |id: &str| {
-            nodes
-                .container(id)
-                .is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
+            let found = nodes.container(id);
+            found.is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
         };
         store::sweep(site, Stored::Recipe, is_deputy).await;
         if inventory.info.is_some() {

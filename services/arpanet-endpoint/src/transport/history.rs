@@ -9,7 +9,6 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::{Engine, JsonLines, Request};
-use crate::error::Result;
 
 /// The time limit of each read. An engine whose clock is behind sends its past events at once, but
 /// keeps the stream open until its clock reaches `until`.
@@ -21,11 +20,17 @@ const RECENT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// Returns the events with these actions that this node's engine still stores. If the request
 /// fails, some or all events are missing.
 pub(crate) async fn recent(engine: &Engine, actions: [&str; 2]) -> Vec<Value> {
-    let (end, mut history) = (now(), Vec::new());
+    let end = now();
     let request = Request::get("/events")
         .filter("event", actions)
         .param("since", end.saturating_sub(RECENT_TIME).as_secs())
         .param("until", timestamp(end));
+    read_all(engine, request).await
+}
+
+/// Returns the events that arrive within [`READ_TIMEOUT`], and before any failure.
+async fn read_all(engine: &Engine, request: Request) -> Vec<Value> {
+    let mut history = Vec::new();
     let read = async {
         let mut events = JsonLines::new(engine.call(request).await.ok()?);
         loop {
@@ -42,20 +47,12 @@ pub(crate) fn time_of(event: &Value) -> Option<Duration> {
 
 /// Takes the past events from the start of the stream that `request` has opened.
 pub(crate) async fn read(engine: &Engine, request: &Request, events: &mut JsonLines) -> Vec<Value> {
-    let (mut end, mut history) = (None, Vec::new());
+    let mut history = Vec::new();
     if request.query.get("since").is_empty() && request.query.get("until").is_empty() {
         return history;
     }
-    let find_end = async {
-        let until_now = request.head().param("until", timestamp(now()));
-        if let Ok(past) = engine.call(until_now).await {
-            let mut past = JsonLines::new(past);
-            while let Ok(Some(event)) = past.next().await {
-                end = end.max(time_of(&event));
-            }
-        }
-    };
-    let _ = timeout(READ_TIMEOUT, find_end).await;
+    let past = read_all(engine, request.head().param("until", timestamp(now()))).await;
+    let end = past.into_iter().filter_map(|event| time_of(&event)).max();
     let take = async {
         while history.last().and_then(time_of) < end
             && let Ok(Some(event)) = events.next().await

@@ -174,7 +174,7 @@ impl Site {
     /// Waits for cluster locks, in their order.
     ///
     /// # Errors
-    /// [`Fault::Unavailable`] if no node responds.
+    /// [`Fault::Unavailable`](crate::error::Fault::Unavailable) if no node responds.
     pub(crate) async fn lock_all(&self, locks: BTreeSet<ClusterLock>) -> Result<Lease> {
         let mut holds = Vec::new();
         for lock in &locks {

@@ -33,7 +33,7 @@ pub(crate) use self::pool::{Route, TUNNEL_PATH};
 pub(crate) use self::query::{Filters, Query};
 pub(crate) use self::reports::Reporter;
 pub(crate) use self::request::Request;
-pub(crate) use self::response::{Body, BodySender, JsonLines, Response};
+pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};
 pub(crate) use self::shared::SharedByName;
 pub use self::site::EndpointConfig;
 pub(crate) use self::site::Site;

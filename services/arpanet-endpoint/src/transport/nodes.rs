@@ -51,6 +51,11 @@ impl Node {
         (self.inventory.iter()).flat_map(|inventory| inventory.volumes.values())
     }
 
+    /// Returns the last known state of its volume with this name.
+    pub(crate) fn volume(&self, name: &str) -> Option<&VolumeSummary> {
+        self.volumes().find(|volume| volume.name == name)
+    }
+
     /// Whether a user means this node by a name or an address.
     pub(crate) fn is_named(&self, text: &str) -> bool {
         self.name.eq_ignore_ascii_case(text) || self.address.to_string() == text
@@ -213,7 +218,12 @@ impl Nodes {
     }
 
     pub(crate) async fn list(&self, selection: Selection<'_>) -> Result<Answers<Vec<Container>>> {
-        let answers = self.ask_all(&selection.request()).await?;
+        self.list_by(&selection.request()).await
+    }
+
+    /// Same as [`list`](Self::list), with the parameters of a client's request.
+    pub(crate) async fn list_by(&self, request: &Request) -> Result<Answers<Vec<Container>>> {
+        let answers = self.ask_all(request).await?;
         Ok(answers.read(|list| Some(Container::all(list))))
     }
 

@@ -1,7 +1,7 @@
 //! The calls of Docker's API that the endpoint makes itself.
 
 use std::collections::BTreeSet;
-use std::fmt::{self, Debug};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -160,10 +160,8 @@ impl Engine {
         container: &str,
         parameters: &Parameters,
     ) -> Result<Change> {
-        let response = self
-            .call(parameters.apply_to(action(container, verb)))
-            .await?;
-        Change::read(self, response).await
+        let request = parameters.apply_to(action(container, verb));
+        Change::read(self, self.call(request).await?).await
     }
 
     pub(crate) async fn start(&self, container: &str) -> Result<()> {

@@ -100,15 +100,12 @@ impl Engine {
     }
 
     pub(crate) fn require(&self, capability: Capability) -> Result<()> {
-        let name = &self.name;
-        match self.capability >= capability {
-            true => Ok(()),
-            false => Err(Error::new(
-                Fault::Unsupported,
-                format!("{name} has an earlier version of arpanet2"),
-            )
-            .with_hint(format!("run arpanet2 upgrade on {name}"))),
+        if self.capability >= capability {
+            return Ok(());
         }
+        let message = format!("{} has an earlier version of arpanet2", self.name);
+        let hint = format!("run arpanet2 upgrade on {}", self.name);
+        Err(Error::new(Fault::Unsupported, message).with_hint(hint))
     }
 }
 
@@ -161,13 +158,11 @@ impl Reply for Change {
     }
 
     async fn read(engine: &Engine, response: Response) -> Result<Self> {
-        let is_unchanged = response.status() == StatusCode::NOT_MODIFIED;
-        engine.read_json(response).await?;
-        Ok(if is_unchanged {
-            Self::NotNeeded
-        } else {
-            Self::Made
-        })
+        let change = match response.status() {
+            StatusCode::NOT_MODIFIED => Self::NotNeeded,
+            _ => Self::Made,
+        };
+        engine.read_json(response).await.map(|_| change)
     }
 }
 

@@ -61,9 +61,8 @@ impl Query {
         let filters: Value = serde_json::from_str(self.get("filters")).unwrap_or_default();
         // Clients send lists or sets.
         let values = |values: &Value| {
-            let list = values.items().iter().map(|item| item.text().to_owned());
-            list.chain(values.entries().map(|(key, _)| key.clone()))
-                .collect()
+            let keys = values.entries().map(|(key, _)| key.as_str());
+            values.texts().chain(keys).map(str::to_owned).collect()
         };
         let filters = filters.entries();
         let filters = filters.map(|(name, list)| (name.clone(), values(list)));

@@ -117,6 +117,12 @@ impl Request {
         self.body("application/json", full_body(bytes))
     }
 
+    /// Returns the path without its first part, such as `web/start` for `/containers/web/start`.
+    pub(crate) fn subpath(&self) -> String {
+        let parts = self.path.trim_start_matches('/').split_once('/');
+        parts.map_or("", |(_, rest)| rest).to_owned()
+    }
+
     /// Returns a copy without the body.
     pub(crate) fn head(&self) -> Self {
         let mut headers = self.headers.clone();

@@ -24,6 +24,19 @@ pub(crate) type Response = hyper::Response<Body>;
 /// Sends the parts of a body. An error aborts the body, and dropping the sender ends it.
 pub(crate) type BodySender = mpsc::Sender<io::Result<Bytes>>;
 
+/// A writer that passes the parts of a body from a blocking thread to a task.
+pub(crate) struct PartWriter(pub(crate) Box<dyn Fn(Bytes) -> io::Result<()> + Send>);
+
+impl io::Write for PartWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0(Bytes::copy_from_slice(bytes)).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 pub(crate) fn full_body(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(io::Error::other).boxed()
 }

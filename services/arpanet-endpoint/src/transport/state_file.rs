@@ -20,17 +20,16 @@ where
     T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
     let file = path.clone();
-    let read = run_blocking(move || {
-        match input::read(&file, MAX_STATE_BYTES) {
+    let read = move || match input::read(&file, MAX_STATE_BYTES) {
         Ok(bytes) => Ok(state_format::decode(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(path = %file.display(), %error, "a file of the cluster endpoint is damaged");
+            let path = file.display();
+            tracing::warn!(%path, %error, "a file of the cluster endpoint is damaged");
             Default::default()
         })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Default::default()),
         Err(error) => Err(failed("read", &file, error)),
-    }
-    });
-    let (state, unknown_fields): (T, _) = read.await?;
+    };
+    let (state, unknown_fields): (T, _) = run_blocking(read).await?;
     Ok(PersistedValue::new(state, move |state| {
         let write = || replace_file_durably(&path, &unknown_fields.encode(state)?, 0o600);
         write().map_err(|error| failed("write", &path, error))

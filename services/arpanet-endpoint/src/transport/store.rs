@@ -31,9 +31,9 @@ pub(crate) enum Stored {
     Hook,
     /// The uploads of a container on this node.
     Uploads,
-    /// A [transfer](super::transfer) from this node, by its id.
+    /// A [transfer](crate::services::relocation::transfer) from this node, by its id.
     Departure,
-    /// A [spare](crate::pruning::spares), by the key of its container.
+    /// A [spare](crate::services::spares), by the key of its container.
     Spare,
 }
 
@@ -53,20 +53,9 @@ async fn access<T: Send + 'static>(
 ) -> Result<T> {
     let path = path(site, kind, id)?;
     let result = run_blocking(move || Ok(operation(path))).await?;
-    result.map_err(|error| {
-        let node = &site.local.name;
-        Error::internal(format!(
-            "{node} could not access its stored {kind}: {error}"
-        ))
-    })
-}
-
-async fn read_bytes(site: &Site, kind: Stored, id: &str) -> Result<Option<Vec<u8>>> {
-    let read = |path| match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    };
-    access(site, (kind, id), read).await
+    let node = &site.local.name;
+    let message = |error| format!("{node} could not access its stored {kind}: {error}");
+    result.map_err(|error| Error::internal(message(error)))
 }
 
 pub(crate) async fn read<T: DeserializeOwned>(
@@ -74,12 +63,15 @@ pub(crate) async fn read<T: DeserializeOwned>(
     kind: Stored,
     id: &str,
 ) -> Result<Option<T>> {
-    let bytes = read_bytes(site, kind, id).await?;
+    let read = |path| match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    };
+    let bytes = access(site, (kind, id), read).await?;
     // The parser's error can quote a secret, so the message leaves it out.
     let damaged = |_| Error::internal(format!("the stored {kind} of the container is damaged"));
-    bytes
-        .map(|bytes| serde_json::from_slice(&bytes).map_err(damaged))
-        .transpose()
+    let value = bytes.map(|bytes| serde_json::from_slice(&bytes));
+    value.transpose().map_err(damaged)
 }
 
 pub(crate) async fn write(
@@ -108,7 +100,7 @@ pub(crate) async fn contains(site: &Site, kind: Stored, id: &str) -> Result<bool
     access(site, (kind, id), |path| path.try_exists()).await
 }
 
-/// Identifies the content that [`write`] would store for a value.
+/// Identifies the content that [`write()`] would store for a value.
 pub(crate) fn digest(value: &Value) -> String {
     hex::encode(Sha256::digest(value.to_string()))
 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::VolumeLocation;
-use super::disk::{LocalVolume, discard_staged, users};
+use super::disk::{LocalVolume, Staging, discard_staged, users};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
@@ -36,6 +36,7 @@ peer_requests! {
 /// How long a rejected archive is still read. Its sender would otherwise get a broken pipe in place
 /// of the response.
 const LINGER_TIME: Duration = Duration::from_secs(2);
+const LIST_HINT: &str = "docker --context arpanet2 volume ls lists the volumes";
 
 /// The files of a volume.
 #[derive(derive_more::Debug)]
@@ -52,13 +53,10 @@ pub struct VolumeExport {
 fn check_name(name: &str) -> Result<()> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
     let starts_well = name.starts_with(|letter: char| letter.is_ascii_alphanumeric());
-    match (2..=255).contains(&name.len()) && starts_well && name.chars().all(is_allowed) {
-        true => Ok(()),
-        false => Err(
-            Error::invalid(format!("{name:?} is not the name of a volume"))
-                .with_hint("docker --context arpanet2 volume ls lists the volumes"),
-        ),
+    if (2..=255).contains(&name.len()) && starts_well && name.chars().all(is_allowed) {
+        return Ok(());
     }
+    Err(Error::invalid(format!("{name:?} is not the name of a volume")).with_hint(LIST_HINT))
 }
 
 /// Returns the names of the running containers that mount a volume. With `must_write`, read-only
@@ -78,14 +76,11 @@ pub(crate) async fn export(inventories: &Inventories, name: &str) -> Result<Volu
     check_name(name)?;
     let location = VolumeLocation::find(inventories, name).await?;
     let Some((engine, _)) = location.copies.first() else {
-        return Err(match location.requests.is_empty() {
-            true => Error::not_found(format!("there is no volume {name}"))
-                .with_hint("docker --context arpanet2 volume ls lists the volumes"),
-            false => Error::conflict(format!(
-                "the volume {name} has no data, because no container has used it"
-            ))
-            .with_hint("start a container with it first"),
-        });
+        if location.requests.is_empty() {
+            return Err(Error::not_found(format!("there is no volume {name}")).with_hint(LIST_HINT));
+        }
+        let message = format!("the volume {name} has no data, because no container has used it");
+        return Err(Error::conflict(message).with_hint("start a container with it first"));
     };
 
     let writers = running_users(engine, name, true).await?;
@@ -101,10 +96,9 @@ pub(crate) fn is_being_exported(site: &Site, volume: &str) -> bool {
 /// Responds with the archive of a volume of this node.
 pub(crate) async fn send_archive(site: &Arc<Site>, name: String) -> Result<Streamed> {
     let inode = async |site: &Site, name: &str| {
+        let read = |path: &Path| Ok(path.metadata()?.ino());
         let volume = LocalVolume::open(site, name).await?;
-        volume
-            .access("read", |path| Ok(path.metadata()?.ino()))
-            .await
+        volume.access("read", read).await
     };
     let (first, (sender, body)) = (inode(site, &name).await?, response::streamed_body());
     let (mark, shared) = (site.mutex(LocalLock::Export(&name)), Arc::clone(site));
@@ -119,13 +113,11 @@ pub(crate) async fn send_archive(site: &Arc<Site>, name: String) -> Result<Strea
                 false => Err(Error::conflict(format!("the volume {name} was replaced"))),
             }
         };
-        if let Err(error) = send.await
-            && sender
-                .send(Err(io::Error::other(error.clone())))
-                .await
-                .is_ok()
-        {
-            tracing::warn!(%error, "could not export a volume");
+        if let Err(error) = send.await {
+            let abort = Err(io::Error::other(error.clone()));
+            if sender.send(abort).await.is_ok() {
+                tracing::warn!(%error, "could not export a volume");
+            }
         }
         drop(mark);
     });
@@ -140,8 +132,9 @@ pub(crate) async fn import(
     options: &VolumeImport,
     archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
 ) -> Result<String> {
+    let site = &inventories.site;
     let (sender, body) = response::streamed_body();
-    inventories.site.spawn(async move {
+    site.spawn(async move {
         let mut archive = std::pin::pin!(archive);
         while let Some(part) = archive.next().await {
             if sender.send(part).await.is_err() {
@@ -150,31 +143,19 @@ pub(crate) async fn import(
         }
     });
     check_name(name)?;
-    let _lock = inventories
-        .site
-        .lock(ClusterLock::Volume(name.to_owned()))
-        .await?;
-    let (location, nodes) = (
-        VolumeLocation::find(inventories, name).await?,
-        inventories.site.nodes(),
-    );
+    let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
+    let location = VolumeLocation::find(inventories, name).await?;
+    let nodes = site.nodes();
     if options.replace && location.copies.is_empty() && location.requests.is_empty() {
-        return Err(
-            Error::not_found(format!("there is no volume {name} to replace"))
-                .with_hint("check the name; without --replace, the volume is created"),
-        );
+        let error = Error::not_found(format!("there is no volume {name} to replace"));
+        return Err(error.with_hint("check the name; without --replace, the volume is created"));
     }
     let existing = location.copies.first().map(|(engine, _)| engine.node);
-    let node = options
-        .node
-        .or(existing)
-        .unwrap_or(inventories.site.local.node);
+    let node = options.node.or(existing).unwrap_or(site.local.node);
     if let Some(holder) = existing.filter(|holder| *holder != node) {
         let holder = nodes.name(holder);
-        return Err(
-            Error::conflict(format!("the volume {name} exists on {holder}"))
-                .with_hint("name no node, or another volume"),
-        );
+        let error = Error::conflict(format!("the volume {name} exists on {holder}"));
+        return Err(error.with_hint("name no node, or another volume"));
     }
     let Some(engine) = nodes.engine(node) else {
         let message = match nodes.get(node) {
@@ -185,18 +166,14 @@ pub(crate) async fn import(
             .with_hint("choose another node; arpanet2 nodes shows their states"));
     };
 
-    let all_labels = location
-        .missing_on(node)
-        .map(|volume| volume.labels().0.clone());
+    let model = location.missing_on(node);
+    let all_labels = model.map(|volume| volume.labels().0.clone());
     let call = ImportVolume::with(name, options.replace, all_labels, body);
-    engine
-        .relay(call)
-        .await
-        .map_err(|error| match error.fault {
-            Fault::Invalid => error
-                .with_hint("nothing has changed; use a complete tar archive, plain or with gzip"),
-            _ => error,
-        })?;
+    let hint = "nothing has changed; use a complete tar archive, plain or with gzip";
+    match engine.relay(call).await {
+        Err(error) if error.fault == Fault::Invalid => return Err(error.with_hint(hint)),
+        imported => imported?,
+    }
     engine.announce(&[]).await?;
     location.remove_requests().await?;
     Ok(engine.name.to_string())
@@ -211,10 +188,8 @@ pub(crate) async fn receive_archive(
     let _lock = site.lock_locally(LocalLock::Transfer(&id)).await;
     let result = install(&inventories, &mut import, &id).await;
     let _ = discard_staged(&inventories, &[import.name].into(), site.local.node, &id).await;
-    site.spawn(timeout(
-        LINGER_TIME,
-        import.archive.into_data_stream().count(),
-    ));
+    let unread = import.archive.into_data_stream();
+    site.spawn(timeout(LINGER_TIME, unread.count()));
     result
 }
 
@@ -223,7 +198,8 @@ async fn install(inventories: &Inventories, import: &mut ImportVolume, id: &str)
     let (site, name) = (&*inventories.site, &import.name);
     check_import(site, name, import.replace).await?;
     keep_during_import(inventories, name, id).await?;
-    let staging = LocalVolume::stage(inventories, name, site.local.node, id).await?;
+    let staging = Staging::new(site.local.node, id, name);
+    let staging = staging.open(inventories).await?;
     staging.unpack(&mut import.archive, |_| {}).await?;
     staging.sync().await?;
     check_import(site, name, import.replace).await?;
@@ -253,19 +229,15 @@ fn swap(staged: &Path, path: &Path) -> io::Result<()> {
 }
 
 async fn check_import(site: &Site, name: &str, may_replace: bool) -> Result<()> {
-    let Some(volume) = LocalVolume::open(site, name)
-        .await
-        .unless(Fault::NotFound)?
-    else {
+    let opened = LocalVolume::open(site, name).await;
+    let Some(volume) = opened.unless(Fault::NotFound)? else {
         return Ok(());
     };
     let running = running_users(&site.local, name, false).await?.join(" ");
     if !running.is_empty() {
-        return Err(
-            Error::conflict(format!("running containers use the volume {name}")).with_hint(
-                format!("stop them first: docker --context arpanet2 stop {running}"),
-            ),
-        );
+        let error = Error::conflict(format!("running containers use the volume {name}"));
+        let hint = format!("stop them first: docker --context arpanet2 stop {running}");
+        return Err(error.with_hint(hint));
     }
     match may_replace || volume.is_empty().await? {
         true => Ok(()),

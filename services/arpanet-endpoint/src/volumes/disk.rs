@@ -33,6 +33,11 @@ async fn host_path(site: &Site, path: &Value) -> Result<PathBuf> {
     Ok(root.join(path.text().trim_start_matches('/')))
 }
 
+/// Writes all cached changes of the file system with this path to the disk.
+fn sync_file_system(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(path)?)?)
+}
+
 /// A volume of this node's engine.
 #[derive(Debug)]
 pub(crate) struct LocalVolume<'a> {
@@ -56,34 +61,6 @@ impl<'a> LocalVolume<'a> {
         Self::new(site, volume).await
     }
 
-    /// Creates the volume that receives a copy from the node `source`, and keeps it until [`discard_staged`]. A second call changes nothing.
-    ///
-    /// If the source abandons the copy, this node removes the volume.
-    pub(crate) async fn stage(
-        inventories: &'a Inventories,
-        name: &str,
-        source: NodeAddr,
-        id: &str,
-    ) -> Result<Self> {
-        let (owner, site) = (Owner::Arrival(source, id.to_owned()), &inventories.site);
-        let staging = Self::create_staging(site, name, source, id).await?.name;
-        if !inventories.claims.keeps_volume(&owner, &staging) {
-            keepers::keep(inventories, &owner, None, [staging.as_str()]).await?;
-        }
-        Self::open(site, &staging).await
-    }
-
-    /// Same as [`stage`](Self::stage), but nothing protects the volume from a prune yet.
-    pub(crate) async fn create_staging(
-        site: &'a Site,
-        name: &str,
-        source: NodeAddr,
-        id: &str,
-    ) -> Result<Self> {
-        let all_labels = json!({labels::TRANSFER: format!("{source} {id} {name}")});
-        Self::create(site, &staging_name(name, id), &all_labels).await
-    }
-
     async fn new(site: &'a Site, volume: Volume) -> Result<Self> {
         let name = volume.name().to_owned();
         if let Some(obstacle) = volume.obstacle() {
@@ -103,9 +80,8 @@ impl<'a> LocalVolume<'a> {
     ) -> Result<T> {
         let path = self.path.clone();
         let result = spawn_blocking(move || operation(&path)).await;
-        result
-            .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| self.failed(verb, &error))
+        let result = result.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| self.failed(verb, &error))
     }
 
     fn failed(&self, verb: &str, error: &io::Error) -> Error {
@@ -144,8 +120,7 @@ impl<'a> LocalVolume<'a> {
 
     /// Writes all cached changes of the volume's file system to the disk.
     pub(crate) async fn sync(&self) -> Result<()> {
-        self.access("store", |path| Ok(rustix::fs::syncfs(File::open(path)?)?))
-            .await
+        self.access("store", sync_file_system).await
     }
 
     /// Sends its tar archive. This ends when the body of `sender` is dropped.
@@ -210,17 +185,14 @@ pub(crate) async fn discard_staged(
 ) -> Result<()> {
     keepers::release(inventories, &Owner::Arrival(source, id.to_owned())).await?;
     for name in volumes {
-        inventories
-            .site
-            .local
-            .remove_volume(&staging_name(name, id))
-            .await?;
+        let staging = staging_name(name, id);
+        inventories.site.local.remove_volume(&staging).await?;
     }
     Ok(())
 }
 
 /// The value of the label [`labels::TRANSFER`] of a staging volume.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Constructor)]
 pub(crate) struct Staging<'a> {
     pub(crate) source: NodeAddr,
     pub(crate) id: &'a str,
@@ -235,6 +207,25 @@ impl<'a> Staging<'a> {
             id: words.next()?,
             volume: words.next()?,
         })
+    }
+
+    /// Creates the volume that receives a copy from the node `source`, and keeps it until [`discard_staged`]. A second call changes nothing.
+    ///
+    /// If the source abandons the copy, this node removes the volume.
+    pub(crate) async fn open(self, inventories: &'a Inventories) -> Result<LocalVolume<'a>> {
+        let owner = Owner::Arrival(self.source, self.id.to_owned());
+        let staging = self.create(&inventories.site).await?.name;
+        if !inventories.claims.keeps_volume(&owner, &staging) {
+            keepers::keep(inventories, &owner, None, [staging.as_str()]).await?;
+        }
+        LocalVolume::open(&inventories.site, &staging).await
+    }
+
+    /// Same as [`open`](Self::open), but nothing protects the volume from a prune yet.
+    pub(crate) async fn create(self, site: &'a Site) -> Result<LocalVolume<'a>> {
+        let Self { source, id, volume } = self;
+        let all_labels = json!({labels::TRANSFER: format!("{source} {id} {volume}")});
+        LocalVolume::create(site, &staging_name(volume, id), &all_labels).await
     }
 }
 
@@ -285,13 +276,10 @@ impl Disk {
     pub(crate) async fn sync(site: &Site) -> Result<()> {
         let info = site.local.get("/info").await?;
         let root = host_path(site, &info["DockerRootDir"]).await?;
-        let sync = move || {
-            let mut all = [root.join("volumes"), root].into_iter();
-            all.try_for_each(|path| io::Result::Ok(rustix::fs::syncfs(File::open(path)?)?))
-        };
-        let result = spawn_blocking(sync)
-            .await
-            .unwrap_or_else(|error| Err(error.into()));
+        let paths = [root.join("volumes"), root];
+        let sync = move || paths.iter().try_for_each(|path| sync_file_system(path));
+        let result = spawn_blocking(sync).await;
+        let result = result.unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| {
             let node = &site.local.name;
             Error::internal(format!("{node} could not write to its disk: {error}"))

@@ -32,15 +32,13 @@ impl VolumeLocation {
         // by a dot.
         let pattern = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), ".");
         let request = Request::get("/volumes").filter("name", [pattern]);
-        let answers = inventories.site.nodes().ask_all(&request).await?;
+        let mut answers = inventories.site.nodes().ask_all(&request).await?;
         let transfers = inventories.transfers();
         let is_shown = |node| !transfers.hides_volume(node, name);
+        answers.found.retain(|(engine, _)| is_shown(engine.node));
+        answers.unreachable.retain(|node| is_shown(node.address));
         let (mut copies, mut requests) = (Vec::new(), Vec::new());
-        for (engine, list) in answers
-            .found
-            .into_iter()
-            .filter(|(engine, _)| is_shown(engine.node))
-        {
+        for (engine, list) in answers.found {
             for volume in Volume::all(list) {
                 match volume.name().strip_prefix(name) {
                     Some("") => copies.push((engine.clone(), volume)),
@@ -54,14 +52,10 @@ impl VolumeLocation {
                 Vec::from_iter(copies.iter().map(|(engine, _)| &*engine.name)).join(" and ");
             let message = format!("{nodes} have different volumes named {name}");
             return Err(Error::conflict(message).with_hint(format!(
-"remove those that you do not need, after their containers: arpanet2 docker NODE volume rm {name}"
-)));
+                "remove those that you do not need, after their containers: arpanet2 docker NODE volume rm {name}"
+            )));
         }
-        for node in answers
-            .unreachable
-            .iter()
-            .filter(|node| is_shown(node.address))
-        {
+        for node in &answers.unreachable {
             let known = node.inventory.as_ref().filter(|_| !is_anonymous(name));
             let verb = match known.map(|inventory| inventory.volumes.get(name)) {
                 Some(Some(volume)) if !volume.is_shared || copies.is_empty() => "is",
@@ -72,14 +66,13 @@ impl VolumeLocation {
         }
         // A new volume could otherwise get the files of the earlier one, and would then be deleted with these.
         if copies.is_empty() && transfers.has_leftover(name) {
-            let error = Error::conflict(format!(
+            let message = format!(
                 "an earlier volume {name} has moved, and its old node has not removed it yet"
-            ));
-            return Err(error.with_hint("arpanet2 status shows why"));
+            );
+            return Err(Error::conflict(message).with_hint("arpanet2 status shows why"));
         }
-        let name = name.to_owned();
         Ok(Self {
-            name,
+            name: name.to_owned(),
             copies,
             requests,
         })

@@ -3,8 +3,8 @@
 //! In a simulation, a blocking thread of the runtime stops the clock while it waits for the
 //! network. With a separate thread, the runtime's threads wait only for the disk.
 
-use std::io::{self, BufRead, BufWriter, Read, Write};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::io::{self, BufRead, BufWriter, Read};
+use std::sync::mpsc::{Receiver, TrySendError, sync_channel};
 use std::thread::{Builder, JoinHandle};
 
 use bytes::{Buf, Bytes};
@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use tokio::task::spawn_blocking;
 
 use super::content::CHUNK_BYTES;
-use crate::transport::{Body, BodySender};
+use crate::transport::{Body, BodySender, PartWriter};
 
 /// Parts of a body that wait for the other thread.
 const QUEUED_PARTS: usize = 4;
@@ -29,7 +29,8 @@ pub(super) async fn send(
     write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let (output, mut parts) = sync_channel(QUEUED_PARTS);
-    let mut output = BufWriter::with_capacity(CHUNK_BYTES, PartWriter(output));
+    let send = move |part| output.send(part).map_err(io::Error::other);
+    let mut output = BufWriter::with_capacity(CHUNK_BYTES, PartWriter(Box::new(send)));
     let thread = Builder::new().spawn(move || write(&mut output))?;
     loop {
         let mut part = parts.try_recv().ok();
@@ -85,19 +86,6 @@ async fn next_part(body: &mut Body, rest: &mut Bytes) -> io::Result<Bytes> {
             Some(frame) => *rest = frame?.into_data().unwrap_or_default(),
             None => return Ok(part.into()),
         }
-    }
-}
-
-pub(super) struct PartWriter(SyncSender<Bytes>);
-
-impl Write for PartWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.send(Bytes::copy_from_slice(bytes));
-        sent.map(|()| bytes.len()).map_err(io::Error::other)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

@@ -21,6 +21,7 @@ use crate::model::{AnyContainer, Member, Place, split_temporary, temporary_name}
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
 use crate::services::replacement::members;
+use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Request};
 
 /// The value of [`labels::CONFIG_HASH`] for a container that `compose up` must replace.
@@ -45,14 +46,10 @@ pub(super) async fn expect_end(api: &DockerApi, predecessor: &Predecessor) -> Re
 /// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.
 ///
 /// A predecessor whose successor starts first keeps running.
-pub(super) async fn prepare_end(
-    api: &DockerApi,
-    engine: &Engine,
-    container: &Container,
-    end: &End,
-) -> Result<bool> {
+pub(super) async fn prepare_end(api: &DockerApi, live: Inspected<'_>, end: &End) -> Result<bool> {
+    let container = live.container;
     if !api.recreations.contains(container.id()) {
-        return ending::prepare(&api.services.inventories, engine, container, end).await;
+        return ending::prepare(live, end).await;
     } else if let End::Removal { .. } = end {
         api.recreations.remove(container.id()).await;
     }
@@ -79,9 +76,8 @@ pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -
     match container.place() {
         _ if container.replica() != name => Ok(false),
         Place::Temporary => {
-            members::rename(engine, &Member::live(engine.node, container), Place::Next)
-                .await
-                .map(|()| true)
+            members::rename(engine, &Member::live(engine.node, container), Place::Next).await?;
+            Ok(true)
         }
         // A repeated request finds the suffix already, if the first response was lost.
         place => Ok(place == Place::Next),
@@ -91,15 +87,12 @@ pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -
 /// Whether no engine has the container with this id, although it has a successor. Compose would give up if its removal failed.
 pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
     let prefix = temporary_name(id, "");
-    labels::is_container_id(id)
-        && nodes
-            .containers()
-            .any(|known| known.name.starts_with(&prefix))
-        && !join_all(Vec::from_iter(
-            nodes.engines().map(|engine| engine.lacks(id)),
-        ))
-        .await
-        .contains(&false)
+    let mut containers = nodes.containers();
+    if !labels::is_container_id(id) || !containers.any(|known| known.name.starts_with(&prefix)) {
+        return false;
+    }
+    let checks = Vec::from_iter(nodes.engines().map(|engine| engine.lacks(id)));
+    !join_all(checks).await.contains(&false)
 }
 
 /// Notes it if the request for an exec runs a `post_start` hook, so that the plan of a move can warn of its loss.
@@ -110,10 +103,8 @@ pub(super) async fn note_hook(engine: &Engine, container: &Container, request: &
     if has_whole_id
         && container.unit().project().is_some()
         && let Some(mut copy) = request.try_clone(uploads::MAX_BYTES).await
-        && copy
-            .take_json()
-            .await
-            .is_ok_and(|body| body.field("AttachStdin") != true)
+        && let Ok(body) = copy.take_json().await
+        && body.field("AttachStdin") != true
     {
         let _ = engine.ask(NoteHook::with(container.id())).await;
     }

@@ -27,7 +27,7 @@ pub(crate) struct Recreations {
 }
 
 impl Recreations {
-    pub(crate) async fn open(state_dir: &Path) -> arpanet_core::Result<Self> {
+    pub(crate) async fn open(state_dir: &Path) -> Result<Self> {
         Ok(Self {
             times: state_file::open(state_dir.join("endpoint-recreations.json")).await?,
             opened: (SystemTime::now(), Instant::now()),
@@ -47,7 +47,7 @@ impl Recreations {
             all.retain(|_, time| self.is_within(*time, RECREATION_TIME));
             all.insert(predecessor.to_owned(), self.now());
         });
-        Ok(insert.await?)
+        insert.await
     }
 
     pub(super) fn contains(&self, id: &str) -> bool {
@@ -60,10 +60,8 @@ impl Recreations {
     }
 
     pub(super) async fn remove(&self, id: &str) {
-        let removal = self
-            .times
-            .change(|all| all.retain(|start, _| !id.starts_with(start)));
-        let _ = removal.await;
+        let is_other = |start: &String, _: &mut SystemTime| !id.starts_with(start);
+        let _ = self.times.change(|all| all.retain(is_other)).await;
     }
 
     /// Ends the recreations of these containers, which an interrupted client has not completed.

@@ -40,15 +40,11 @@ impl Viewer {
         }
         let mut replicas = BTreeMap::<&str, Vec<&Container>>::new();
         for container in all.iter() {
-            replicas
-                .entry(container.replica())
-                .or_default()
-                .push(container);
+            let replica = replicas.entry(container.replica()).or_default();
+            replica.push(container);
         }
-        let is_shown = all
-            .iter()
-            .map(|container| self.shows(container, &replicas[container.replica()]));
-        let mut is_shown = Vec::from_iter(is_shown).into_iter();
+        let shows = |container: &Container| self.shows(container, &replicas[container.replica()]);
+        let mut is_shown = Vec::from_iter(all.iter().map(shows)).into_iter();
         all.retain(|_| is_shown.next() == Some(true));
         for container in all.iter_mut().filter(|_| self == Self::Compose) {
             let place = container.place();
@@ -66,10 +62,8 @@ impl Viewer {
         let has = |place: Place| replica.iter().any(|other| other.place() == place);
         let rank = |other: &Container| {
             let is_eligible = ![Place::Temporary, Place::Failed].contains(&other.place());
-            is_eligible.then_some((
-                other.place() != Place::Old,
-                other.generation().unwrap_or_default().number,
-            ))
+            let number = other.generation().unwrap_or_default().number;
+            is_eligible.then_some((other.place() != Place::Old, number))
         };
         match (self, container.place()) {
             (Self::Compose, Place::Current) if !has(Place::Next) => true,

@@ -9,7 +9,7 @@ use crate::api::{DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Settings, add_report};
 use crate::error::Result;
-use crate::services::creation::{self, Created};
+use crate::services::creation;
 use crate::transport::Parameters;
 
 /// Returns the response of the engine, with the id and all warnings.
@@ -23,22 +23,16 @@ pub(crate) async fn create(
     let mut request = ContainerRequest::new(&name, Settings { json }, parameters)?;
     if request.settings.image().is_empty() {
         // The engine has the usual error.
-        return Ok(site
-            .local
-            .create(&name, &request.parameters, &request.settings)
-            .await?
-            .json);
+        let settings = &request.settings;
+        let creation = site.local.create(&name, &request.parameters, settings);
+        return Ok(creation.await?.json);
     }
     request.predecessor = compose::predecessor_of(&request);
-    let Created {
-        container,
-        warnings,
-        predecessor,
-    } = creation::create(&api.services, &request).await?;
-    compose::expect_end(&api, &predecessor).await?;
-    let mut response = container.json;
-    if !warnings.is_empty() {
-        add_report(response.field_mut("Warnings"), warnings.into());
+    let created = creation::create(&api.services, request).await?;
+    compose::expect_end(&api, &created.predecessor).await?;
+    let mut response = created.container.json;
+    if !created.warnings.is_empty() {
+        add_report(response.field_mut("Warnings"), created.warnings.into());
     }
     Ok(response)
 }

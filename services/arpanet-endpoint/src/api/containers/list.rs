@@ -11,11 +11,10 @@ use crate::api::compose::view::Viewer;
 use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
 use crate::docker::{Container, Json, labels};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::inventory::lookup::Found;
 use crate::model::{AnyContainer, ContainerSummary};
-use crate::services::Services;
 use crate::transport::{Engine, Filters, Nodes, Request, Response, response};
 
 const NANOSECONDS: i128 = 1_000_000_000;
@@ -63,11 +62,8 @@ impl ClusterFilters {
         // inspected for its exact time.
         let mut limits = self.since.iter().chain(&self.before);
         if let Some(engine) = engine.filter(|_| limits.any(|time| time / NANOSECONDS == seconds)) {
-            let inspected = engine
-                .inspect(listed["Id"].text())
-                .await
-                .unwrap_or_default();
-            created = creation_time(&inspected).unwrap_or(created);
+            let inspected = engine.inspect(listed["Id"].text()).await;
+            created = creation_time(&inspected.unwrap_or_default()).unwrap_or(created);
         }
         let is_mounted = |name: &String| {
             listed["Mounts"].items().iter().any(|mount| {
@@ -89,10 +85,8 @@ fn creation_time(inspected: &Container) -> Option<i128> {
 /// Returns the sort key of a container. Engines list creation times in whole seconds, so the time
 /// of the placement orders the containers within one second.
 fn rank(listed: &Container) -> (Option<i64>, Option<u64>) {
-    (
-        listed.json["Created"].as_i64(),
-        labels::time_of_id(listed.key()),
-    )
+    let placed = labels::time_of_id(listed.key());
+    (listed.json["Created"].as_i64(), placed)
 }
 
 /// Returns the status text of a listed container.
@@ -112,14 +106,10 @@ fn status_of(nodes: &Nodes, listed: &Container) -> String {
 }
 
 pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Response> {
-    let Services {
-        site,
-        inventories,
-        images,
-        ..
-    } = &*api.services;
+    let site = &api.services.site;
+    let inventories = &api.services.inventories;
     ids::translate_filter(site, &mut request.query, "network");
-    translate_ancestors(images, &mut request.query).await;
+    translate_ancestors(&api.services.images, &mut request.query).await;
     let limit = request.query.get("limit").parse().ok();
     let limit = limit.filter(|limit| *limit > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
@@ -132,25 +122,14 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         request.query.set("limit", 0);
     }
     let nodes = site.nodes();
-    let ask = || async {
-        Ok::<_, Error>(
-            nodes
-                .ask_all(&request)
-                .await?
-                .read(|list| Some(Container::all(list))),
-        )
-    };
-    let mut answers = ask().await?;
+    let mut answers = nodes.list_by(&request).await?;
     // Compose would not start a container that is missing from the list, because a prune has just removed it.
     let is_expected = |known: &ContainerSummary| {
         filters.has_only(&["label"]) && filters.allows_labels(&known.labels)
     };
-    if viewer == Viewer::Compose
-        && inventories
-            .restore_pruned(&answers.found, is_expected)
-            .await
-    {
-        answers = ask().await?;
+    let lists = &answers.found;
+    if viewer == Viewer::Compose && inventories.restore_pruned(lists, is_expected).await {
+        answers = nodes.list_by(&request).await?;
     }
     translate_lists(&mut answers.found).await;
     let (removals, ports, mut containers) =
@@ -177,16 +156,12 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     }
     let mut absent = Vec::new();
     if has_all || limit.is_some() || !filters.get("status").is_empty() {
-        let lost = answers
-            .unreachable
-            .iter()
-            .flat_map(|node| inventories.lost_on(node));
-        let views = lost.map(|lost| api.stopped.view(lost));
-        absent.extend(
-            views
-                .filter(|view| view.is_listed(&filters))
-                .map(|view| view.listed()),
-        );
+        for node in &answers.unreachable {
+            for lost in inventories.lost_on(node) {
+                let view = api.stopped.view(lost);
+                absent.extend(view.is_listed(&filters).then(|| view.listed()));
+            }
+        }
     }
     if viewer == Viewer::Compose {
         absent.extend(vanished::listed(inventories, &filters));
@@ -199,16 +174,11 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     containers.sort_by_key(|(rank, _)| Reverse(*rank));
     let mut containers = Vec::from_iter(containers.into_iter().map(|(_, container)| container));
     if viewer == Viewer::Compose {
-        api.recreations
-            .expire(&Vec::from_iter(containers.iter().map(Container::id)))
-            .await;
+        let ids = Vec::from_iter(containers.iter().map(Container::id));
+        api.recreations.expire(&ids).await;
     }
     viewer.apply(&mut containers);
     containers.truncate(limit.unwrap_or(usize::MAX));
-    Ok(response::ok(
-        &containers
-            .into_iter()
-            .map(|container| container.json)
-            .collect(),
-    ))
+    let listed = containers.into_iter().map(|container| container.json);
+    Ok(response::ok(&listed.collect()))
 }

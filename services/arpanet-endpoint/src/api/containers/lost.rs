@@ -52,16 +52,6 @@ pub(crate) struct LostView {
     pub(crate) is_stopped: bool,
 }
 
-/// The effect of a request for a lost container.
-#[derive(Debug, PartialEq, Eq)]
-enum Effect {
-    Inspect,
-    ReportExit,
-    ReportLoss,
-    MarkStopped,
-    Remove(Removal),
-}
-
 impl LostView {
     /// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
     pub(super) fn standing_for(vanished: &Vanished) -> Self {
@@ -147,18 +137,29 @@ impl LostView {
     }
 
     /// An empty action is the removal.
-    fn decide(&self, action: &str, is_forced: bool, with_volumes: bool) -> Result<Effect> {
+    pub(super) async fn respond(
+        &self,
+        api: &DockerApi,
+        action: &str,
+        request: &Request,
+    ) -> Result<Response> {
+        let inventories = &api.services.inventories;
         let (container, node) = (&self.lost.summary, &self.lost.node.name);
+        let is_forced = request.query.is_true("force");
         // With data, a client must not believe that nothing writes any more.
         let is_stateless = container.data.is_none() || self.is_stopped;
         match action {
-            "json" => Ok(Effect::Inspect),
+            "json" => Ok(response::ok(&self.inspected())),
             // An error would end `compose logs` for all containers.
-            "logs" => Ok(Effect::ReportLoss),
+            "logs" => Ok(log_line(&self.lost.unreachable())),
             _ if self.lost.is_on_hidden_node() => Err(self.lost.unreachable()),
-            "wait" if is_stateless || !container.is_running => Ok(Effect::ReportExit),
+            "wait" if is_stateless || !container.is_running => Ok(exit_status()),
             // Compose stops a container before it replaces it.
-            "stop" if is_stateless => Ok(Effect::MarkStopped),
+            "stop" if is_stateless => {
+                failover::cancel(&inventories.site.nodes(), container).await?;
+                api.stopped.insert(&container.id);
+                Ok(response::done())
+            }
             "" if self.can_run() && !is_forced => {
                 let name = &container.name;
                 let data = container.data.as_ref().map(|data| format!(" with {data}"));
@@ -170,51 +171,31 @@ impl LostView {
                     "start {node}, or have it killed and removed when {node} returns: docker rm -f {name}"
                 )))
             }
-            "" => Ok(Effect::Remove(Removal {
-                node: self.lost.node.address,
-                key: container.key().to_owned(),
-                with_volumes,
+            "" => {
+                let node = &self.lost.node;
+                let mut removal = Removal::new(node.address, container.key());
+                removal.with_volumes = request.query.is_true("v");
                 // `compose rm -f` forces the removal of the containers that it takes for stopped.
-                only_if_stopped: !(container.is_running
-                    || self.is_stopped
-                    || (is_forced && is_stateless)),
-            })),
+                removal.only_if_stopped =
+                    !(container.is_running || self.is_stopped || (is_forced && is_stateless));
+                inventories.remove_later(removal).await?;
+                inventories.settle_removed(node, container).await?;
+                Ok(response::done())
+            }
             _ => Err(self.lost.unreachable()),
         }
     }
+}
 
-    pub(super) async fn respond(
-        &self,
-        api: &DockerApi,
-        action: &str,
-        request: &Request,
-    ) -> Result<Response> {
-        let (query, inventories, LostContainer { node, summary }) =
-            (&request.query, &api.services.inventories, &self.lost);
-        match self.decide(action, query.is_true("force"), query.is_true("v"))? {
-            Effect::Inspect => return Ok(response::ok(&self.inspected())),
-            Effect::ReportExit => {
-                return Ok(response::ok(&json!({"StatusCode": Defect::LOST_EXIT_CODE})));
-            }
-            Effect::ReportLoss => return Ok(log_line(&self.lost.unreachable())),
-            Effect::MarkStopped => {
-                failover::cancel(&inventories.site.nodes(), summary).await?;
-                api.stopped.insert(&summary.id);
-            }
-            Effect::Remove(removal) => {
-                inventories.remove_later(removal).await?;
-                inventories.settle_removed(node, summary).await?;
-            }
-        }
-        Ok(response::done())
-    }
+/// Returns the result of a `wait` for a container that has ended with its host.
+pub(super) fn exit_status() -> Response {
+    response::ok(&json!({"StatusCode": Defect::LOST_EXIT_CODE}))
 }
 
 /// Returns a log with one line on standard error.
 pub(super) fn log_line(error: &Error) -> Response {
     let line = format!("arpanet2: {error}\n");
     let length = u32::try_from(line.len()).unwrap_or_default().to_be_bytes();
-    Response::new(full_body(
-        [&[2, 0, 0, 0], &length, line.as_bytes()].concat(),
-    ))
+    let frame = [&[2, 0, 0, 0], &length, line.as_bytes()].concat();
+    Response::new(full_body(frame))
 }

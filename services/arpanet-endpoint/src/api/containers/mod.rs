@@ -23,10 +23,11 @@ use crate::error::{Error, Result};
 use crate::files::{copies, uploads};
 use crate::inventory::lookup::Found;
 use crate::model::{AnyContainer, Place};
+use crate::services::addresses;
 use crate::services::replacement::driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::readiness::IsMarkedReady;
-use crate::services::{addresses, start};
+use crate::services::start::Inspected;
 use crate::transport::peer::Reply;
 use crate::transport::retry::{RETRY_INTERVAL, can_be_race};
 use crate::transport::{
@@ -34,42 +35,30 @@ use crate::transport::{
 };
 
 /// Handles `/containers/PATH`.
-pub(super) async fn route(
-    api: &Arc<DockerApi>,
-    path: &str,
-    mut request: Request,
-) -> Result<Response> {
+pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<Response> {
+    let path = &*request.subpath();
     let (site, method) = (&api.services.site, request.method.clone());
-    let named = path
-        .strip_suffix("/attach/ws")
-        .map(|reference| (reference, "attach/ws"));
-    let named = named
-        .or_else(|| path.rsplit_once('/'))
-        .filter(|(_, action)| !action.is_empty());
+    let attached = path.strip_suffix("/attach/ws");
+    let named = attached.map(|reference| (reference, "attach/ws"));
+    let named = named.or_else(|| path.rsplit_once('/'));
+    let named = named.filter(|(_, action)| !action.is_empty());
     match (method.as_str(), path, named) {
         ("GET", "json", _) => list::list(api, request).await,
         ("POST", "prune", _) => prune::prune(&site.nodes(), &request).await,
         ("POST", "create", _) => {
-            let creation = create::create(
-                Arc::clone(api),
-                Parameters::of(&request),
-                request.take_json().await?,
-            );
-            Ok(response::json(
-                StatusCode::CREATED,
-                &site.complete(creation).await?,
-            ))
+            let body = request.take_json().await?;
+            let creation = create::create(Arc::clone(api), Parameters::of(&request), body);
+            let created = site.complete(creation).await?;
+            Ok(response::json(StatusCode::CREATED, &created))
         }
         ("DELETE", ..) if !path.contains("/checkpoints/") => {
-            match call(api, path, "", request).await {
-                Err(error)
-                    if can_be_race(&error)
-                        && compose::is_missing_predecessor(&site.nodes(), path).await =>
-                {
-                    Ok(response::done())
-                }
-                result => result,
+            let result = call(api, path, "", request).await;
+            if result.as_ref().is_err_and(can_be_race)
+                && compose::is_missing_predecessor(&site.nodes(), path).await
+            {
+                return Ok(response::done());
             }
+            result
         }
         (_, _, Some((reference, action))) => call(api, reference, action, request).await,
         _ => proxy::forward(site, &site.local, request).await,
@@ -84,10 +73,9 @@ async fn call(
     mut request: Request,
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
-    let inspection = if action == "json" {
-        Parameters::of(&request)
-    } else {
-        Parameters::default()
+    let inspection = match action {
+        "json" => Parameters::of(&request),
+        _ => Parameters::default(),
     };
     let is_reading = request.method == Method::GET || action == "exec";
     let (since, mut reference) = (Instant::now(), reference.to_owned());
@@ -100,9 +88,8 @@ async fn call(
                     return (vanished::respond(inventories, &reference, action).await)
                         .unwrap_or(Err(error));
                 };
-                request.path = format!("/containers/{id}/{action}")
-                    .trim_end_matches('/')
-                    .to_owned();
+                let path = format!("/containers/{id}/{action}");
+                request.path = path.trim_end_matches('/').to_owned();
                 reference = id;
                 continue;
             }
@@ -110,9 +97,8 @@ async fn call(
         };
         let (container, node) = (found.container(), found.node());
         if request.method != Method::GET && action != "wait" {
-            inventories.check_not_moving(container.name(), |transfer| {
-                transfer.has_container(container.key())
-            })?;
+            let key = container.key();
+            inventories.check_not_moving(container.name(), |moving| moving.has_container(key))?;
         }
         let may_wait = compose::is_part_of_deploy(api, container, &request, action)
             && site.can_return(node, since);
@@ -126,18 +112,15 @@ async fn call(
                 // A prune can remove a stopped container after the lookup. The next lookup then restores it.
                 let can_be_pruned =
                     ["start", "rename", "archive"].contains(&action) && !inspected.is_running();
-                let copy = if may_wait || can_be_pruned {
-                    request.try_clone(uploads::MAX_BYTES).await
-                } else {
-                    None
+                let copy = match may_wait || can_be_pruned {
+                    true => request.try_clone(uploads::MAX_BYTES).await,
+                    false => None,
                 };
                 let Some(copy) = copy else {
                     return call_live(api, &engine, inspected, action, request).await;
                 };
-                let (id, is_deploying) = (
-                    inspected.id().to_owned(),
-                    inspected.place() == Place::Next && action == "start",
-                );
+                let id = inspected.id().to_owned();
+                let is_deploying = inspected.place() == Place::Next && action == "start";
                 match call_live(api, &engine, inspected, action, copy).await {
                     Err(error)
                         if error.is_unavailable() && may_wait && site.can_return(node, since) => {}
@@ -159,23 +142,21 @@ async fn call_live(
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let (parameters, is_forced) = (Parameters::of(&request), request.query.is_true("force"));
+    let live = Inspected::new(inventories, engine, &container);
     match action {
-        "json" => Ok(response::ok(
-            &present(site, engine, container, &request).await,
-        )),
+        "json" => {
+            let inspection = present(site, engine, container, &request).await;
+            Ok(response::ok(&inspection))
+        }
         "start" | "restart" if container.place() == Place::Next => {
             let deploy = driver::deploy(Arc::clone(inventories), container);
             site.complete(deploy).await.map(|()| response::done())
         }
         "start" => {
             let former = addresses::for_first_start(&container);
-            Ok(start::start(site, engine, &container, &former, &parameters)
-                .await?
-                .into_response())
+            Ok(live.start(&former, &parameters).await?.into_response())
         }
-        "restart" => Ok(start::restart(site, engine, &container, &parameters)
-            .await?
-            .into_response()),
+        "restart" => Ok(live.restart(&parameters).await?.into_response()),
         "exec" | "kill" => {
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container).await;
@@ -183,14 +164,11 @@ async fn call_live(
             proxy::forward(site, engine, request).await
         }
         "stop" => {
-            match compose::prepare_end(api, engine, &container, &End::Stop(parameters.clone()))
-                .await?
-            {
-                true => Ok(start::stop(site, engine, &container, &parameters)
-                    .await?
-                    .into_response()),
-                false => Ok(response::done()),
+            let end = End::Stop(parameters.clone());
+            if !compose::prepare_end(api, live, &end).await? {
+                return Ok(response::done());
             }
+            Ok(live.stop(&parameters).await?.into_response())
         }
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
@@ -211,15 +189,14 @@ async fn call_live(
             uploads::forward(site, engine, container.id(), request).await
         }
         "" if !request.query.is_true("link") => {
-            if compose::prepare_end(api, engine, &container, &End::Removal { is_forced }).await? {
+            if compose::prepare_end(api, live, &End::Removal { is_forced }).await? {
                 let options = RemovalOptions {
                     force: is_forced,
                     with_volumes: request.query.is_true("v"),
                     is_prune: false,
                 };
-                engine
-                    .remove(request.path.trim_start_matches("/containers/"), options)
-                    .await?;
+                let reference = request.path.trim_start_matches("/containers/");
+                engine.remove(reference, options).await?;
             }
             Ok(response::done())
         }
@@ -248,14 +225,12 @@ async fn present(site: &Site, engine: &Engine, container: Container, request: &R
 }
 
 /// Handles `/exec/PATH`.
-pub(super) async fn route_exec(site: &Site, path: &str, request: Request) -> Result<Response> {
+pub(super) async fn route_exec(site: &Site, request: Request) -> Result<Response> {
+    let path = request.subpath();
     let id = path.split('/').next().unwrap_or_default();
-    let found = site
-        .nodes()
-        .ask_all(&Request::get(format!("/exec/{id}/json")))
-        .await?
-        .found;
-    let (engine, _) =
-        (found.first()).ok_or_else(|| Error::not_found(format!("No such exec instance: {id}")))?;
+    let inspection = Request::get(format!("/exec/{id}/json"));
+    let found = site.nodes().ask_all(&inspection).await?.found;
+    let missing = || Error::not_found(format!("No such exec instance: {id}"));
+    let (engine, _) = found.first().ok_or_else(missing)?;
     proxy::forward(site, engine, request).await
 }

@@ -25,10 +25,8 @@ impl OriginalRequest {
     fn restore_mounts(&self, container: &mut Value) {
         let all = container.get_mut("Mounts").and_then(Value::as_array_mut);
         for mount in all.into_iter().flatten() {
-            if let Some(source) = self
-                .sources
-                .get(&mounts::clean(mount["Destination"].text()))
-            {
+            let target = mounts::clean(mount["Destination"].text());
+            if let Some(source) = self.sources.get(&target) {
                 mount["Source"] = mounts::clean(source).into();
             }
         }
@@ -62,20 +60,16 @@ pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value, he
         return;
     };
     // Tools create containers from inspections, so an image must not be able to choose their ports and mounts.
-    let image = engine
-        .image(container["Image"].text())
-        .await
-        .unwrap_or_default();
-    if image["Config"]["Labels"][labels::REQUEST] == text {
+    let image = engine.image(container["Image"].text()).await;
+    if image.unwrap_or_default()["Config"]["Labels"][labels::REQUEST] == text {
         return;
     }
     request.restore_mounts(container);
     if let Some(name) = request.image {
         *container.field_mut("Config").field_mut("Image") = name.into();
     }
-    let mut settings = Settings {
-        json: container.take(),
-    };
+    let json = container.take();
+    let mut settings = Settings { json };
     settings.replace_sources(|mount| request.sources.get(&mount.target).cloned());
     *container = settings.json;
     if !request.ports.is_null() {

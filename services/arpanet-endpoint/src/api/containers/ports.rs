@@ -45,11 +45,10 @@ impl<'a> PortDisplay<'a> {
         if let Some(all) = &config.published {
             let ports_to_forward = all.ports.iter();
             for port in ports_to_forward.filter(|port| !all.bound.contains(&port.public())) {
+                let forwarded = IngressPort::from(*port);
                 match port.host_ip() {
-                    Some(ip) => ports.push((ip.to_string(), (*port).into())),
-                    None => {
-                        ports.extend(["0.0.0.0", "::"].map(|ip| (ip.to_owned(), (*port).into())))
-                    }
+                    Some(ip) => ports.push((ip.to_string(), forwarded)),
+                    None => ports.extend(["0.0.0.0", "::"].map(|ip| (ip.to_owned(), forwarded))),
                 }
             }
         }
@@ -58,11 +57,8 @@ impl<'a> PortDisplay<'a> {
             let everywhere = ("0.0.0.0".to_owned(), port);
             ports.extend((!ports.contains(&everywhere)).then_some(everywhere));
         }
-        ports.retain(|(_, port)| {
-            !self
-                .lost
-                .contains(&(node, container.name().to_owned(), port.public()))
-        });
+        let name = container.name();
+        ports.retain(|(_, port)| !self.lost.contains(&(node, name.to_owned(), port.public())));
         ports
     }
 
@@ -114,9 +110,8 @@ impl PortFilter {
                 terms.push((field, range, protocol.to_lowercase()));
             }
         }
-        filters
-            .0
-            .retain(|name, _| name != "publish" && name != "expose");
+        filters.0.remove("publish");
+        filters.0.remove("expose");
         Some(Self(terms))
     }
 

@@ -10,10 +10,8 @@ use crate::model::{AnyContainer, Place};
 use crate::transport::{Engine, Nodes, RemovalOptions, Request, Response, Selection, response};
 
 pub(super) async fn prune(nodes: &Nodes, request: &Request) -> Result<Response> {
-    let (filters, lists) = (
-        PruneFilters::parse(&request.query)?,
-        nodes.list(Selection::All).await?.found,
-    );
+    let filters = PruneFilters::parse(&request.query)?;
+    let lists = nodes.list(Selection::All).await?.found;
     let prunes = lists
         .iter()
         .map(|(engine, list)| prune_on(engine, list, &filters));
@@ -27,10 +25,8 @@ pub(super) async fn prune(nodes: &Nodes, request: &Request) -> Result<Response> 
 /// Returns a report for each removed container. As in Docker, a container that cannot be removed is skipped.
 async fn prune_on(engine: &Engine, list: &[Container], filters: &PruneFilters) -> Vec<Value> {
     let mut reports = Vec::new();
-    for listed in Vec::from_iter(
-        list.iter()
-            .filter(|listed| !listed.is_running() && !listed.is_keeper()),
-    ) {
+    let is_unused = |listed: &&Container| !listed.is_running() && !listed.is_keeper();
+    for listed in Vec::from_iter(list.iter().filter(is_unused)) {
         match prune_container(engine, listed.id(), filters).await {
             Ok(report) => reports.extend(report),
             Err(error) if error.is_unavailable() => break,
@@ -52,17 +48,12 @@ async fn prune_container(
     {
         return Ok(None);
     }
-    engine
-        .remove(
-            id,
-            RemovalOptions {
-                is_prune: true,
-                ..RemovalOptions::PLAIN
-            },
-        )
-        .await?;
+    let options = RemovalOptions {
+        is_prune: true,
+        ..RemovalOptions::PLAIN
+    };
+    engine.remove(id, options).await?;
     let bytes = inspected.json["SizeRw"].as_u64().unwrap_or_default();
-    Ok(Some(
-        json!({"ContainersDeleted": [id], "SpaceReclaimed": bytes}),
-    ))
+    let report = json!({"ContainersDeleted": [id], "SpaceReclaimed": bytes});
+    Ok(Some(report))
 }

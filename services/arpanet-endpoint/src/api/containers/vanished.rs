@@ -1,12 +1,10 @@
 //! Lets a client settle a [vanished](crate::inventory::vanished) container. Compose lists it, so that `up` replaces it and `down` removes it.
 
-use serde_json::json;
-
 use super::lost::{self, LostView};
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{Defect, Vanished};
+use crate::model::Vanished;
 use crate::transport::{Filters, Response, response};
 
 pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Container> {
@@ -45,7 +43,7 @@ pub(super) async fn respond(
             inspected["State"]["Error"] = error.to_string().into();
             Ok(response::ok(&inspected))
         }
-        "wait" => Ok(response::ok(&json!({"StatusCode": Defect::LOST_EXIT_CODE}))),
+        "wait" => Ok(lost::exit_status()),
         "logs" => Ok(lost::log_line(&error)),
         _ => Err(error),
     })

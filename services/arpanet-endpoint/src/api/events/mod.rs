@@ -17,7 +17,7 @@ use self::view::EventView;
 use super::compose::view::handover_event;
 use super::containers::lost::LostView;
 use crate::docker::{Container, Json, labels};
-use crate::error::Result;
+use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Defect;
 use crate::transport::history::{self, now, timestamp};
@@ -46,10 +46,8 @@ pub(crate) async fn stream(
     });
     let mut streams = Vec::new();
     for (engine, opened) in nodes.engines().zip(opened) {
-        match opened {
-            Ok(events) => streams.push((engine.clone(), JsonLines::new(events))),
-            Err(error) if error.is_unavailable() => {}
-            Err(error) => return Err(error),
+        if let Some(events) = opened.unless(Fault::Unavailable)? {
+            streams.push((engine.clone(), JsonLines::new(events)));
         }
     }
     site.spawn(async move {
@@ -157,13 +155,9 @@ impl Subscription {
         };
         for lost in self.inventories.lost_on(node) {
             if lost.summary.is_running {
-                let container = LostView {
-                    lost,
-                    is_stopped: false,
-                }
-                .listed();
-                self.synthesize("die", address, &node.name, &container)
-                    .await;
+                let is_stopped = false;
+                let listed = LostView { lost, is_stopped }.listed();
+                self.synthesize("die", address, &node.name, &listed).await;
             }
         }
     }
@@ -178,10 +172,9 @@ impl Subscription {
         };
         let running = engine.json(Request::get("/containers/json")).await;
         let removed = self.inventories.removals();
-        for container in &Container::all(running.unwrap_or_default()) {
-            if !removed.covers(container) {
-                self.synthesize("start", node, &engine.name, container)
-                    .await;
+        for listed in &Container::all(running.unwrap_or_default()) {
+            if !removed.covers(listed) {
+                self.synthesize("start", node, &engine.name, listed).await;
             }
         }
         (engine, events)

@@ -22,7 +22,7 @@ const SYNC_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The actions that begin and end an object.
 const LIFECYCLE: [&str; 2] = ["create", "destroy"];
-/// The action that can stand for a [handover](handover_event).
+/// The action that can stand for a [handover](crate::api::compose::view::handover_event).
 const RENAME: &str = "rename";
 
 /// The objects that one client has seen.
@@ -95,9 +95,8 @@ impl EventView {
             event["Actor"]["Attributes"]["name"] = replica.into();
         } else if event["Type"] == "volume" && is_lifecycle {
             let stored_name = event["Actor"]["ID"].text();
-            event["Actor"]["ID"] = self
-                .count_volume(node, stored_name, action == "create")?
-                .into();
+            let volume = self.count_volume(node, stored_name, action == "create")?;
+            event["Actor"]["ID"] = volume.into();
         } else if event["Type"] == "network" && attributes["type"] == NETWORK_DRIVER {
             // Each engine creates and removes its own copy of a network. The client must see that
             // only once, so only the local engine's event passes.
@@ -151,7 +150,7 @@ impl EventView {
 
 /// Waits until the cluster has a network that an engine has just created.
 async fn wait_for_network(site: &Site, name: &str, created: Duration) {
-    while site.cluster.engine_network(name).is_none() && now().abs_diff(created) < SYNC_TIME {
+    while !site.is_cluster_network(name) && now().abs_diff(created) < SYNC_TIME {
         sleep(POLL_INTERVAL).await;
     }
 }

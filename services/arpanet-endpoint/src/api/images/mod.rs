@@ -11,16 +11,12 @@ use hyper::StatusCode;
 use super::networks::ids;
 use crate::error::Result;
 use crate::images::lookup::{self, ClusterImage, ImageCopy, resolve};
-use crate::images::{ImageCatalog, copy, holds, local, origin, registry, tags};
+use crate::images::{ImageCatalog, holds, origin, registry, tags};
 use crate::transport::{Request, Response, proxy, response};
 
 /// Handles `/images/PATH`.
-pub(crate) async fn route(
-    catalog: &Arc<ImageCatalog>,
-    path: &str,
-    request: Request,
-) -> Result<Response> {
-    let method = request.method.clone();
+pub(crate) async fn route(catalog: &Arc<ImageCatalog>, request: Request) -> Result<Response> {
+    let (method, path) = (request.method.clone(), &*request.subpath());
     match (method.as_str(), path, path.rsplit_once('/')) {
         ("GET", "json", _) => lists::list(catalog, request).await,
         ("POST", "prune", _) => lists::prune(catalog, request).await,
@@ -37,14 +33,9 @@ pub(crate) async fn route(
         ("POST", _, Some((name, "push"))) => {
             let tagged = tags::with_tag(name, request.query.get("tag"));
             let image = resolve(catalog, &tagged).await?;
-            let engine = image.as_ref().map(|image| &image.source("").engine);
-            registry::forward(
-                catalog,
-                engine.unwrap_or(&catalog.site.local),
-                name,
-                request,
-            )
-            .await
+            let source = image.as_ref().map(|image| &image.source("").engine);
+            let engine = source.unwrap_or(&catalog.site.local);
+            registry::forward(catalog, engine, name, request).await
         }
         (_, _, Some((name, action))) => call(catalog, name, action, request).await,
         _ => proxy::forward(&catalog.site, &catalog.site.local, request).await,
@@ -54,7 +45,7 @@ pub(crate) async fn route(
 /// Builds on the entry node, because a client opens several connections for one build.
 pub(crate) async fn build(catalog: &Arc<ImageCatalog>, mut request: Request) -> Result<Response> {
     let shared = Arc::clone(catalog);
-    let update = async move { copy::update_outdated(&shared).await };
+    let update = async move { shared.update_outdated().await };
     catalog.site.complete(update).await?;
     let network = ids::name_of(&catalog.site, request.query.get("networkmode"));
     if !network.is_empty() {
@@ -80,7 +71,7 @@ async fn call(
         ("GET", "json") => {
             let (inspected, ()) = tokio::join!(engine.json(request.head()), origin::share(&image));
             let mut inspected = inspected?;
-            origin::translate_image(&image, local, &mut inspected, &request);
+            image.translate(local, &mut inspected, &request);
             Ok(response::ok(&inspected))
         }
         ("POST", "tag") => {
@@ -98,7 +89,7 @@ async fn tag(catalog: &ImageCatalog, image: &ClusterImage, name: &str) -> Result
     let _ = resolve(catalog, name).await;
     let tagging = catalog.tags.new_tagging(&image.latest.id);
     for ImageCopy { engine, local } in &image.copies {
-        local::set_tag_on(engine, name, &local.local_id, &tagging).await?;
+        tagging.set_on(engine, name, &local.local_id).await?;
     }
     Ok(response::empty(StatusCode::CREATED))
 }
@@ -116,7 +107,7 @@ async fn save(catalog: &ImageCatalog, names: &[String], request: Request) -> Res
         return proxy::forward(&catalog.site, &copy.engine, request).await;
     }
     for image in &images {
-        copy::provide(catalog, image, &catalog.site.local).await?;
+        catalog.provide(image, &catalog.site.local).await?;
     }
     proxy::forward(&catalog.site, &catalog.site.local, request).await
 }

@@ -77,11 +77,9 @@ fn suitable_engine<'a>(image: &ClusterImage, node: &'a Node) -> Result<&'a Engin
         let error = Error::unavailable(format!("{name} {}", node.absence()));
         return Err(error.with_hint(format!("run arpanet2 doctor on {name}")));
     };
-    match image.obstacle(node) {
-        Some(obstacle) => {
-            let error = Error::conflict(format!("{name} {obstacle}"));
-            Err(error.with_hint(format!("pull the image on {name}")))
-        }
-        None => Ok(engine),
-    }
+    let Some(obstacle) = image.obstacle(node) else {
+        return Ok(engine);
+    };
+    let error = Error::conflict(format!("{name} {obstacle}"));
+    Err(error.with_hint(format!("pull the image on {name}")))
 }

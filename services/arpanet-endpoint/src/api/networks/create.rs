@@ -21,8 +21,7 @@ pub(super) async fn create(site: &Site, mut request: Request) -> Result<Response
         let message = format!("network with name {name} already exists");
         return Err(Error::conflict(message));
     }
-    let local = nodes.get(site.local.node);
-    let local = local.and_then(|node| node.info());
+    let local = nodes.info(site.local.node);
     let mut warning = None;
     if ["", "bridge"].contains(&body.field("Driver").text()) {
         let is_podman = local.is_some_and(|info| info.is_podman);

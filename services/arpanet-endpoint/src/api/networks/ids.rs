@@ -55,9 +55,8 @@ pub(crate) fn translate_creation(site: &Site, body: &mut Value) {
     }
     let config = body.field("NetworkingConfig");
     if config.field("EndpointsConfig").is_object() {
-        let endpoints = body
-            .field_mut("NetworkingConfig")
-            .field_mut("EndpointsConfig");
+        let config = body.field_mut("NetworkingConfig");
+        let endpoints = config.field_mut("EndpointsConfig");
         for (network, mut settings) in std::mem::take(endpoints.object_mut()) {
             let name = name_of(site, &network);
             forget_id(site, &name, &mut settings);

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use self::ids::{cluster_id, name_of};
 use super::prune_filters::PruneFilters;
-use crate::docker::{Json, NETWORK_DRIVER};
+use crate::docker::Json;
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
-use crate::networks::wait_on;
+use crate::networks::{is_cluster_copy, wait_on};
 use crate::transport::requests::ReleaseKeepers;
 use crate::transport::{Engine, Request, Response, Site, proxy, response};
 
@@ -21,13 +21,9 @@ use crate::transport::{Engine, Request, Response, Site, proxy, response};
 const ON_EVERY_ENGINE: [&str; 4] = ["bridge", "host", "none", "docker_gwbridge"];
 
 /// Handles `/networks/PATH`.
-pub(crate) async fn route(
-    inventories: &Inventories,
-    path: &str,
-    request: Request,
-) -> Result<Response> {
+pub(crate) async fn route(inventories: &Inventories, request: Request) -> Result<Response> {
     let site = &*inventories.site;
-    let method = request.method.clone();
+    let (method, path) = (request.method.clone(), &*request.subpath());
     let (network, action) = path.rsplit_once('/').unwrap_or((path, ""));
     match (method.as_str(), path, action) {
         ("GET", "", _) => Ok(response::ok(&list(site, request).await?.into())),
@@ -44,7 +40,7 @@ pub(crate) async fn route(
 
 /// Gives an engine's copy of a cluster network its id in the cluster, and the requested drivers.
 fn present(site: &Site, mut network: Value) -> Value {
-    if network["Driver"] == NETWORK_DRIVER {
+    if is_cluster_copy(&network) {
         if let Some(id) = cluster_id(site, network["Name"].text()) {
             network["Id"] = id.into();
         }
@@ -64,16 +60,10 @@ async fn list(site: &Site, mut request: Request) -> Result<Vec<Value>> {
     if filters.selects_unused() {
         let used = Request::get("/networks").filter("dangling", ["false"]);
         for used in nodes.ask_all(&used).await?.total().items() {
-            networks
-                .retain(|copy| copy["Driver"] != NETWORK_DRIVER || copy["Name"] != used["Name"]);
+            networks.retain(|copy| !is_cluster_copy(copy) || copy["Name"] != used["Name"]);
         }
     }
-    networks.sort_by_cached_key(|copy| {
-        (
-            copy["Name"].text().to_owned(),
-            copy["Driver"] != NETWORK_DRIVER,
-        )
-    });
+    networks.sort_by_cached_key(|copy| (copy["Name"].text().to_owned(), !is_cluster_copy(copy)));
     networks.dedup_by(|later, first| later["Name"] == first["Name"]);
     let is_selected = |network: &Value| {
         let has_id = |id: &str| network["Id"].text().contains(id.trim_matches(['^', '$']));
@@ -89,15 +79,11 @@ async fn list(site: &Site, mut request: Request) -> Result<Vec<Value>> {
 async fn find(site: &Site, reference: &str, mut request: Request) -> Result<Vec<(Engine, Value)>> {
     request.path = format!("/networks/{}", name_of(site, reference));
     let mut found = site.nodes().ask_all(&request).await?.found;
-    let local = site.local.node;
-    found.sort_by_key(|(engine, copy)| (copy["Driver"] != NETWORK_DRIVER, engine.node != local));
+    found.sort_by_key(|(engine, copy)| (!is_cluster_copy(copy), engine.node != site.local.node));
     match found.first() {
-        None => {
-            let message = format!("network {reference} not found");
-            return Err(Error::not_found(message));
-        }
-        Some((_, first)) if first["Driver"] != NETWORK_DRIVER => found.truncate(1),
-        Some(_) => found.retain(|(_, copy)| copy["Driver"] == NETWORK_DRIVER),
+        None => return Err(Error::not_found(format!("network {reference} not found"))),
+        Some((_, first)) if !is_cluster_copy(first) => found.truncate(1),
+        Some(_) => found.retain(|(_, copy)| is_cluster_copy(copy)),
     }
     Ok(found)
 }
@@ -120,10 +106,8 @@ async fn remove(site: &Site, reference: &str) -> Result<Response> {
         if let Some((_, container)) = copy["Containers"].entries().next() {
             let (network, container) = (copy["Name"].text(), container["Name"].text());
             let message = format!("network {network} has active endpoints (name:{container:?})");
-            return Err(
-                Error::new(Fault::Other(StatusCode::FORBIDDEN.as_u16()), message)
-                    .on_node(&engine.name),
-            );
+            let forbidden = Fault::Other(StatusCode::FORBIDDEN.as_u16());
+            return Err(Error::new(forbidden, message).on_node(&engine.name));
         }
     }
     let removals = copies.iter().map(|(engine, copy)| {
@@ -134,7 +118,7 @@ async fn remove(site: &Site, reference: &str) -> Result<Response> {
     // their copies before these requests arrive. One success is therefore enough.
     let results = join_all(Vec::from_iter(removals)).await;
     results.into_iter().reduce(Result::or).transpose()?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    Ok(response::done())
 }
 
 /// Removes the networks that no engine uses. An engine's own prune would also remove the networks

@@ -59,9 +59,8 @@ pub(super) async fn list(nodes: &Nodes, mut request: Request) -> Result<Response
     volumes.append(&mut requests);
     volumes.sort_by(|left, right| left["Name"].text().cmp(right["Name"].text()));
     let warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
-    Ok(response::ok(
-        &json!({"Volumes": volumes, "Warnings": warnings}),
-    ))
+    let list = json!({"Volumes": volumes, "Warnings": warnings});
+    Ok(response::ok(&list))
 }
 
 /// Changes the `name` filters so that `$` also matches before the suffix of a pending volume.

@@ -10,16 +10,12 @@ use crate::docker::{Json, PENDING_SUFFIX};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::VolumeSummary;
-use crate::transport::{ClusterLock, Node, Request, Response, Selection, proxy, response};
+use crate::transport::{ClusterLock, Node, Nodes, Request, Response, Selection, proxy, response};
 use crate::volumes::VolumeLocation;
 
 /// Handles `/volumes/PATH`.
-pub(crate) async fn route(
-    inventories: &Inventories,
-    path: &str,
-    request: Request,
-) -> Result<Response> {
-    match (request.method.clone().as_str(), path) {
+pub(crate) async fn route(inventories: &Inventories, request: Request) -> Result<Response> {
+    match (request.method.clone().as_str(), request.subpath().as_str()) {
         ("GET", "") => list::list(&inventories.site.nodes(), request).await,
         ("POST", "create") => create(inventories, request).await,
         ("POST", "prune") => prune::prune(&inventories.site.nodes(), &request).await,
@@ -62,20 +58,9 @@ async fn inspect(inventories: &Inventories, name: &str) -> Result<Response> {
     let volume = match VolumeLocation::find_even_if_moving(inventories, name).await {
         Ok(location) => shown(location),
         Err(error) if error.is_unavailable() => {
-            let lost = |node: &Node| {
-                Some(present_lost(
-                    node.volumes().find(|volume| volume.name == name)?,
-                    node,
-                ))
-            };
-            Some(
-                inventories
-                    .site
-                    .nodes()
-                    .iter()
-                    .find_map(lost)
-                    .ok_or(error)?,
-            )
+            let nodes = inventories.site.nodes();
+            let lost = |node: &Node| Some(present_lost(node.volume(name)?, node));
+            Some(nodes.iter().find_map(lost).ok_or(error)?)
         }
         Err(error) => return Err(error),
     };
@@ -88,12 +73,10 @@ async fn inspect(inventories: &Inventories, name: &str) -> Result<Response> {
 /// The volume is created at once if it is anonymous, or has settings that can refer to the entry
 /// node.
 async fn create(inventories: &Inventories, mut request: Request) -> Result<Response> {
+    let site = &inventories.site;
     let mut body = request.take_json().await?;
     let name = body.field("Name").text().to_owned();
-    let _lock = inventories
-        .site
-        .lock(ClusterLock::Volume(name.clone()))
-        .await?;
+    let _lock = site.lock(ClusterLock::Volume(name.clone())).await?;
     if !name.is_empty()
         && let Some(existing) =
             shown(VolumeLocation::find_even_if_moving(inventories, &name).await?)
@@ -106,30 +89,29 @@ async fn create(inventories: &Inventories, mut request: Request) -> Result<Respo
     if is_pending {
         *body.field_mut("Name") = format!("{name}{PENDING_SUFFIX}").into();
     }
-    let created = inventories.site.local.json(request.json(&body)).await;
+    let created = site.local.json(request.json(&body)).await;
     let created = created.map_err(without_suffix)?;
     if !is_pending {
-        inventories.site.local.announce(&[]).await?;
+        site.local.announce(&[]).await?;
     }
-    let created = present(created, &inventories.site.local.name);
+    let created = present(created, &site.local.name);
     Ok(response::json(StatusCode::CREATED, &created))
 }
 
 fn without_suffix(error: Error) -> Error {
-    Error::new(error.fault, error.message.replace(PENDING_SUFFIX, ""))
+    let message = error.message.replace(PENDING_SUFFIX, "");
+    Error { message, ..error }
 }
 
 async fn remove(inventories: &Inventories, name: &str, request: Request) -> Result<Response> {
-    let _lock = inventories
-        .site
-        .lock(ClusterLock::Volume(name.to_owned()))
-        .await?;
+    let site = &inventories.site;
+    let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
     let location = VolumeLocation::find(inventories, name).await?;
     if location.copies.is_empty() && location.requests.is_empty() {
-        return inventories.site.local.send(request).await;
+        return site.local.send(request).await;
     }
     if location.node().is_none() && !location.is_new() {
-        check_unused(inventories, name).await?;
+        check_unused(&site.nodes(), name).await?;
     }
     for (engine, _) in &location.copies {
         engine.json(request.head()).await?;
@@ -143,19 +125,15 @@ async fn remove(inventories: &Inventories, name: &str, request: Request) -> Resu
 ///
 /// Each engine checks only its own containers, and a plugin deletes the shared data at the first
 /// removal.
-async fn check_unused(inventories: &Inventories, name: &str) -> Result<()> {
-    let answers = inventories
-        .site
-        .nodes()
-        .list(Selection::Volume(name))
-        .await?;
+async fn check_unused(nodes: &Nodes, name: &str) -> Result<()> {
+    let answers = nodes.list(Selection::Volume(name)).await?;
     for (engine, list) in &answers.found {
         if let Some(user) = list.first() {
             let message = format!("remove {name}: volume is in use - [{}]", user.id());
             return Err(Error::conflict(message).on_node(&engine.name));
         }
     }
-    let has_copy = |node: &&Node| node.volumes().any(|volume| volume.name == name);
+    let has_copy = |node: &&Node| node.volume(name).is_some();
     match answers.unreachable.iter().find(has_copy) {
         Some(node) => Err(node.unreachable(&format!("the volume {name} can be in use"))),
         None => Ok(()),

@@ -22,14 +22,14 @@ fn hosts(layout: &[&str]) -> Vec<Host> {
 }
 
 fn describe(planner: &Planner<'_>) -> String {
-    let moves = planner.moves.iter().map(|it| match &it.to {
+    let moves = planner.moves.iter().map(|planned| match &planned.to {
         Ok(to) => format!(
             "{}{}{}",
-            String::from_iter(it.party.iter().map(|it| &*it.group)),
-            it.from.name,
+            String::from_iter(planned.party.iter().map(|member| &*member.group)),
+            planned.from.name,
             to.name
         ),
-        Err(reason) => format!("{}: {reason}", it.party[0].group),
+        Err(reason) => format!("{}: {reason}", planned.party[0].group),
     });
     Vec::from_iter(moves).join(" ")
 }
@@ -64,7 +64,7 @@ fn an_evacuation_spreads_replicas_and_names_each_cause() {
     planner.relocate(None, |node, _| node == hosts[0].candidate.address);
     let expected = "a02 a01 b: it has data c02 d: 1 has only 0 MiB of memory left, and 2 has only 0 MiB of memory left, and 3 is drained";
     assert_eq!(describe(&planner), expected);
-    let orders = Vec::from_iter(planner.moves.iter().map(|it| it.starts_first));
+    let orders = Vec::from_iter(planner.moves.iter().map(|planned| planned.starts_first));
     assert_eq!(orders, [true, true, false, false, false]);
 }
 
@@ -79,11 +79,13 @@ fn containers_with_a_common_volume_move_together_to_a_node_with_room() {
         resident.volumes = volumes.chars().map(String::from).collect();
         resident.name = resident.group.clone();
     }
-    hosts[0].disk.volumes = ["1", "2", "4"].map(|it| (it.to_owned(), 2 << 20)).into();
+    hosts[0].disk.volumes = ["1", "2", "4"]
+        .map(|name| (name.to_owned(), 2 << 20))
+        .into();
     (hosts[1].disk.room, hosts[2].disk.room) = (1 << 20, 5 << 20);
     let mut planner = Planner::new(&hosts, &NAMED);
-    planner.relocate(None, |node, it| {
-        node == hosts[0].candidate.address && it.group != "b"
+    planner.relocate(None, |node, resident| {
+        node == hosts[0].candidate.address && resident.group != "b"
     });
     let expected = "acb02 d: it shares a volume with e, and it has data e: it has data \
         f: 1 has disk space for only 1 of 2 MiB, and 2 has disk space for only 1 of 2 MiB";

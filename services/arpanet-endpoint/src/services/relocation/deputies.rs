@@ -38,7 +38,7 @@ struct Circumstances {
 
 /// Maintains the [`Protection`] of this node's containers.
 #[derive(Debug, Default)]
-pub(in crate::services) struct Deputies {
+pub(crate) struct Deputies {
     circumstances: Circumstances,
     /// The time of the last check of each protected container, by its id.
     checked: BTreeMap<String, Instant>,
@@ -46,19 +46,11 @@ pub(in crate::services) struct Deputies {
 
 impl Duty for Deputies {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
-        let (site, nodes, inventory) = (
-            &services.site,
-            services.site.nodes(),
-            services.site.inventory(),
-        );
+        let (site, inventories) = (&services.site, &services.inventories);
+        let (nodes, inventory) = (site.nodes(), site.inventory());
         let state = |node: &Node| {
-            (
-                node.address,
-                [
-                    node.engine.is_some(),
-                    !site.cluster.is_drained(node.address),
-                ],
-            )
+            let is_drained = site.cluster.is_drained(node.address);
+            (node.address, [node.engine.is_some(), !is_drained])
         };
         let current = Circumstances {
             settings: site.cluster.failover_settings(),
@@ -66,12 +58,10 @@ impl Duty for Deputies {
         };
         let has_changed = std::mem::replace(&mut self.circumstances, current) != self.circumstances;
         self.checked.retain(|id, time| {
+            let known = inventory.containers.get(id);
             !has_changed
                 && time.elapsed() < CHECK_INTERVAL
-                && inventory
-                    .containers
-                    .get(id)
-                    .is_some_and(ContainerSummary::is_serving)
+                && known.is_some_and(ContainerSummary::is_serving)
         });
         // While the engine is stopped, the host can be shutting down.
         let is_running = inventory.info.as_ref().is_some_and(|info| !info.is_stopped);
@@ -82,16 +72,11 @@ impl Duty for Deputies {
                 false => Ok(None),
             };
             let Ok(protection) = protection else { continue };
-            self.checked.extend(
-                protection
-                    .iter()
-                    .map(|_| (known.id.clone(), Instant::now())),
-            );
+            if protection.is_some() {
+                self.checked.insert(known.id.clone(), Instant::now());
+            }
             if known.protection() != protection.as_ref() {
-                let _ = services
-                    .inventories
-                    .set_protection(&known.id, protection)
-                    .await;
+                let _ = inventories.set_protection(&known.id, protection).await;
             }
         }
         Wake::After(POLL_INTERVAL)
@@ -105,22 +90,15 @@ async fn protect(services: &Services, known: &ContainerSummary) -> Result<Option
     if !has_policy && policy::fails_over(known.labels()) != Ok(Some(true)) {
         return Ok(None);
     }
-    Ok(Some(
-        match find_deputies(services, known, inspected).await {
-            Ok(deputies) => Protection {
-                deputies,
-                obstacle: None,
-            },
-            Err(error) if error.is_conflict() => {
-                let obstacle = Some(format!("{:.MAX_OBSTACLE_CHARACTERS$}", error.message));
-                Protection {
-                    deputies: Vec::new(),
-                    obstacle,
-                }
-            }
-            Err(error) => return Err(error),
-        },
-    ))
+    let mut protection = Protection::default();
+    match find_deputies(services, known, inspected).await {
+        Ok(deputies) => protection.deputies = deputies,
+        Err(error) if error.is_conflict() => {
+            protection.obstacle = Some(format!("{:.MAX_OBSTACLE_CHARACTERS$}", error.message));
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(Some(protection))
 }
 
 /// Returns the nodes that have got the recipe of a container.
@@ -141,19 +119,15 @@ async fn find_deputies(
         return Err(Error::conflict("its node has hidden its Docker API"));
     }
     let mut demands = Demands::of(&inspected.settings());
-    demands.architecture = nodes
-        .info(site.local.node)
-        .map(|info| info.architecture.clone())
-        .unwrap_or_default();
+    let info = nodes.info(site.local.node);
+    demands.architecture = info.iter().map(|info| &*info.architecture).collect();
     let mut package = Package::new(services, inspected, false).await?;
     let mut hosts = survey::hosts(&services.inventories).await?;
     fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());
     let grace = site.cluster.failover_settings().grace();
-    for host in hosts
-        .iter()
-        .filter(|host| host.candidate.address != site.local.node)
-    {
+    hosts.retain(|host| host.candidate.address != site.local.node);
+    for host in &hosts {
         let (node, name) = (host.candidate.address, &host.candidate.name);
         let was_deputy = known.deputies().contains(&node);
         match (nodes.engine(node), host.exclusion(&demands)) {
@@ -185,10 +159,8 @@ async fn find_deputies(
 async fn deliver(services: &Services, package: &mut Package, deputy: &Engine) -> Result<()> {
     package.send_images(&services.images, deputy).await?;
     let (id, arrival) = (&package.arrival.recipe.id, json!(package.arrival));
-    if !deputy
-        .ask(HasRecipe::with(id, store::digest(&arrival)))
-        .await?
-    {
+    let has_recipe = HasRecipe::with(id, store::digest(&arrival));
+    if !deputy.ask(has_recipe).await? {
         deputy.ask(StoreRecipe::with(id, &arrival)).await?;
     }
     Ok(())

@@ -27,7 +27,7 @@ const DEPUTY_DELAY: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(in crate::services) struct Failover {
+pub(crate) struct Failover {
     down_since: BTreeMap<NodeAddr, Instant>,
     /// The time of the last attempt for each lost container, by its id.
     attempts: BTreeMap<String, Instant>,
@@ -37,30 +37,20 @@ pub(in crate::services) struct Failover {
 impl Duty for Failover {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         let (site, nodes) = (&services.site, services.site.nodes());
-        let (live, has_quorum) = (
-            BTreeSet::from_iter(site.cluster.live_nodes()),
-            site.cluster.has_quorum(),
-        );
+        let live = BTreeSet::from_iter(site.cluster.live_nodes());
+        let has_quorum = site.cluster.has_quorum();
         // The period begins anew whenever the node returns, or this side loses its majority.
         self.down_since
             .retain(|node, _| has_quorum && !live.contains(node) && nodes.has(*node));
         self.attempts
             .retain(|_, time| time.elapsed() < RETRY_INTERVAL);
         let (mut dead, mut pause) = (BTreeSet::new(), POLL_INTERVAL);
-        for node in Vec::from_iter(
-            nodes
-                .iter()
-                .filter(|node| has_quorum && !live.contains(&node.address)),
-        ) {
-            let unnoticed = site
-                .cluster
-                .downtime(node.address)
-                .unwrap_or_default()
-                .min(POLL_INTERVAL);
-            let since = *self
-                .down_since
-                .entry(node.address)
-                .or_insert_with(|| Instant::now() - unnoticed);
+        let is_down = |node: &&Node| has_quorum && !live.contains(&node.address);
+        for node in Vec::from_iter(nodes.iter().filter(is_down)) {
+            let downtime = site.cluster.downtime(node.address).unwrap_or_default();
+            let unnoticed = downtime.min(POLL_INTERVAL);
+            let entry = self.down_since.entry(node.address);
+            let since = *entry.or_insert_with(|| Instant::now() - unnoticed);
             let due = since + grace_period(site, node).await;
             let Some(overdue) = Instant::now().checked_duration_since(due) else {
                 pause = pause.min(due - Instant::now());
@@ -68,11 +58,9 @@ impl Duty for Failover {
             };
             dead.insert(node.address);
             for lost in services.inventories.lost_on(node) {
-                if is_due(site, &lost.summary, &live, overdue)
-                    && !self.attempts.contains_key(&lost.summary.id)
-                {
-                    self.attempts
-                        .insert(lost.summary.id.clone(), Instant::now());
+                let id = &lost.summary.id;
+                if is_due(site, &lost.summary, &live, overdue) && !self.attempts.contains_key(id) {
+                    self.attempts.insert(id.clone(), Instant::now());
                     site.spawn(take_over_and_log(Arc::clone(services), lost));
                 }
             }
@@ -93,7 +81,7 @@ async fn grace_period(site: &Site, node: &Node) -> Duration {
 }
 
 /// Whether its label requests failover, or else the setting for restart policies can.
-pub(in crate::services) fn is_requested(site: &Site, container: &ContainerSummary) -> bool {
+pub(crate) fn is_requested(site: &Site, container: &ContainerSummary) -> bool {
     let label = policy::fails_over(container.labels()).ok().flatten();
     label.unwrap_or_else(|| site.cluster.failover_settings().by_restart_policy)
 }
@@ -104,11 +92,8 @@ fn is_due(
     live: &BTreeSet<NodeAddr>,
     overdue: Duration,
 ) -> bool {
-    let mut turns = lost
-        .deputies()
-        .iter()
-        .filter(|deputy| live.contains(deputy))
-        .zip(0..);
+    let deputies = lost.deputies().iter();
+    let mut turns = deputies.filter(|deputy| live.contains(deputy)).zip(0..);
     lost.is_running
         && is_requested(site, lost)
         && turns.any(|(node, turn)| *node == site.local.node && overdue >= DEPUTY_DELAY * turn)
@@ -151,25 +136,20 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
     if !site.cluster.has_quorum() {
         return Err(Error::unavailable("this node has lost its majority"));
     }
-    let generation = Generation::after(
-        members.iter().map(|member| member.generation),
-        Order::Failover,
-    );
+    let earlier = members.iter().map(|member| member.generation);
+    let generation = Generation::after(earlier, Order::Failover);
     let successor = Successor::new(generation).create(services, arrival).await?;
     driver.take_over(&site.local, &successor).await?;
-    store::remove(site, Stored::Recipe, &lost.id)
-        .await
-        .map(|()| true)
+    store::remove(site, Stored::Recipe, &lost.id).await?;
+    Ok(true)
 }
 
 /// Keeps a lost container from failing over, because a client has stopped it.
 pub(crate) async fn cancel(nodes: &Nodes, lost: &ContainerSummary) -> Result<()> {
-    for deputy in Vec::from_iter(
-        lost.deputies()
-            .iter()
-            .filter_map(|node| nodes.engine(*node)),
-    ) {
-        deputy.ask(DiscardRecipe::with(&lost.id)).await?;
+    for node in lost.deputies() {
+        if let Some(deputy) = nodes.engine(*node) {
+            deputy.ask(DiscardRecipe::with(&lost.id)).await?;
+        }
     }
     Ok(())
 }

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::survey;
 use super::transfer::{BeginTransfer, Started};
+use crate::decisions::fit::Host;
 use crate::decisions::moves::{Move, Planner, Resident};
-use crate::decisions::placement::Candidate;
 use crate::docker::PENDING_SUFFIX;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
@@ -48,9 +48,8 @@ pub(crate) async fn move_containers(
         Error::conflict("another command is moving containers")
             .with_hint("wait for its end, and repeat the command")
     };
-    let mut lease = timeout(LOCK_TIMEOUT, site.lock_all(locks))
-        .await
-        .map_err(busy)??;
+    let lease = timeout(LOCK_TIMEOUT, site.lock_all(locks)).await;
+    let mut lease = lease.map_err(busy)??;
     let with_volumes = request.volumes && request.goal != MoveGoal::Rebalance;
     let mut hosts = survey::take(inventories, with_volumes).await?;
     let (events, receiver) = mpsc::unbounded_channel();
@@ -80,19 +79,13 @@ pub(crate) async fn move_containers(
                 sleep(RETRY_INTERVAL).await;
                 hosts = survey::take(inventories, false).await?;
             }
-            for Candidate {
-                name,
-                obstacle,
-                address,
-                ..
-            } in hosts.iter().map(|host| &host.candidate)
-            {
-                if let Some(obstacle) = obstacle.as_ref().filter(|_| nodes.info(*address).is_some())
+            for Host { candidate, .. } in &hosts {
+                if let Some(obstacle) = &candidate.obstacle
+                    && nodes.info(candidate.address).is_some()
                 {
-                    let reason = Error::conflict(format!(
-                        "this node gets no containers, because it {obstacle}"
-                    ));
-                    let _ = events.send(refusal(name, name, &reason));
+                    let reason = format!("this node gets no containers, because it {obstacle}");
+                    let name = &candidate.name;
+                    let _ = events.send(refusal(name, name, &Error::conflict(reason)));
                 }
             }
         }
@@ -110,16 +103,13 @@ pub(crate) async fn move_containers(
     }
     let mut jobs = Vec::new();
     for planned in &planner.moves {
-        planned
-            .party
-            .iter()
-            .for_each(|resident| drop(events.send(describe(planned, resident))));
+        for resident in &planned.party {
+            let _ = events.send(describe(planned, resident));
+        }
         jobs.extend(Job::new(planned).filter(|_| !request.dry_run));
     }
-    if let MoveGoal::Evacuate {
-        node,
-        home: Some(home),
-    } = request.goal
+    if let MoveGoal::Evacuate { node, home } = request.goal
+        && let Some(home) = home
         && !request.dry_run
     {
         homes::hand_over(&site.cluster, node, home).await?;
@@ -144,31 +134,21 @@ async fn report_remains(
     events: &Events,
 ) -> Result<()> {
     if home == Some(node) {
-        return Err(
-            Error::invalid("a node cannot hand its ports over to itself")
-                .with_hint("name another node"),
-        );
+        let error = Error::invalid("a node cannot hand its ports over to itself");
+        return Err(error.with_hint("name another node"));
     }
     let nodes = site.nodes();
     let (from, to) = (nodes.name(node), home.map(|home| nodes.name(home)));
     for (project, ports) in homes::ports_of(site, node, with_volumes) {
         let ports = Some(Vec::from_iter(ports).join(", "));
-        let _ = events.send(MoveEvent::new(
-            project,
-            from.clone(),
-            to.clone(),
-            MoveState::Ports,
-            ports,
-        ));
+        let event = MoveEvent::new(project, from.clone(), to.clone(), MoveState::Ports, ports);
+        let _ = events.send(event);
     }
     if let Some(engine) = nodes.engine(node).filter(|_| with_volumes) {
         for volume in engine.unused_volumes().await? {
             if !volume.is_shared() && !volume.name().ends_with(PENDING_SUFFIX) {
-                let _ = events.send(refusal(
-                    volume.name(),
-                    &from,
-                    &Error::conflict("no container uses this volume"),
-                ));
+                let reason = Error::conflict("no container uses this volume");
+                let _ = events.send(refusal(volume.name(), &from, &reason));
             }
         }
     }
@@ -176,13 +156,8 @@ async fn report_remains(
 }
 
 fn refusal(name: &str, node: &str, reason: &Error) -> MoveEvent {
-    let mut event = MoveEvent::new(
-        name.to_owned(),
-        node.to_owned(),
-        None,
-        MoveState::Refused,
-        Some(reason.message.clone()),
-    );
+    let detail = Some(reason.message.clone());
+    let mut event = MoveEvent::new(name.into(), node.into(), None, MoveState::Refused, detail);
     event.hint.clone_from(&reason.hint);
     event
 }
@@ -196,26 +171,20 @@ fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
         Ok(to) => Some(to.name.clone()),
         Err(reason) => return refusal(&resident.name, &planned.from.name, reason),
     };
-    let mut clauses = vec![String::from(
-        match (resident.is_running, planned.starts_first) {
-            (false, _) => "stays stopped",
-            (true, true) => "starts first",
-            (true, false) => "stops first",
-        },
-    )];
+    let order = match (resident.is_running, planned.starts_first) {
+        (false, _) => "stays stopped",
+        (true, true) => "starts first",
+        (true, false) => "stops first",
+    };
+    let mut clauses = vec![order.to_owned()];
     match planned.party[0] {
         first if first.id != resident.id => clauses.push(format!("together with {}", first.name)),
         first if first.volumes.is_empty() => {}
         _ => clauses.push(format!("with {} MiB of volumes", mebibytes(planned.bytes))),
     }
     clauses.extend(resident.has_hook.then(|| format!("and {HOOK_WARNING}")));
-    MoveEvent::new(
-        resident.name.clone(),
-        planned.from.name.clone(),
-        to,
-        MoveState::Planned,
-        Some(clauses.join(", ")),
-    )
+    let (name, from) = (resident.name.clone(), planned.from.name.clone());
+    MoveEvent::new(name, from, to, MoveState::Planned, Some(clauses.join(", ")))
 }
 
 /// A planned move of containers that share volumes, or of a single one.
@@ -232,12 +201,10 @@ struct Job {
 impl Job {
     /// Returns `None` for a refused move.
     fn new(planned: &Move<'_>) -> Option<Self> {
-        let party = planned.party.iter();
+        let with_plan = |resident: &&Resident| ((*resident).clone(), describe(planned, resident));
         Some(Self {
             to: planned.to.as_ref().ok()?.address,
-            party: party
-                .map(|&resident| (resident.clone(), describe(planned, resident)))
-                .collect(),
+            party: planned.party.iter().map(with_plan).collect(),
             from: planned.from.address,
             starts_first: planned.starts_first,
             bytes: planned.bytes,
@@ -255,61 +222,40 @@ impl Job {
         }
         let (first, first_plan) = &self.party[0];
         let progress = |bytes: u64| {
-            let detail = format!(
-                "{} of {} MiB",
-                mebibytes(bytes.min(self.bytes)),
-                mebibytes(self.bytes)
-            );
+            let copied = mebibytes(bytes.min(self.bytes));
+            let detail = format!("{copied} of {} MiB", mebibytes(self.bytes));
             report(first_plan, MoveState::Copying, Some(detail), None);
         };
-        let nodes = inventories.site.nodes();
-        let apply = async {
-            let (source, target) = (nodes.live_engine(self.from)?, nodes.live_engine(self.to)?);
-            match first.has_volumes {
-                true => {
-                    self.transfer(&inventories.site, source, target, progress)
-                        .await
-                }
-                false => self.replace(inventories, &first.id, source, target).await,
-            }
+        let result = match first.has_volumes {
+            true => self.transfer(&inventories.site, progress).await,
+            false => self.replace(inventories, &first.id).await,
         };
-        let result = apply.await;
         for (resident, plan) in &self.party {
-            match &result {
-                Ok(()) => report(
-                    plan,
-                    MoveState::Moved,
-                    resident.has_hook.then(|| HOOK_WARNING.to_owned()),
-                    None,
-                ),
-                Err(error) => report(
-                    plan,
-                    MoveState::Failed,
-                    Some(error.message.clone()),
-                    error.hint.clone(),
-                ),
+            let warning = resident.has_hook.then(|| HOOK_WARNING.to_owned());
+            match result.clone() {
+                Ok(()) => report(plan, MoveState::Moved, warning, None),
+                Err(error) => report(plan, MoveState::Failed, Some(error.message), error.hint),
             }
         }
     }
 
+    /// Returns the source and the target.
+    fn engines(&self, site: &Site) -> Result<[Engine; 2]> {
+        let nodes = site.nodes();
+        Ok([nodes.live_engine(self.from)?, nodes.live_engine(self.to)?].map(Engine::clone))
+    }
+
     /// Moves a container without data.
-    async fn replace(
-        &self,
-        inventories: &Inventories,
-        id: &str,
-        source: &Engine,
-        target: &Engine,
-    ) -> Result<()> {
+    async fn replace(&self, inventories: &Inventories, id: &str) -> Result<()> {
+        let [source, target] = &self.engines(&inventories.site)?;
         let service = source.inspect(id).await?.unit();
         let arrival = source.ask(SendContainer::with(id, target.node)).await?;
         let mut driver = Driver::lock(inventories, service.clone()).await?;
         let members = driver.members().await?;
         let is_settled = members.iter().all(|member| member.place == Place::Current);
         let Some(member) = members.iter().find(|member| member.id == id && is_settled) else {
-            return Err(
-                Error::conflict(format!("{service} is in the middle of a deploy"))
-                    .with_hint("complete it with docker compose up"),
-            );
+            let error = Error::conflict(format!("{service} is in the middle of a deploy"));
+            return Err(error.with_hint("complete it with docker compose up"));
         };
         let order = match (member.is_running, self.starts_first) {
             (false, _) => Order::MoveStopped,
@@ -322,61 +268,44 @@ impl Job {
     }
 
     /// Moves containers with their volumes. A successor that has started can have written data, so it is not rolled back.
-    async fn transfer(
-        &self,
-        site: &Site,
-        source: &Engine,
-        target: &Engine,
-        progress: impl FnMut(u64),
-    ) -> Result<()> {
+    async fn transfer(&self, site: &Site, progress: impl FnMut(u64)) -> Result<()> {
+        let [source, target] = &self.engines(site)?;
         let (from, to) = (&source.name, &target.name);
         let ids = Vec::from_iter(self.party.iter().map(|(resident, _)| resident.id.clone()));
-        let started: Started = match source
-            .follow(BeginTransfer::with(target.node, ids), progress)
-            .await
-        {
+        let begin = BeginTransfer::with(target.node, ids);
+        let started: Started = match source.follow(begin, progress).await {
             Err(error) if error.is_unavailable() => {
                 let hint = format!(
                     "unless arpanet2 status shows it on {to}, {from} completes or undoes the move when it returns"
                 );
-                return Err(Error::unavailable(format!(
-                    "the result is unknown, because {}",
-                    error.message
-                ))
-                .with_hint(hint));
+                let message = format!("the result is unknown, because {}", error.message);
+                return Err(Error::unavailable(message).with_hint(hint));
             }
             started => started?,
         };
         for (name, result) in started {
             let verdict = match result {
-                Ok(id) => readiness::wait_until_ready(site, target, &id).await?,
+                Ok(id) => readiness::wait_until_ready(target, &id).await?,
                 Err(error) => Err(format!("could not start: {error}")),
             };
-            verdict.map_err(|cause| {
-                Error::conflict(format!(
-                    "its volumes have arrived on {to}, but {name} {cause}"
-                ))
-                .with_hint(format!(
+            if let Err(cause) = verdict {
+                let message = format!("its volumes have arrived on {to}, but {name} {cause}");
+                let hint = format!(
                     "correct the cause there, or run arpanet2 move {name} --volumes --to {from}"
-                ))
-            })?;
+                );
+                return Err(Error::conflict(message).with_hint(hint));
+            }
         }
         Ok(())
     }
 }
 
 /// Handles [`SendContainer`].
-pub(crate) async fn send(
-    services: &Services,
-    SendContainer { container, node }: SendContainer,
-) -> Result<Arrival> {
-    let (inspected, nodes) = (
-        services.site.local.inspect(&container).await?,
-        services.site.nodes(),
-    );
+pub(crate) async fn send(services: &Services, request: SendContainer) -> Result<Arrival> {
+    let inspected = services.site.local.inspect(&request.container).await?;
+    let nodes = services.site.nodes();
     let mut package = Package::new(services, inspected, false).await?;
-    package
-        .send_images(&services.images, nodes.live_engine(node)?)
-        .await?;
+    let target = nodes.live_engine(request.node)?;
+    package.send_images(&services.images, target).await?;
     Ok(package.arrival)
 }

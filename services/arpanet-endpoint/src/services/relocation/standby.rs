@@ -29,10 +29,8 @@ peer_requests! {
 }
 
 /// Handles [`HasRecipe`].
-pub(crate) async fn has_recipe(
-    inventories: &Inventories,
-    HasRecipe { container, digest }: HasRecipe,
-) -> Result<bool> {
+pub(crate) async fn has_recipe(inventories: &Inventories, request: HasRecipe) -> Result<bool> {
+    let HasRecipe { container, digest } = request;
     match store::read(&inventories.site, Stored::Recipe, &container).await {
         Ok(Some(stored)) if store::digest(&stored) == digest => {
             keep(inventories, &container).await.map(|()| true)
@@ -42,10 +40,8 @@ pub(crate) async fn has_recipe(
 }
 
 /// Handles [`StoreRecipe`].
-pub(crate) async fn store_recipe(
-    inventories: &Inventories,
-    StoreRecipe { container, arrival }: StoreRecipe,
-) -> Result<()> {
+pub(crate) async fn store_recipe(inventories: &Inventories, request: StoreRecipe) -> Result<()> {
+    let StoreRecipe { container, arrival } = request;
     store::write(&inventories.site, Stored::Recipe, &container, &arrival).await?;
     keep(inventories, &container).await
 }
@@ -74,26 +70,22 @@ async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
 
 /// Returns the claims for containers that this node will not take over.
 async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
-    let (nodes, removals, mut unneeded) = (
-        inventories.site.nodes(),
-        inventories.removals(),
-        BTreeSet::new(),
-    );
+    let site = &inventories.site;
+    let (nodes, removals) = (site.nodes(), inventories.removals());
+    let mut unneeded = BTreeSet::new();
     for owner in inventories.claims.owners() {
         let Owner::Recipe(id) = &owner else { continue };
         let can_fail_over = nodes
             .container(id)
             .is_some_and(|(_, known)| known.is_running && !removals.covers(known));
-        if !can_fail_over
-            || store::contains(&inventories.site, Stored::Recipe, id).await == Ok(false)
-        {
+        if !can_fail_over || store::contains(site, Stored::Recipe, id).await == Ok(false) {
             unneeded.insert(owner);
         }
     }
     unneeded
 }
 
-/// Handles [`ReleaseKeepers`].
+/// Handles [`ReleaseKeepers`](crate::transport::requests::ReleaseKeepers).
 pub(crate) async fn release_unneeded(inventories: Arc<Inventories>) -> Result<()> {
     for owner in find_unneeded(&inventories).await {
         keepers::release(&inventories, &owner).await?;
@@ -103,7 +95,7 @@ pub(crate) async fn release_unneeded(inventories: Arc<Inventories>) -> Result<()
 
 /// Ends the keepers of the recipes that are no longer needed.
 #[derive(Debug, Default)]
-pub(in crate::services) struct Standby {
+pub(crate) struct Standby {
     unneeded: BTreeSet<Owner>,
 }
 
@@ -120,10 +112,8 @@ impl Duty for Standby {
     }
 
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
-        let earlier = std::mem::replace(
-            &mut self.unneeded,
-            find_unneeded(&services.inventories).await,
-        );
+        let unneeded = find_unneeded(&services.inventories).await;
+        let earlier = std::mem::replace(&mut self.unneeded, unneeded);
         for owner in &earlier & &self.unneeded {
             let _ = keepers::release(&services.inventories, &owner).await;
         }

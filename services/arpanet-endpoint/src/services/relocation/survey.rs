@@ -1,4 +1,4 @@
-//! Collects the nodes and their containers for the [planner](Planner), and checks the names in a request.
+//! Collects the nodes and their containers for the [planner](crate::decisions::moves::Planner), and checks the names in a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,31 +18,26 @@ use crate::transport::{Node, Site};
 
 /// Returns all members as the targets of moves and as deputies.
 pub(super) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
-    let (statuses, nodes) = (
-        inventories.site.cluster.nodes().await?,
-        inventories.site.nodes(),
-    );
+    let statuses = inventories.site.cluster.nodes().await?;
+    let nodes = inventories.site.nodes();
     let occupants = Occupant::all(&nodes, &inventories.removals(), |_| false);
-    Ok(Host::all_for_successors(&nodes, &statuses, &occupants))
+    let mut hosts = Host::all(&nodes, &statuses, &occupants, &[]);
+    Host::adapt_to_successors(&mut hosts, &nodes);
+    Ok(hosts)
 }
 
 /// Same as [`hosts`], with their containers.
 pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Result<Vec<Host>> {
     let nodes = inventories.site.nodes();
-    if let Some(Node { name, .. }) = nodes
-        .iter()
-        .find(|node| node.is(|info| !info.replaces_containers))
-    {
+    let is_outdated = |node: &&Node| node.is(|info| !info.replaces_containers);
+    if let Some(Node { name, .. }) = nodes.iter().find(is_outdated) {
         let message =
             format!("containers cannot move while {name} has an earlier version of arpanet2");
         return Err(Error::conflict(message).with_hint(format!("run arpanet2 upgrade on {name}")));
     }
-    let lists = nodes
-        .ask_each(ListResidents::with(with_volumes))
-        .await?
-        .found;
-    let mut lists =
-        BTreeMap::from_iter(lists.into_iter().map(|(engine, list)| (engine.node, list)));
+    let answers = nodes.ask_each(ListResidents::with(with_volumes)).await?;
+    let lists = answers.found.into_iter();
+    let mut lists = BTreeMap::from_iter(lists.map(|(engine, list)| (engine.node, list)));
     let mut hosts = hosts(inventories).await?;
     for host in &mut hosts {
         match lists.remove(&host.candidate.address) {
@@ -58,19 +53,14 @@ pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Resul
 }
 
 fn exclude(host: &mut Host, obstacle: &str) {
-    host.candidate
-        .obstacle
-        .get_or_insert_with(|| obstacle.to_owned());
+    host.candidate.obstacle.get_or_insert(obstacle.to_owned());
 }
 
 /// Whether a live node that is not drained has a Docker engine that does not respond.
 pub(super) fn is_starting(site: &Site, host: &Host) -> bool {
     let node = host.candidate.address;
     host.candidate.obstacle.is_some()
-        && host
-            .info
-            .as_ref()
-            .is_some_and(|info| !info.is_hidden && !info.is_podman)
+        && matches!(&host.info, Some(info) if !info.is_hidden && !info.is_podman)
         && site.cluster.live_nodes().contains(&node)
         && !site.cluster.is_drained(node)
 }
@@ -97,18 +87,13 @@ pub(super) fn check_source(
     node: NodeAddr,
 ) -> Result<()> {
     let (host, nodes) = (find_host(hosts, node)?, inventories.site.nodes());
-    match nodes
-        .get(node)
-        .filter(|node| host.residents.is_empty() && !inventories.lost_on(node).is_empty())
-    {
-        Some(Node { name, .. }) => Err(Error::unavailable(format!(
-            "the containers of {name} cannot move, because it is unreachable"
-        ))
-        .with_hint(format!(
-            "start {name}, or replace them with docker compose up"
-        ))),
-        None => Ok(()),
-    }
+    let is_lost = |node: &&Node| host.residents.is_empty() && !inventories.lost_on(node).is_empty();
+    let Some(Node { name, .. }) = nodes.get(node).filter(is_lost) else {
+        return Ok(());
+    };
+    let message = format!("the containers of {name} cannot move, because it is unreachable");
+    let hint = format!("start {name}, or replace them with docker compose up");
+    Err(Error::unavailable(message).with_hint(hint))
 }
 
 /// Returns the id of a container.
@@ -117,19 +102,15 @@ pub(super) async fn select(
     hosts: &[Host],
     reference: &str,
 ) -> Result<String> {
-    let found = inventories
-        .find(reference)
-        .await
-        .map_err(|error| match error.is_not_found() {
-            true => error.with_hint("docker --context arpanet2 ps -a lists the containers"),
-            false => error,
-        })?;
+    let found = match inventories.find(reference).await {
+        Err(error) if error.is_not_found() => {
+            return Err(error.with_hint("docker --context arpanet2 ps -a lists the containers"));
+        }
+        found => found?,
+    };
     let id = found.container().id().to_owned();
-    match (find_host(hosts, found.into_engine()?.node)?
-        .residents
-        .iter())
-    .any(|resident| resident.id == id)
-    {
+    let host = find_host(hosts, found.into_engine()?.node)?;
+    match host.residents.iter().any(|resident| resident.id == id) {
         true => Ok(id),
         false => Err(Error::conflict(format!(
             "{reference} cannot move, because it was not created through the cluster endpoint"
@@ -147,10 +128,8 @@ pub(super) async fn measure_disks(
     let (nodes, mut requests) = (inventories.site.nodes(), Vec::new());
     for host in hosts {
         let node = host.candidate.address;
-        let selected = host
-            .residents
-            .iter()
-            .filter(|resident| is_selected(node, resident));
+        let residents = host.residents.iter();
+        let selected = residents.filter(|resident| is_selected(node, resident));
         let parties = selected.map(|resident| host.party(resident));
         let movable = parties.filter(|party| party.iter().all(|member| member.obstacle.is_none()));
         let names =
@@ -159,10 +138,8 @@ pub(super) async fn measure_disks(
             .iter()
             .try_for_each(|name| inventories.check_volume_not_moving(name))?;
         requests.extend(nodes.engine(node).map(|engine| async move {
-            match engine
-                .ask(MeasureDisk::with(Vec::from_iter(names.clone())))
-                .await
-            {
+            let measure = MeasureDisk::with(Vec::from_iter(names.clone()));
+            match engine.ask(measure).await {
                 Ok(disk) => host.disk = disk,
                 Err(error) if !names.is_empty() => return Err(error),
                 Err(_) => exclude(host, "cannot receive volumes"),

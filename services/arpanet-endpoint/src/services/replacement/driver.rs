@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::readiness::Verify;
 use super::retirement::Retire;
 use super::{members, readiness};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, Removal, ServiceId};
+use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
 use crate::services::{addresses, start};
 use crate::transport::retry::{RETRY_INTERVAL, outlast_prunes};
 use crate::transport::{ClusterLock, Engine, Lease, Site};
@@ -23,15 +24,12 @@ const RETRY_TIME: Duration = Duration::from_secs(15);
 /// Starts an inspected successor, and returns when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
 /// # Errors
-/// After a rollback, with the cause. [`Fault::Unavailable`] if its node stays unreachable.
+/// After a rollback, with the cause. [`Fault::Unavailable`](crate::error::Fault::Unavailable) if its node stays unreachable.
 pub(crate) async fn deploy(inventories: Arc<Inventories>, successor: Container) -> Result<()> {
     let (service, key) = (successor.unit(), successor.key());
     let mut driver = Driver::lock(&inventories, service.clone()).await?;
     let members = driver.run(Some(key)).await?;
-    let named = members
-        .iter()
-        .find(|member| member.key == key && member.place == Place::Current);
-    match (driver.failure, named) {
+    match (driver.failure, find_current(&members, key)) {
         (None, Some(_)) => Ok(()),
         (Some(failure), Some(member)) if member.generation.number > failure.generation => Ok(()),
         (None, None) => {
@@ -42,19 +40,23 @@ pub(crate) async fn deploy(inventories: Arc<Inventories>, successor: Container) 
             Err(Error::conflict(message).with_hint("run docker compose up again"))
         }
         (Some(Failure { generation, cause }), _) => {
-            let remaining = members
-                .iter()
-                .filter(|member| member.generation.number == generation);
-            let exception =
-                match Vec::from_iter(remaining.map(|member| member.name.as_str())).join(", ") {
-                    names if names.is_empty() => names,
-                    names => format!(", except for {names}, whose predecessor could not return"),
-                };
+            let is_remaining = |member: &&Member| member.generation.number == generation;
+            let remaining = members.iter().filter(is_remaining);
+            let names = Vec::from_iter(remaining.map(|member| member.name.as_str())).join(", ");
+            let exception = match names.is_empty() {
+                true => names,
+                false => format!(", except for {names}, whose predecessor could not return"),
+            };
             Err(Error::internal(format!(
                 "the new version of {service} was rolled back{exception}: {cause}"
             )))
         }
     }
+}
+
+/// Returns the container with a key, if it has the name of its replica.
+fn find_current<'a>(members: &'a [Member], key: &str) -> Option<&'a Member> {
+    (members.iter()).find(|member| member.key == key && member.place == Place::Current)
 }
 
 /// A generation that has been rolled back.
@@ -64,7 +66,7 @@ struct Failure {
 }
 
 /// The holder of the lock of a service.
-pub(in crate::services) struct Driver<'a> {
+pub(crate) struct Driver<'a> {
     inventories: &'a Inventories,
     site: &'a Site,
     service: ServiceId,
@@ -76,10 +78,7 @@ pub(in crate::services) struct Driver<'a> {
 
 impl<'a> Driver<'a> {
     /// Waits until no other task of any node changes the service.
-    pub(in crate::services) async fn lock(
-        inventories: &'a Inventories,
-        service: ServiceId,
-    ) -> Result<Self> {
+    pub(crate) async fn lock(inventories: &'a Inventories, service: ServiceId) -> Result<Self> {
         let site = &*inventories.site;
         let lease = site.lock(ClusterLock::Service(service.clone())).await?;
         Ok(Self {
@@ -93,7 +92,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Another task can have changed the service while the lock was lost. So that is taken again before each list.
-    pub(in crate::services) async fn members(&mut self) -> Result<Vec<Member>> {
+    pub(crate) async fn members(&mut self) -> Result<Vec<Member>> {
         self.lease.renew(self.site).await?;
         members::list(self.inventories, &self.service).await
     }
@@ -102,26 +101,18 @@ impl<'a> Driver<'a> {
     ///
     /// # Errors
     /// After a rollback, with the cause.
-    pub(in crate::services) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
+    pub(crate) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
         let enlist = || async {
             let restored = self.inventories.substitute(id, false).await;
-            let successor = Member::live(
-                engine.node,
-                &engine.inspect(restored.as_deref().unwrap_or(id)).await?,
-            );
-            members::rename(engine, &successor, Place::Next)
-                .await
-                .map(|()| successor.key)
+            let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
+            let successor = Member::live(engine.node, &inspected);
+            members::rename(engine, &successor, Place::Next).await?;
+            Ok(successor.key)
         };
         let key = outlast_prunes(enlist).await?;
         let members = self.run(Some(&key)).await?;
         match self.failure {
-            _ if members
-                .iter()
-                .any(|member| member.key == key && member.place == Place::Current) =>
-            {
-                Ok(())
-            }
+            _ if find_current(&members, &key).is_some() => Ok(()),
             Some(failure) => Err(Error::conflict(failure.cause)),
             None => Err(Error::conflict(
                 "a client has stopped or replaced it meanwhile",
@@ -164,18 +155,13 @@ impl<'a> Driver<'a> {
                     return Err(self.unreachable(member));
                 }
                 None => {
-                    self.inventories
-                        .remove_later(Removal::new(member.node, &member.key))
-                        .await?;
+                    members::remove_later(self.inventories, member).await?;
                     continue;
                 }
             };
             if let Err(error) = result {
-                if failing_since
-                    .insert(earlier_failure.unwrap_or_else(Instant::now))
-                    .elapsed()
-                    > RETRY_TIME
-                {
+                let since = failing_since.insert(earlier_failure.unwrap_or_else(Instant::now));
+                if since.elapsed() > RETRY_TIME {
                     return Err(error);
                 }
                 tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
@@ -185,29 +171,23 @@ impl<'a> Driver<'a> {
     }
 
     fn has_failed(&self, generation: u64) -> bool {
-        self.failure
-            .as_ref()
-            .is_some_and(|failure| failure.generation == generation)
+        matches!(&self.failure, Some(failure) if failure.generation == generation)
     }
 
     /// Counts the successor of a move as failed if its node stays unreachable, so that its predecessor returns.
     fn fail_lost_move(&mut self, members: &mut [Member], since: Instant) {
-        for member in members
-            .iter_mut()
-            .filter(|member| member.is_lost && member.place == Place::Next)
-        {
+        let is_lost_successor =
+            |member: &&mut Member| member.is_lost && member.place == Place::Next;
+        for member in members.iter_mut().filter(is_lost_successor) {
             let Generation { number, order } = member.generation;
             if [Order::MoveStartFirst, Order::MoveStopFirst].contains(&order)
                 && self.site.cluster.has_quorum()
                 && (self.has_failed(number) || !self.site.can_return(member.node, since))
             {
-                let cause = format!(
-                    "{} has become unreachable",
-                    self.site.nodes().name(member.node)
-                );
+                let node = self.site.nodes().name(member.node);
                 self.failure = Some(Failure {
                     generation: number,
-                    cause,
+                    cause: format!("{node} has become unreachable"),
                 });
                 (member.place, member.is_running) = (Place::Failed, false);
             }
@@ -246,16 +226,12 @@ impl<'a> Driver<'a> {
         members: &[Member],
     ) -> Result<Result<(), String>> {
         let former = addresses::of_replica(self.site, member, members);
-        if !member.is_running
-            && let Err(error) = start::try_start(
-                self.site,
-                engine,
-                &engine.inspect(&member.id).await?,
-                &former,
-            )
-            .await?
-        {
-            return Ok(Err(format!("could not start: {error}")));
+        if !member.is_running {
+            let inspected = engine.inspect(&member.id).await?;
+            let stopped = start::Inspected::new(self.inventories, engine, &inspected);
+            if let Err(error) = stopped.try_start(&former).await? {
+                return Ok(Err(format!("could not start: {error}")));
+            }
         }
         if member.generation.order == Order::Failover
             && !members.iter().any(|other| other.succeeds(member))
@@ -267,7 +243,8 @@ impl<'a> Driver<'a> {
             .filter(|other| other.place == Place::Current && other.is_running);
         let earlier = serving.filter(|other| other.generation.number < member.generation.number);
         let earlier = earlier.max_by_key(|other| (!other.is_lost, other.replica == member.replica));
-        readiness::verify(self.site, engine, &member.id, earlier, former).await
+        let ports = readiness::listeners_of(self.site, earlier).await;
+        engine.ask(Verify::with(&member.id, ports, former)).await
     }
 
     async fn record_failure(&mut self, engine: &Engine, member: &Member) {
@@ -282,10 +259,9 @@ impl<'a> Driver<'a> {
         // The output of a container can have secrets.
         tracing::warn!(service = %self.service, container = member.replica, "a new version has not become ready, and is rolled back");
         let log = readiness::last_lines(engine, &member.id).await;
-        let cause = format!("{} on {} {cause}{log}", member.replica, engine.name);
         self.failure = Some(Failure {
             generation: member.generation.number,
-            cause,
+            cause: format!("{} on {} {cause}{log}", member.replica, engine.name),
         });
     }
 
@@ -303,11 +279,8 @@ impl<'a> Driver<'a> {
     }
 
     fn unreachable(&self, member: &Member) -> Error {
-        let (service, name, node) = (
-            &self.service,
-            &member.replica,
-            self.site.nodes().name(member.node),
-        );
+        let (service, name) = (&self.service, &member.replica);
+        let node = self.site.nodes().name(member.node);
         Error::unavailable(format!(
             "the deploy of {service} has stopped at {name}, because {node} is unreachable"
         ))

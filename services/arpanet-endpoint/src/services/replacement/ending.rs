@@ -6,11 +6,11 @@ use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::members;
-use crate::docker::Container;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Member, Place, Removal};
-use crate::transport::{ClusterLock, Engine, Parameters, Verb};
+use crate::model::{AnyContainer, Member, Place};
+use crate::services::start::Inspected;
+use crate::transport::{ClusterLock, Parameters, Verb};
 
 /// A stop must not wait until a successor is ready.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,12 +27,9 @@ pub(crate) enum End {
 /// Makes an inspected container the only one of its replica. Returns false if it has been removed, so that the request needs no action.
 ///
 /// The removal of a successor leaves its predecessor, because a client then means only what does not run.
-pub(crate) async fn prepare(
-    inventories: &Inventories,
-    engine: &Engine,
-    container: &Container,
-    end: &End,
-) -> Result<bool> {
+pub(crate) async fn prepare(inspected: Inspected<'_>, end: &End) -> Result<bool> {
+    let (engine, container) = (inspected.engine, inspected.container);
+    let inventories = inspected.inventories;
     let (site, nodes) = (&inventories.site, inventories.site.nodes());
     let (id, replica, place) = (container.id(), container.replica(), container.place());
     let is_involved = match (place, end) {
@@ -48,10 +45,9 @@ pub(crate) async fn prepare(
     let service = container.unit();
     let is_rolling_back = (members::list(inventories, &service).await?.iter())
         .any(|member| member.place == Place::Failed);
-    let limit = if is_rolling_back {
-        ROLLBACK_TIMEOUT
-    } else {
-        LOCK_TIMEOUT
+    let limit = match is_rolling_back {
+        true => ROLLBACK_TIMEOUT,
+        false => LOCK_TIMEOUT,
     };
     let lease = timeout(limit, site.lock(ClusterLock::Service(service.clone()))).await;
     let mut others = members::list(inventories, &service).await?;
@@ -69,21 +65,13 @@ pub(crate) async fn prepare(
         }
     }
     drop(lease);
-    try_join_all(Vec::from_iter(
-        others
-            .iter()
-            .map(|other| end_other(inventories, other, end, !exists)),
-    ))
-    .await?;
+    let finish = |other| end_other(inventories, other, end, !exists);
+    try_join_all(Vec::from_iter(others.iter().map(finish))).await?;
+    let member = Member::live(engine.node, container);
     // The deploy can have given it the name meanwhile.
     if exists
         && place == Place::Next
-        && let Err(error) = members::rename(
-            engine,
-            &Member::live(engine.node, container),
-            Place::Current,
-        )
-        .await
+        && let Err(error) = members::rename(engine, &member, Place::Current).await
         && engine.inspect(id).await?.place() != Place::Current
     {
         return Err(error);
@@ -100,15 +88,11 @@ async fn end_other(
 ) -> Result<()> {
     let nodes = inventories.site.nodes();
     let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
-        return inventories
-            .remove_later(Removal::new(member.node, &member.key))
-            .await;
+        return members::remove_later(inventories, member).await;
     };
     if let End::Stop(parameters) = end {
-        engine
-            .act(Verb::Stop, &member.id, parameters)
-            .await
-            .unless(Fault::NotFound)?;
+        let stopped = engine.act(Verb::Stop, &member.id, parameters).await;
+        stopped.unless(Fault::NotFound)?;
         if is_rolled_back && member.place == Place::Current {
             return Ok(());
         }

@@ -6,14 +6,11 @@ use futures_util::future::join_all;
 use crate::docker::{Status, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, Defect, Member, Place, ServiceId};
+use crate::model::{AnyContainer, ContainerSummary, Defect, Member, Place, Removal, ServiceId};
 use crate::transport::{Engine, Nodes, RemovalOptions, Selection};
 
 /// Asks all engines for the containers of a service. Those of a deploy that a prune has just removed are restored first.
-pub(in crate::services) async fn list(
-    inventories: &Inventories,
-    service: &ServiceId,
-) -> Result<Vec<Member>> {
+pub(crate) async fn list(inventories: &Inventories, service: &ServiceId) -> Result<Vec<Member>> {
     let nodes = inventories.site.nodes();
     let filter = match service {
         ServiceId::InProject { project, name } => vec![
@@ -44,23 +41,19 @@ pub(in crate::services) async fn list(
         }
     }
     for node in &answers.unreachable {
-        let lost = inventories
-            .lost_on(node)
-            .into_iter()
-            .map(|lost| lost.summary);
-        members.extend(
-            lost.filter(|known| known.unit() == *service)
-                .map(|known| Member::lost(node.address, &known)),
-        );
+        for lost in inventories.lost_on(node) {
+            if lost.summary.unit() == *service {
+                members.push(Member::lost(node.address, &lost.summary));
+            }
+        }
     }
     let all = members.clone();
     let on_trial = members.iter_mut().filter(|member| {
         member.place == Place::Current && all.iter().any(|other| member.succeeds(other))
     });
     let checks = on_trial.map(|member| async {
-        member.is_broken = find_defect(&nodes, member)
-            .await
-            .is_some_and(Defect::blames_version);
+        let defect = find_defect(&nodes, member).await;
+        member.is_broken = defect.is_some_and(Defect::blames_version);
     });
     join_all(Vec::from_iter(checks)).await;
     Ok(members)
@@ -69,13 +62,10 @@ pub(in crate::services) async fn list(
 /// Inspects a container, because a list shows neither a lack of memory nor an earlier restart.
 pub(super) async fn find_defect(nodes: &Nodes, member: &Member) -> Option<Defect> {
     let engine = nodes.engine(member.node).filter(|_| !member.is_lost)?;
-    let cause = nodes
-        .container(&member.id)
-        .and_then(|(_, known)| known.condition().cause);
-    Defect::of(
-        &engine.inspect(&member.id).await.ok()?,
-        cause == Some(Cause::Unhealthy),
-    )
+    let known = nodes.container(&member.id);
+    let cause = known.and_then(|(_, known)| known.condition().cause);
+    let inspected = engine.inspect(&member.id).await.ok()?;
+    Defect::of(&inspected, cause == Some(Cause::Unhealthy))
 }
 
 /// Gives a container the name of a place. Returns when the inventories have that name.
@@ -99,10 +89,14 @@ pub(crate) async fn rename(engine: &Engine, member: &Member, place: Place) -> Re
 
 /// As in Compose, the anonymous volumes stay, because the successor can have them.
 pub(super) async fn remove(engine: &Engine, id: &str) -> Result<()> {
-    engine
-        .remove(id, RemovalOptions::FORCED)
-        .await
-        .unless(Fault::NotFound)?;
+    let removed = engine.remove(id, RemovalOptions::FORCED).await;
+    removed.unless(Fault::NotFound)?;
     let _ = engine.announce(&[id]).await;
     Ok(())
+}
+
+/// Has a lost container removed when its node returns.
+pub(super) async fn remove_later(inventories: &Inventories, member: &Member) -> Result<()> {
+    let removal = Removal::new(member.node, &member.key);
+    inventories.remove_later(removal).await
 }

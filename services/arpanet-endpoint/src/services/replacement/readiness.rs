@@ -36,34 +36,21 @@ peer_requests! {
     POST "replacement/ready" since MOVES: IsMarkedReady(container: String) -> bool;
 }
 
-/// Sends [`Verify`]. `earlier` runs the previous version.
-pub(super) async fn verify(
-    site: &Site,
-    engine: &Engine,
-    id: &str,
-    earlier: Option<&Member>,
-    former: Vec<AppAddr>,
-) -> Result<Result<(), String>> {
-    let mut listeners = BTreeSet::new();
+/// Returns the `listeners` for [`Verify`]. `earlier` runs the previous version.
+pub(super) async fn listeners_of(site: &Site, earlier: Option<&Member>) -> BTreeSet<u16> {
     if let Some(earlier) = earlier
         && let Some(engine) = site.nodes().engine(earlier.node)
     {
-        listeners = engine
-            .ask(ListListeners::with(&earlier.id))
-            .await
-            .unwrap_or_default();
+        let request = ListListeners::with(&earlier.id);
+        return engine.ask(request).await.unwrap_or_default();
     }
-    engine.ask(Verify::with(id, listeners, former)).await
+    BTreeSet::new()
 }
 
-/// Same as [`verify`], for a started container without a running predecessor. The inner error ends with the last lines of its log.
-pub(in crate::services) async fn wait_until_ready(
-    site: &Site,
-    engine: &Engine,
-    id: &str,
-) -> Result<Result<(), String>> {
+/// Sends [`Verify`] for a started container without a running predecessor. The inner error ends with the last lines of its log.
+pub(crate) async fn wait_until_ready(engine: &Engine, id: &str) -> Result<Result<(), String>> {
     let former = Member::live(engine.node, &engine.inspect(id).await?).former_addresses;
-    match verify(site, engine, id, None, former).await? {
+    match engine.ask(Verify::with(id, [], former)).await? {
         Ok(()) => Ok(Ok(())),
         Err(cause) => Ok(Err(cause + &last_lines(engine, id).await)),
     }
@@ -104,10 +91,8 @@ struct Trial<'a> {
 impl Trial<'_> {
     async fn wait(&self) -> Result<Result<(), String>> {
         let default = DEFAULT_TIMEOUT + self.settings.check_time("StartPeriod");
-        let limit = policy::update_timeout(self.container.labels())
-            .ok()
-            .flatten()
-            .unwrap_or(default);
+        let requested = policy::update_timeout(self.container.labels());
+        let limit = requested.ok().flatten().unwrap_or(default);
         let verdict = tokio::select! {
             biased;
             failure = self.wait_for_defect() => Err(failure?),
@@ -181,14 +166,10 @@ impl Trial<'_> {
 
     /// Returns the exit code and the start of the output.
     async fn run(&self, command: &ExecSpec) -> arpanet_core::Result<(i32, Vec<u8>)> {
+        let runtime = self.site.cluster.runtime()?;
         let Exec {
             input, mut output, ..
-        } = self
-            .site
-            .cluster
-            .runtime()?
-            .exec(&self.name, command)
-            .await?;
+        } = runtime.exec(&self.name, command).await?;
         let mut text = Vec::new();
         drop(input);
         loop {
@@ -203,10 +184,8 @@ impl Trial<'_> {
     }
 
     async fn accept_connections(&self) {
-        let (ports, started) = (
-            expected_ports(&self.settings, &self.earlier_ports),
-            Instant::now(),
-        );
+        let ports = expected_ports(&self.settings, &self.earlier_ports);
+        let started = Instant::now();
         loop {
             let sockets = Sockets::of(self.site, &self.container).await;
             let obstacle = match sockets.map(|sockets| sockets.listening) {
@@ -252,11 +231,9 @@ fn expected_ports(settings: &Settings, earlier: &BTreeSet<u16>) -> BTreeSet<u16>
 
 /// Describes the defect of an inspected container, as the end of a sentence about it.
 pub(super) fn explain(defect: Defect, container: &Container) -> String {
+    let output = container.last_check_output().as_bytes();
     match defect {
-        Defect::Unhealthy => format!(
-            "{defect}{}",
-            quote(container.last_check_output().as_bytes())
-        ),
+        Defect::Unhealthy => format!("{defect}{}", quote(output)),
         _ => defect.to_string(),
     }
 }
@@ -272,10 +249,8 @@ fn quote(output: &[u8]) -> String {
 /// Returns the end of an output. Control characters would reach the terminal of a client.
 fn printable(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(&output[output.len().saturating_sub(MAX_OUTPUT_BYTES)..]);
-    text.replace(
-        |letter: char| letter.is_control() && !['\n', '\t'].contains(&letter),
-        "",
-    )
+    let is_unsafe = |letter: char| letter.is_control() && !['\n', '\t'].contains(&letter);
+    text.replace(is_unsafe, "")
 }
 
 /// Returns the end of a container's log as an addition to a message. It is empty if the engine has none.

@@ -56,11 +56,8 @@ async fn drain_and_stop(site: &Site, id: &str) -> Result<()> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(
-            container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE),
-            idle,
-        )
-        .await;
+        let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
+        let _ = timeout(grace, idle).await;
     }
     // It can have got its name back meanwhile.
     if site.local.inspect(id).await?.place().is_retired() {
@@ -74,10 +71,8 @@ async fn drain_and_stop(site: &Site, id: &str) -> Result<()> {
 /// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
 async fn wait_for_handover(site: &Site, name: &str) {
     let since = Instant::now();
-    while let Ok(answers) = site
-        .nodes()
-        .ask_each(ConfirmHandover::with(site.local.node, name))
-        .await
+    let confirm = || ConfirmHandover::with(site.local.node, name);
+    while let Ok(answers) = site.nodes().ask_each(confirm()).await
         && (answers.unreachable.iter()).any(|node| site.can_return(node.address, since))
     {
         sleep(RETRY_INTERVAL).await;
@@ -85,15 +80,11 @@ async fn wait_for_handover(site: &Site, name: &str) {
 }
 
 /// Handles [`ConfirmHandover`].
-pub(crate) async fn confirm_handover(
-    site: &Site,
-    ConfirmHandover { node, name }: ConfirmHandover,
-) -> Result<()> {
-    match site
-        .cluster
-        .wait_for_container(node, &name.parse()?, RECORD_TIMEOUT)
-        .await
-    {
+pub(crate) async fn confirm_handover(site: &Site, request: ConfirmHandover) -> Result<()> {
+    let ConfirmHandover { node, name } = request;
+    let container = name.parse()?;
+    let applied = (site.cluster).wait_for_container(node, &container, RECORD_TIMEOUT);
+    match applied.await {
         true => Ok(()),
         false => Err(Error::unavailable(format!("{name} has no address"))),
     }

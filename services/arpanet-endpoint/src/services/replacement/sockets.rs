@@ -31,9 +31,8 @@ impl Sockets {
     /// Reads the sockets of an inspected container. Returns `None` if the host does not provide
     /// them.
     pub(super) async fn of(site: &Site, container: &Container) -> Option<Self> {
-        Some(Self::parse(
-            &site.host.tcp_sockets(container.process()?).await?,
-        ))
+        let table = site.host.tcp_sockets(container.process()?).await?;
+        Some(Self::parse(&table))
     }
 
     fn parse(table: &str) -> Self {

@@ -22,7 +22,7 @@ const RESUME_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Retires the replaced containers of this node, removes its abandoned ones, and continues their deploys.
 #[derive(Debug, Default)]
-pub(in crate::services) struct Upkeep {
+pub(crate) struct Upkeep {
     /// When the unsettled services are continued. Their clients get the first chance.
     due: Option<Instant>,
 }
@@ -43,9 +43,9 @@ impl Duty for Upkeep {
             unsettled.insert(known.unit());
         }
         if self.due.take_if(|time| *time <= Instant::now()).is_some() {
-            unsettled
-                .iter()
-                .for_each(|service| resume(&services.inventories, service));
+            for service in &unsettled {
+                resume(&services.inventories, service);
+            }
         }
         let next = self.due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
         self.due = (!unsettled.is_empty()).then_some(next);
@@ -56,9 +56,8 @@ impl Duty for Upkeep {
 /// Whether a container of this node has a successor from the time when the node was no member. The cluster has given up its removal.
 fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
     let (site, nodes) = (&inventories.site, inventories.site.nodes());
-    let joined = u64::try_from(inventories.joined)
-        .unwrap_or_default()
-        .saturating_mul(1_000_000);
+    let joined_millis = u64::try_from(inventories.joined).unwrap_or_default();
+    let joined = joined_millis.saturating_mul(1_000_000);
     let time =
         |container: &ContainerSummary| labels::time_of_id(container.key()).unwrap_or_default();
     let is_successor = |other: &ContainerSummary| {
@@ -76,20 +75,15 @@ fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
 
 /// Applies the steps that need no client in the background, unless that is under way.
 fn resume(inventories: &Arc<Inventories>, service: &ServiceId) {
-    let Ok(lock) = inventories
-        .site
-        .mutex(LocalLock::Resumption(service))
-        .try_lock_owned()
-    else {
+    let mutex = inventories.site.mutex(LocalLock::Resumption(service));
+    let Ok(lock) = mutex.try_lock_owned() else {
         return;
     };
     let (shared, service) = (Arc::clone(inventories), service.clone());
     inventories.site.spawn(async move {
         let run = async {
-            Driver::lock(&shared, service.clone())
-                .await?
-                .run(None)
-                .await
+            let mut driver = Driver::lock(&shared, service.clone()).await?;
+            driver.run(None).await
         };
         if let Err(error) = run.await {
             tracing::debug!(%error, %service, "could not continue a deploy");

@@ -90,7 +90,6 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 fn too_deep() -> io::Error {
-    io::Error::other(format!(
-        "it has more than {MAX_DEPTH} levels of directories"
-    ))
+    let message = format!("it has more than {MAX_DEPTH} levels of directories");
+    io::Error::other(message)
 }

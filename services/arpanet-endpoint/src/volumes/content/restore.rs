@@ -6,7 +6,9 @@ use std::io::{self, BufRead};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Mode, Timestamps, XattrFlags, makedev};
+use rustix::fs::{
+    AtFlags, CWD, Mode, Timestamps, XattrFlags, lsetxattr, makedev, mknodat, utimensat,
+};
 
 use super::{Directory, Entry, Kind, MAX_DEPTH, at, too_deep};
 
@@ -99,13 +101,10 @@ impl Restorer {
         match &entry.kind {
             Kind::Directory => Ok(()),
             Kind::Symlink(target) => symlink(target, location),
-            Kind::Special(kind, [major, minor]) => Ok(rustix::fs::mknodat(
-                CWD,
-                location,
-                *kind,
-                Mode::RUSR,
-                makedev(*major, *minor),
-            )?),
+            Kind::Special(kind, [major, minor]) => {
+                let device = makedev(*major, *minor);
+                Ok(mknodat(CWD, location, *kind, Mode::RUSR, device)?)
+            }
             Kind::HardLink(first) => {
                 let (parent, name) = split(first)?;
                 let root = Directory(self.0[0].directory.0.try_clone()?);
@@ -114,11 +113,9 @@ impl Restorer {
                 fs::hard_link(parent.join(name), location)
             }
             Kind::File { size, extents } => {
-                let file = File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(0o600)
-                    .open(location)?;
+                let mut options = File::options();
+                options.write(true).create_new(true).mode(0o600);
+                let file = options.open(location)?;
                 for mut extent in extents.iter().cloned() {
                     while !extent.is_empty() {
                         let chunk = content.fill_buf()?;
@@ -153,28 +150,20 @@ fn apply(entry: &Entry, location: &Path) -> io::Result<()> {
             let message = format!("could not set the extended attribute {name}: {error}");
             io::Error::new(error.kind(), message)
         };
-        rustix::fs::lsetxattr(location, name.as_slice(), value, XattrFlags::empty())
-            .map_err(failed)?;
+        lsetxattr(location, name.as_slice(), value, XattrFlags::empty()).map_err(failed)?;
     }
     if !matches!(entry.kind, Kind::Symlink(_)) {
         fs::set_permissions(location, Permissions::from_mode(entry.mode))?;
         // Without the capability FSETID, the kernel drops the bit setgid without an error.
         if entry.mode > 0o777 && fs::metadata(location)?.permissions().mode() & 0o7777 != entry.mode
         {
-            return Err(io::Error::other(format!(
-                "could not set the mode {:o}",
-                entry.mode
-            )));
+            let message = format!("could not set the mode {:o}", entry.mode);
+            return Err(io::Error::other(message));
         }
     }
     let times = Timestamps {
         last_access: entry.modified,
         last_modification: entry.modified,
     };
-    Ok(rustix::fs::utimensat(
-        CWD,
-        location,
-        &times,
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
+    Ok(utimensat(CWD, location, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

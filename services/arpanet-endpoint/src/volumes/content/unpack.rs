@@ -55,30 +55,25 @@ fn unpack_plain(root: &Path, input: &mut dyn BufRead) -> io::Result<()> {
     let (mut restorer, mut records, mut is_first) = (Restorer::new(root)?, Records::new(), true);
     loop {
         let header = match read_header(input) {
+            Ok(Some(header)) => header,
+            Ok(None) if is_first => return Err(invalid("the input has no files")),
+            Ok(None) => break,
             Err(error) if is_first && error.kind() != io::ErrorKind::Other => {
                 return Err(invalid("the input is no tar archive"));
             }
-            header => header?,
-        };
-        let header = match header {
-            Some(header) => header,
-            None if is_first => return Err(invalid("the input has no files")),
-            None => break,
+            Err(error) => return Err(error),
         };
         let kind = header.entry_type();
         let mut size = header.entry_size().map_err(|_| damaged())?;
-        let long_key: &[u8] = if kind.is_gnu_longname() {
-            b"path"
-        } else {
-            b"linkpath"
-        };
         match kind {
             EntryType::XHeader => parse_records(&read_extension(input, size)?, &mut records)?,
             EntryType::XGlobalHeader => drop(read_extension(input, size)?),
             EntryType::GNULongName | EntryType::GNULongLink => {
                 let mut text = read_extension(input, size)?;
                 text.pop_if(|byte| *byte == 0);
-                records.insert(long_key.to_owned(), text);
+                let is_name = kind.is_gnu_longname();
+                let key = if is_name { "path" } else { "linkpath" };
+                records.insert(key.into(), text);
             }
             _ => {
                 let records = std::mem::take(&mut records);
@@ -122,9 +117,8 @@ fn read_header(input: &mut dyn BufRead) -> io::Result<Option<Header>> {
     }
     let stated = header.cksum().ok();
     header.set_cksum();
-    (header.cksum().ok() == stated)
-        .then_some(Some(header))
-        .ok_or_else(damaged)
+    let is_intact = header.cksum().ok() == stated;
+    is_intact.then_some(Some(header)).ok_or_else(damaged)
 }
 
 fn read_extension(input: &mut dyn BufRead, size: u64) -> io::Result<Vec<u8>> {
@@ -212,9 +206,8 @@ fn parse_entry(
     let has_text_acl = acls.iter().flatten().any(|acl| !acl.is_empty());
     let mut names = attributes.keys();
     if has_text_acl && !names.any(|name| name.starts_with(b"system.posix_acl_")) {
-        return Err(invalid(&format!(
-            "{path:?} has an ACL as text; tar needs --xattrs, and not --acls"
-        )));
+        let message = format!("{path:?} has an ACL as text; tar needs --xattrs, and not --acls");
+        return Err(invalid(&message));
     }
     let id = |key: &str, field: io::Result<u64>| {
         let id = number(records, key)?.or(field.ok());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 
-use super::{HasEnded, target};
+use super::{HasEnded, target, withdraw};
 use crate::docker::Labels;
 use crate::error::Result;
 use crate::inventory::Inventories;
@@ -21,19 +21,15 @@ use crate::volumes::disk::{Staging, staging_name};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(in crate::services) struct Arrivals {
+pub(crate) struct Arrivals {
     /// The receipts of an earlier process, whose containers may not have started.
     unfinished: Vec<Transfer>,
 }
 
 fn receipts(inventories: &Inventories) -> Vec<Transfer> {
     let (own, local) = (inventories.own(), inventories.site.local.node);
-    Vec::from_iter(
-        own.transfers
-            .iter()
-            .filter(|transfer| transfer.to == local)
-            .cloned(),
-    )
+    let received = own.transfers.iter().filter(|transfer| transfer.to == local);
+    received.cloned().collect()
 }
 
 impl Duty for Arrivals {
@@ -45,12 +41,9 @@ impl Duty for Arrivals {
         let (site, inventories) = (&services.site, &services.inventories);
         for transfer in std::mem::take(&mut self.unfinished) {
             let _lock = site.lock_locally(LocalLock::Transfer(&transfer.id)).await;
-            self.unfinished.extend(
-                target::finish(inventories, &transfer)
-                    .await
-                    .is_err()
-                    .then_some(transfer),
-            );
+            if target::finish(inventories, &transfer).await.is_err() {
+                self.unfinished.push(transfer);
+            }
         }
         let (nodes, mut is_waiting) = (site.nodes(), !self.unfinished.is_empty());
         let is_finished = |id: &str| self.unfinished.iter().all(|transfer| transfer.id != id);
@@ -58,9 +51,7 @@ impl Duty for Arrivals {
         for receipt in receipts(inventories) {
             is_waiting |= nodes.has(receipt.from);
             if is_finished(&receipt.id) && has_ended(&nodes, receipt.from, &receipt.id).await {
-                let _ = inventories
-                    .change(|state| state.transfers.retain(|other| *other != receipt))
-                    .await;
+                let _ = withdraw(inventories, &receipt).await;
             }
         }
         for owner in &inventories.claims.owners() {
@@ -81,10 +72,9 @@ impl Duty for Arrivals {
                 let _ = sweep(site, staging).await;
             }
         }
-        if is_waiting {
-            Wake::After(SWEEP_INTERVAL)
-        } else {
-            Wake::AtChange(None)
+        match is_waiting {
+            true => Wake::After(SWEEP_INTERVAL),
+            false => Wake::AtChange(None),
         }
     }
 }
@@ -102,27 +92,21 @@ async fn sweep(site: &Site, Staging { source, id, volume }: Staging<'_>) -> Resu
     let Ok(_lock) = site.mutex(LocalLock::Transfer(id)).try_lock_owned() else {
         return Ok(());
     };
-    let Some((copy, is_verified)) =
-        target::find_marked(site, &staging_name(volume, id), id).await?
-    else {
+    let name = staging_name(volume, id);
+    let Some((copy, is_verified)) = target::find_marked(site, &name, id).await? else {
         return Ok(());
     };
     let nodes = site.nodes();
-    let originals = || {
-        join_all(Vec::from_iter(
-            nodes.engines().map(|engine| engine.volume(volume)),
-        ))
-    };
+    let originals = || Vec::from_iter(nodes.engines().map(|engine| engine.volume(volume)));
     let is_obsolete = match nodes.has(source) {
         true => {
             has_ended(&nodes, source, id).await
-                && (!is_verified || originals().await.iter().any(Result::is_ok))
+                && (!is_verified || join_all(originals()).await.iter().any(Result::is_ok))
         }
         false => !is_verified,
     };
-    if is_obsolete {
-        copy.remove().await
-    } else {
-        Ok(())
+    match is_obsolete {
+        true => copy.remove().await,
+        false => Ok(()),
     }
 }

@@ -8,7 +8,7 @@
 //!    it can still undo everything, and refuse.
 //! 5. The target starts its containers, and the source deletes its own and its volumes.
 
-pub(in crate::services) mod arrivals;
+pub(crate) mod arrivals;
 pub(crate) mod source;
 pub(crate) mod target;
 
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::docker::Volume;
 use crate::error::Result;
+use crate::inventory::{Inventories, StoredState};
 use crate::model::Transfer;
 use crate::services::recipe::Arrival;
 use crate::transport::{Streamed, peer_requests};
@@ -59,4 +60,10 @@ pub(crate) struct Reservation {
     /// The ids of the images on the target.
     images: BTreeSet<String>,
     networks: BTreeSet<String>,
+}
+
+/// Ends the publication of a transfer by this node: that of its intent, or that of its receipt.
+async fn withdraw(inventories: &Inventories, transfer: &Transfer) -> Result<()> {
+    let remove = |state: &mut StoredState| state.transfers.retain(|other| other != transfer);
+    inventories.change(remove).await
 }

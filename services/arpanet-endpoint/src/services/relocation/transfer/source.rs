@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::inventory::{Inventories, duplicates};
+use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Transfer};
 use crate::services::recipe::{Arrival, Package, Recipe};
 use crate::services::removals::STUCK_TIME;
@@ -38,7 +38,7 @@ enum Phase {
 
 /// The stored intent.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::services) struct Departure {
+pub(crate) struct Departure {
     phase: Phase,
     shipment: Shipment,
     /// The state of each volume before its copy.
@@ -53,9 +53,9 @@ pub(crate) fn begin(services: &Arc<Services>, request: BeginTransfer) -> Streame
         let run = async {
             let target = nodes.live_engine(request.node)?;
             let mut departure = Departure::prepare(&shared, &request.container, target).await?;
-            let copied = departure.copy(&shared, target, &client).await;
+            let failure = departure.copy(&shared, target, &client).await.err();
             departure
-                .conclude(&shared.inventories, copied.err(), Some(&client))
+                .conclude(&shared.inventories, failure, Some(&client))
                 .await
         };
         client.end(run.await).await;
@@ -64,7 +64,7 @@ pub(crate) fn begin(services: &Arc<Services>, request: BeginTransfer) -> Streame
 }
 
 /// Completes the transfers of an earlier process in the background.
-pub(in crate::services) async fn resume(inventories: &Arc<Inventories>) {
+pub(crate) async fn resume(inventories: &Arc<Inventories>) {
     let site = &inventories.site;
     for id in store::list(site, Stored::Departure, None).await {
         match store::read::<Departure>(site, Stored::Departure, &id).await {
@@ -104,6 +104,13 @@ async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result
     }
 }
 
+/// Copies the images of a container to the target, and returns the request for its successor there.
+async fn pack(services: &Services, inspected: Container, target: &Engine) -> Result<Arrival> {
+    let mut package = Package::new(services, inspected, true).await?;
+    package.send_images(&services.images, target).await?;
+    Ok(package.arrival)
+}
+
 impl Departure {
     /// Checks the target, and copies the images. This changes nothing else.
     async fn prepare(services: &Services, ids: &[String], target: &Engine) -> Result<Self> {
@@ -111,50 +118,33 @@ impl Departure {
         for id in ids {
             let inspected = site.local.inspect(id).await?;
             // The successor would count as new, and lose its clients to the duplicate.
-            duplicates::check_unique(
-                &site.cluster.applications(),
-                &site.nodes(),
-                site.local.node,
-                inspected.name(),
-            )?;
+            start::check_unique(site, site.local.node, inspected.name())?;
             all.push(inspected);
         }
         all.sort_by_key(Container::started_at);
         let (mut volumes, mut usages) = (Vec::new(), BTreeMap::new());
-        for name in BTreeSet::from_iter(
-            all.iter()
-                .flat_map(Container::data_volumes)
-                .map(|mount| mount.source),
-        ) {
+        let mounts = all.iter().flat_map(Container::data_volumes);
+        for name in BTreeSet::from_iter(mounts.map(|mount| mount.source)) {
             let volume = site.local.volume(&name).await?;
             if !volume.is_shared() {
-                usages.insert(
-                    name,
-                    LocalVolume::open(site, volume.name())
-                        .await?
-                        .measure()
-                        .await?,
-                );
+                let local = LocalVolume::open(site, volume.name()).await?;
+                usages.insert(name, local.measure().await?);
             }
             volumes.push(volume);
         }
         check_target(&services.inventories, target, &usages).await?;
+        let keys = |container: &Container| [container.key().to_owned(), labels::new_id()];
         let transfer = Transfer {
             id: labels::new_id(),
             from: site.local.node,
             to: target.node,
             volumes: usages.keys().cloned().collect(),
-            containers: all
-                .iter()
-                .map(|container| [container.key().to_owned(), labels::new_id()])
-                .collect(),
+            containers: all.iter().map(keys).collect(),
         };
         let mut containers = Vec::new();
         for inspected in all {
             let is_running = inspected.is_running();
-            let mut package = Package::new(services, inspected, true).await?;
-            package.send_images(&services.images, target).await?;
-            containers.push((package.arrival, is_running));
+            containers.push((pack(services, inspected, target).await?, is_running));
         }
         Ok(Self {
             phase: Phase::Copying,
@@ -168,55 +158,33 @@ impl Departure {
     }
 
     fn recipes(&self) -> Vec<&Recipe> {
-        Vec::from_iter(
-            self.shipment
-                .containers
-                .iter()
-                .map(|(arrival, _)| &arrival.recipe),
-        )
+        let containers = self.shipment.containers.iter();
+        containers.map(|(arrival, _)| &arrival.recipe).collect()
     }
 
     /// The ids of the containers change if a prune removes them, but their keys stay.
     fn keys(&self) -> Vec<&str> {
-        Vec::from_iter(
-            self.shipment
-                .transfer
-                .containers
-                .iter()
-                .map(|[key, _]| key.as_str()),
-        )
+        let containers = self.shipment.transfer.containers.iter();
+        containers.map(|[key, _]| key.as_str()).collect()
     }
 
     /// Protects the containers, their volumes and their copies from prunes on both nodes.
     async fn protect(&self, services: &Services, target: &Engine) -> Result<()> {
         let recipes = self.recipes();
+        let images = recipes.iter().flat_map(|recipe| recipe.images());
+        let networks = recipes.iter().flat_map(|recipe| recipe.networks.keys());
         let reservation = Reservation {
             transfer: self.shipment.transfer.clone(),
-            images: recipes
-                .iter()
-                .flat_map(|recipe| recipe.images())
-                .cloned()
-                .collect(),
-            networks: recipes
-                .iter()
-                .flat_map(|recipe| recipe.networks.keys())
-                .cloned()
-                .collect(),
+            images: images.cloned().collect(),
+            networks: networks.cloned().collect(),
         };
         let reserve = outlast_prunes(|| async {
-            let reserved = target
-                .ask(Reserve::with(&reservation))
-                .await
-                .unless(Fault::Unsupported);
+            let answer = target.ask(Reserve::with(&reservation)).await;
+            let reserved = answer.unless(Fault::Unsupported);
             // A prune can have removed an image from the target since its copy.
             for recipe in Vec::from_iter(recipes.iter().filter(|_| reserved.is_err())) {
-                let mut package = Package::new(
-                    services,
-                    services.site.local.inspect(&recipe.id).await?,
-                    true,
-                )
-                .await?;
-                package.send_images(&services.images, target).await?;
+                let inspected = services.site.local.inspect(&recipe.id).await?;
+                pack(services, inspected, target).await?;
             }
             reserved.map(drop)
         });
@@ -251,16 +219,8 @@ impl Departure {
     /// Stores and publishes the intent, after which no endpoint gives the volumes to a further container.
     async fn open(&self, inventories: &Inventories) -> Result<()> {
         let (site, transfer) = (&inventories.site, &self.shipment.transfer);
-        let lease = site
-            .lock_all(
-                transfer
-                    .volumes
-                    .iter()
-                    .cloned()
-                    .map(ClusterLock::Volume)
-                    .collect(),
-            )
-            .await?;
+        let locks = transfer.volumes.iter().cloned().map(ClusterLock::Volume);
+        let lease = site.lock_all(locks.collect()).await?;
         for name in &transfer.volumes {
             VolumeLocation::find(inventories, name).await?;
         }
@@ -270,17 +230,13 @@ impl Departure {
             .change(|state| state.transfers.extend([transfer.clone()]))
             .await?;
         lease.check()?;
-        match transfer
-            .volumes
-            .iter()
-            .find(|name| backup::is_being_exported(site, name))
-        {
-            Some(name) => Err(
-                Error::conflict(format!("the volume {name} is being exported"))
-                    .with_hint("wait for the end of that"),
-            ),
-            None => Ok(()),
+        for name in &transfer.volumes {
+            if backup::is_being_exported(site, name) {
+                let error = Error::conflict(format!("the volume {name} is being exported"));
+                return Err(error.with_hint("wait for the end of that"));
+            }
         }
+        Ok(())
     }
 
     /// Stops the containers, has the volumes copied, and commits.
@@ -290,11 +246,8 @@ impl Departure {
         target: &Engine,
         client: &Reporter,
     ) -> Result<()> {
-        let (site, engine, transfer) = (
-            &services.site,
-            &services.site.local,
-            self.shipment.transfer.clone(),
-        );
+        let (site, engine) = (&services.site, &services.site.local);
+        let transfer = self.shipment.transfer.clone();
         self.open(&services.inventories).await?;
         self.protect(services, target).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
@@ -322,9 +275,8 @@ impl Departure {
         Disk::sync(site).await?;
         self.check_unchanged(site).await?;
         self.phase = Phase::Committed;
-        self.save(site)
-            .await
-            .inspect_err(|_| self.phase = Phase::Copying)
+        let saved = self.save(site).await;
+        saved.inspect_err(|_| self.phase = Phase::Copying)
     }
 
     /// Fails with a conflict if a further container has one of the volumes, or if a container runs that may not.
@@ -332,15 +284,11 @@ impl Departure {
         let is_expected =
             |user: &Container| self.keys().contains(&user.key()) && (may_run || !user.is_running());
         for name in self.usages.keys() {
-            if let Some(user) = disk::users(&site.local, name)
-                .await?
-                .iter()
-                .find(|user| !is_expected(user))
-            {
-                return Err(Error::conflict(format!(
-                    "{} has begun to use the volume {name} during its move",
-                    user.name()
-                )));
+            let users = disk::users(&site.local, name).await?;
+            if let Some(user) = users.iter().find(|user| !is_expected(user)) {
+                let user = user.name();
+                let message = format!("{user} has begun to use the volume {name} during its move");
+                return Err(Error::conflict(message));
             }
         }
         Ok(())
@@ -350,16 +298,14 @@ impl Departure {
     async fn check_unchanged(&self, site: &Site) -> Result<()> {
         self.check_users(site, false).await?;
         for (name, usage) in &self.usages {
+            let opened = LocalVolume::open(site, name).await;
             // Without the volume, its copy is the only one.
-            if let Some(volume) = LocalVolume::open(site, name)
-                .await
-                .unless(Fault::NotFound)?
+            if let Some(volume) = opened.unless(Fault::NotFound)?
                 && volume.measure().await?.fingerprint != usage.fingerprint
             {
-                return Err(Error::conflict(format!(
-                    "the volume {name} has changed during its move"
-                ))
-                .with_hint("stop other programs that write to it"));
+                let error =
+                    Error::conflict(format!("the volume {name} has changed during its move"));
+                return Err(error.with_hint("stop other programs that write to it"));
             }
         }
         Ok(())
@@ -396,9 +342,8 @@ impl Departure {
                 // The message of an engine can contain settings of a container.
                 tracing::warn!(volumes = ?transfer.volumes, fault = ?error.fault, "a move has failed, and its volumes stay");
                 if let Some(name) = persist(|| self.restart(inventories)).await {
-                    result = Err(error
-                        .clone()
-                        .context(format!("{name} could not start again after this failure")));
+                    let consequence = format!("{name} could not start again after this failure");
+                    result = Err(error.clone().context(consequence));
                 }
             }
             Ok(_)
@@ -415,9 +360,7 @@ impl Departure {
         }
         let close = || async {
             site.local.announce(&[]).await?;
-            inventories
-                .change(|state| state.transfers.retain(|other| *other != transfer))
-                .await?;
+            super::withdraw(inventories, &transfer).await?;
             store::remove(site, Stored::Departure, &transfer.id).await
         };
         persist(close).await;
@@ -433,19 +376,14 @@ impl Departure {
             let node = (nodes.get(to))
                 .ok_or_else(|| Error::conflict(format!("{to} was removed from the cluster")))?;
             if let Some(target) = &node.engine {
-                let change = if is_checked {
-                    None
-                } else {
-                    self.find_change(site).await
+                let change = match is_checked {
+                    true => None,
+                    false => self.find_change(site).await,
                 };
-                match target
-                    .ask(Install::with(change.is_some(), &self.shipment))
-                    .await
-                {
-                    Ok(answer) => {
-                        return answer
-                            .map_err(|refusal| change.unwrap_or_else(|| Error::conflict(refusal)));
-                    }
+                let install = Install::with(change.is_some(), &self.shipment);
+                match target.ask(install).await {
+                    Ok(Ok(started)) => return Ok(started),
+                    Ok(Err(refusal)) => return Err(change.unwrap_or(Error::conflict(refusal))),
                     Err(error) => {
                         tracing::debug!(fault = ?error.fault, "the target of a move has not answered")
                     }
@@ -474,18 +412,13 @@ impl Departure {
             };
             let (id, inspected) = (listed.id(), engine.inspect(listed.id()).await?);
             if recipe.settings.has_restart_policy() && !inspected.settings().has_restart_policy() {
-                unless_removed(
-                    engine,
-                    id,
-                    engine.set_restart_policy(id, Some(&recipe.settings)).await,
-                )
-                .await?;
+                let restored = engine.set_restart_policy(id, Some(&recipe.settings)).await;
+                unless_removed(engine, id, restored).await?;
             }
+            let own = start::Inspected::new(inventories, engine, &inspected);
             if *should_run
                 && !inspected.is_running()
-                && start::try_start(site, engine, &inspected, &recipe.addresses)
-                    .await?
-                    .is_err()
+                && own.try_start(&recipe.addresses).await?.is_err()
             {
                 failed = Some(recipe.name.clone());
             }
@@ -502,15 +435,9 @@ impl Departure {
         started: &Started,
         mut client: Option<&Reporter>,
     ) {
-        let names = Vec::from_iter(
-            self.recipes()
-                .into_iter()
-                .map(|recipe| recipe.name.as_str()),
-        );
-        let (object, since) = (
-            format!("the earlier copy of {}", names.join(", ")),
-            Instant::now(),
-        );
+        let names = Vec::from_iter(self.recipes().iter().map(|recipe| recipe.name.as_str()));
+        let object = format!("the earlier copy of {}", names.join(", "));
+        let since = Instant::now();
         while let Err(error) = self.delete(inventories).await {
             let is_stuck = since.elapsed() >= STUCK_TIME && !error.is_unavailable();
             if is_stuck {
@@ -530,12 +457,8 @@ impl Departure {
         let _ = self.save(site).await;
         for key in self.keys() {
             if let Some(listed) = spares::give_up(inventories, key).await? {
-                unless_removed(
-                    engine,
-                    listed.id(),
-                    engine.remove(listed.id(), RemovalOptions::PLAIN).await,
-                )
-                .await?;
+                let removed = engine.remove(listed.id(), RemovalOptions::PLAIN).await;
+                unless_removed(engine, listed.id(), removed).await?;
             }
         }
         for name in self.usages.keys() {
@@ -551,32 +474,21 @@ async fn check_target(
     target: &Engine,
     usages: &BTreeMap<String, Usage>,
 ) -> Result<()> {
-    let (own, other) = (
-        Disk::measure(&inventories.site, &[]).await?,
-        target.ask(MeasureDisk::with([])).await?,
-    );
+    let own = Disk::measure(&inventories.site, &[]).await?;
+    let other = target.ask(MeasureDisk::with([])).await?;
     let total = |field: fn(&Usage) -> u64| usages.values().map(field).sum::<u64>();
-    let lacks_inodes = other
-        .free_files
-        .is_some_and(|free| free < total(|usage| usage.files));
-    let leftover = usages
-        .keys()
-        .find(|name| inventories.transfers().hides_volume(target.node, name));
-    let obstacle = Disk::shortage(other.room, total(|usage| usage.bytes))
-        .or_else(|| lacks_inodes.then(|| "has too few free inodes".to_owned()))
-        .or_else(|| {
-            leftover
-                .map(|name| format!("has not removed its earlier copy of the volume {name} yet"))
-        })
-        .or_else(|| {
-            (own.user_mapping != other.user_mapping)
-                .then(|| "maps the users of containers differently".to_owned())
-        });
-    match obstacle {
-        Some(obstacle) => {
-            Err(Error::conflict(format!("{} {obstacle}", target.name))
-                .with_hint("choose another node"))
-        }
-        None => Ok(()),
-    }
+    let files = total(|usage| usage.files);
+    let is_leftover = |name: &&String| inventories.transfers().hides_volume(target.node, name);
+    let obstacle = if let Some(shortage) = Disk::shortage(other.room, total(|usage| usage.bytes)) {
+        shortage
+    } else if other.free_files.is_some_and(|free| free < files) {
+        "has too few free inodes".to_owned()
+    } else if let Some(name) = usages.keys().find(is_leftover) {
+        format!("has not removed its earlier copy of the volume {name} yet")
+    } else if own.user_mapping != other.user_mapping {
+        "maps the users of containers differently".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!("{} {obstacle}", target.name)).with_hint("choose another node"))
 }

@@ -21,7 +21,7 @@ use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
 use crate::transport::retry::retry_if_missing;
 use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed};
-use crate::volumes::disk::{self, Disk, LocalVolume, staging_name};
+use crate::volumes::disk::{self, Disk, LocalVolume, Staging, staging_name};
 
 /// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
 const MARKER: &str = "arpanet2-transfer";
@@ -31,33 +31,19 @@ fn owner(transfer: &Transfer) -> Owner {
     Owner::Arrival(transfer.from, transfer.id.clone())
 }
 
-/// Handles [`Reserve`].
-pub(crate) async fn reserve(
-    inventories: Arc<Inventories>,
-    Reservation {
-        transfer,
-        images,
-        networks,
-    }: Reservation,
-) -> Result<()> {
-    let (site, owner, mut staged) = (&inventories.site, owner(&transfer), Vec::new());
+/// Handles [`Reserve`](super::Reserve).
+pub(crate) async fn reserve(inventories: Arc<Inventories>, request: Reservation) -> Result<()> {
+    let transfer = &request.transfer;
+    let (site, owner, mut staged) = (&inventories.site, owner(transfer), Vec::new());
     let _lock = site.lock_locally(LocalLock::Transfer(&transfer.id)).await;
-    keepers::keep_networks(&inventories, &owner, &networks).await?;
+    keepers::keep_networks(&inventories, &owner, &request.networks).await?;
     for name in &transfer.volumes {
-        staged.push(
-            LocalVolume::create_staging(site, name, transfer.from, &transfer.id)
-                .await?
-                .name,
-        );
+        let staging = Staging::new(transfer.from, &transfer.id, name);
+        staged.push(staging.create(site).await?.name);
     }
-    for image in &images {
-        keepers::keep(
-            &inventories,
-            &owner,
-            Some(image),
-            Vec::from_iter(staged.iter().map(String::as_str)),
-        )
-        .await?;
+    for image in &request.images {
+        let volumes = Vec::from_iter(staged.iter().map(String::as_str));
+        keepers::keep(&inventories, &owner, Some(image), volumes).await?;
     }
     Ok(())
 }
@@ -74,18 +60,14 @@ pub(crate) fn fetch(inventories: &Arc<Inventories>, request: Fetch) -> Streamed 
                 client.progress(bytes);
             }
         };
-        let _lock = shared
-            .site
-            .lock_locally(LocalLock::Transfer(&request.id))
-            .await;
+        let Fetch { id, node, volume } = &request;
+        let _lock = shared.site.lock_locally(LocalLock::Transfer(id)).await;
         let result = tokio::select! {
             result = stage(&shared, &request, progress) => result,
             () = client.closed() => return,
         };
         if result.is_err() {
-            let _ =
-                disk::discard_staged(&shared, &[request.volume].into(), request.node, &request.id)
-                    .await;
+            let _ = disk::discard_staged(&shared, &[volume.clone()].into(), *node, id).await;
         }
         client.end(result).await;
     });
@@ -97,13 +79,10 @@ async fn stage(
     Fetch { id, node, volume }: &Fetch,
     progress: impl FnMut(usize),
 ) -> Result<String> {
-    let (staging, nodes) = (
-        LocalVolume::stage(inventories, volume, *node, id).await?,
-        inventories.site.nodes(),
-    );
-    staging
-        .fetch(nodes.live_engine(*node)?, volume, progress)
-        .await?;
+    let staging = Staging::new(*node, id, volume).open(inventories).await?;
+    let nodes = inventories.site.nodes();
+    let source = nodes.live_engine(*node)?;
+    staging.fetch(source, volume, progress).await?;
     let (digest, ()) = tokio::try_join!(staging.digest(), staging.sync())?;
     let id = id.clone();
     let mark =
@@ -117,10 +96,8 @@ pub(super) async fn find_marked<'a>(
     name: &str,
     id: &str,
 ) -> Result<Option<(LocalVolume<'a>, bool)>> {
-    let Some(volume) = LocalVolume::open(site, name)
-        .await
-        .unless(Fault::NotFound)?
-    else {
+    let opened = LocalVolume::open(site, name).await;
+    let Some(volume) = opened.unless(Fault::NotFound)? else {
         return Ok(None);
     };
     let read = |path: &Path| match fs::read(path.with_file_name(MARKER)) {
@@ -137,10 +114,8 @@ pub(crate) async fn install(
     Install { cancel, shipment }: Install,
 ) -> Result<Result<Started, String>> {
     let (inventories, transfer) = (&services.inventories, &shipment.transfer.clone());
-    let _lock = services
-        .site
-        .lock_locally(LocalLock::Transfer(&transfer.id))
-        .await;
+    let site = &services.site;
+    let _lock = site.lock_locally(LocalLock::Transfer(&transfer.id)).await;
     let has_receipt = || inventories.own().transfers.contains(transfer);
     let accepted = match (has_receipt(), cancel) {
         (true, _) => Ok(()),
@@ -157,16 +132,10 @@ pub(crate) async fn install(
 }
 
 /// Installs the volumes, creates the containers, and publishes the receipt.
-async fn accept(
-    services: &Services,
-    Shipment {
-        transfer,
-        volumes,
-        containers,
-    }: Shipment,
-) -> Result<()> {
+async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
     let (site, inventories) = (&services.site, &services.inventories);
-    for volume in &volumes {
+    let (transfer, containers) = (shipment.transfer, shipment.containers);
+    for volume in &shipment.volumes {
         site.local.create_volume(volume).await?;
     }
     // The spares of the containers take these keepers over.
@@ -176,17 +145,14 @@ async fn accept(
     }
     let (mut empty_volumes, mut ids) = (Vec::new(), Vec::new());
     for name in &transfer.volumes {
-        empty_volumes.extend(
-            install_volume(site, name, &transfer.id)
-                .await?
-                .then_some(name.as_str()),
-        );
+        if install_volume(site, name, &transfer.id).await? {
+            empty_volumes.push(name.as_str());
+        }
     }
     for ((arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
-        let order = if should_run {
-            Order::MoveStopFirst
-        } else {
-            Order::MoveStopped
+        let order = match should_run {
+            true => Order::MoveStopFirst,
+            false => Order::MoveStopped,
         };
         let generation = Generation::after(Generation::of(arrival.recipe.settings.labels()), order);
         let name = arrival.recipe.name.clone();
@@ -199,10 +165,8 @@ async fn accept(
         successor.create(services, arrival).await?;
         let rename = || async {
             let listed = spares::find(inventories, key).await?.unwrap_or_default();
-            site.local
-                .rename(listed.id(), &name)
-                .await
-                .map(|()| listed.id().to_owned())
+            site.local.rename(listed.id(), &name).await?;
+            Ok(listed.id().to_owned())
         };
         ids.push(retry_if_missing(rename).await?);
     }
@@ -249,13 +213,10 @@ async fn install_volume(site: &Site, name: &str, id: &str) -> Result<bool> {
 
 /// A container that a client of the engine has started can have written data, so it stays.
 async fn remove_unstarted(inventories: &Inventories, key: &str) -> Result<()> {
+    let engine = &inventories.site.local;
     match spares::give_up(inventories, key).await? {
         Some(listed) if listed.status() == Status::Created => {
-            inventories
-                .site
-                .local
-                .remove(listed.id(), RemovalOptions::PLAIN)
-                .await
+            engine.remove(listed.id(), RemovalOptions::PLAIN).await
         }
         _ => Ok(()),
     }
@@ -268,10 +229,8 @@ async fn undo(inventories: &Inventories, transfer: &Transfer) -> Result<()> {
     }
     disk::discard_staged(inventories, &transfer.volumes, transfer.from, &transfer.id).await?;
     for name in &transfer.volumes {
-        if let Some((volume, is_marked)) = find_marked(site, name, &transfer.id)
-            .await
-            .unless(Fault::Conflict)?
-            .flatten()
+        let found = find_marked(site, name, &transfer.id).await;
+        if let Some((volume, is_marked)) = found.unless(Fault::Conflict)?.flatten()
             && (is_marked || volume.is_empty().await?)
             && disk::users(&site.local, name).await?.is_empty()
         {
@@ -286,39 +245,29 @@ pub(super) async fn finish(inventories: &Inventories, transfer: &Transfer) -> Re
     let (site, engine, mut started) = (&inventories.site, &inventories.site.local, Started::new());
     for name in &transfer.volumes {
         if let Ok(Some((volume, true))) = find_marked(site, name, &transfer.id).await {
-            volume
-                .access("store", |path| fs::remove_file(path.with_file_name(MARKER)))
-                .await?;
+            let unmark = |path: &Path| fs::remove_file(path.with_file_name(MARKER));
+            volume.access("store", unmark).await?;
         }
     }
     for [_, key] in &transfer.containers {
         let Some(listed) = spares::find(inventories, key).await? else {
             continue;
         };
-        if listed
-            .generation()
-            .is_some_and(|own| own.order == Order::MoveStopFirst)
-        {
-            let inspected = engine.inspect(listed.id()).await?;
+        let (id, generation) = (listed.id(), listed.generation());
+        if generation.is_some_and(|own| own.order == Order::MoveStopFirst) {
+            let inspected = engine.inspect(id).await?;
             let result = match (inspected.status(), inspected.start_error()) {
                 (Status::Created, "") => {
-                    start::try_start(
-                        site,
-                        engine,
-                        &inspected,
-                        &addresses::for_first_start(&inspected),
-                    )
-                    .await?
+                    let former = addresses::for_first_start(&inspected);
+                    let successor = start::Inspected::new(inventories, engine, &inspected);
+                    successor.try_start(&former).await?
                 }
                 (Status::Created, failure) => Err(failure.to_owned()),
                 _ => Ok(()),
             };
-            started.push((
-                listed.name().to_owned(),
-                result.map(|()| listed.id().to_owned()),
-            ));
+            started.push((listed.name().to_owned(), result.map(|()| id.to_owned())));
         }
-        engine.announce(&[listed.id()]).await?;
+        engine.announce(&[id]).await?;
     }
     disk::discard_staged(inventories, &transfer.volumes, transfer.from, &transfer.id).await?;
     Ok(started)

@@ -9,10 +9,9 @@ use crate::error::{Error, Result};
 use crate::files::copies::{self, CopyFiles, ReadFiles};
 use crate::files::paths::{self, HasPath};
 use crate::files::uploads::{self, StoreUpload};
-use crate::images::lookup::require;
 use crate::images::{
     Compare, Identify, Inherit, InspectImage, ListTags, LookUp, PullImage, SendImage, SetTag,
-    Share, local, origin, registry, transfer,
+    Share, local, origin, registry, require, transfer,
 };
 use crate::inventory::applications::KnownData;
 use crate::services::addresses::{self, TakeTurn};
@@ -29,12 +28,12 @@ use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
 use crate::services::replacement::sockets::{self, ListListeners};
 use crate::services::successor::{Receive, Successor};
 use crate::services::{Services, removals, spares};
-use crate::transport::peer::{PeerRequest, Reply};
+use crate::transport::peer::PeerRequest;
 use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
 use crate::transport::store::{self, Stored};
-use crate::transport::{Lock, Request, Response, TUNNEL_PATH, proxy};
+use crate::transport::{Lock, Reply, Request, Response, TUNNEL_PATH, proxy};
+use crate::volumes::Disk;
 use crate::volumes::backup::{self, ExportVolume, ImportVolume};
-use crate::volumes::disk::Disk;
 
 /// Matches a request against `Type(pattern) => handler` arms. Each handler returns the reply that its type declares.
 macro_rules! dispatch {

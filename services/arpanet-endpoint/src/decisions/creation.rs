@@ -11,12 +11,10 @@ use super::publication::Publication;
 use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
-use crate::docker::mounts::is_anonymous;
-use crate::docker::{Settings, Volume};
+use crate::docker::{Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
-use crate::inventory::duplicates;
-use crate::inventory::lookup::Found;
+use crate::inventory::{Found, duplicates};
 use crate::model::{DataKind, Stamp, data_of};
 use crate::volumes::VolumeLocation;
 

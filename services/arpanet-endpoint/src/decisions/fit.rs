@@ -16,7 +16,7 @@ use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo};
 use crate::transport::{Node, Nodes};
-use crate::volumes::disk::Disk;
+use crate::volumes::Disk;
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::fit::{Demands, Host};
 use super::placement::Candidate;
 use crate::error::{Error, Result};
-use crate::volumes::disk::Disk;
+use crate::volumes::Disk;
 
 /// The number of nodes that the reason of a refusal names.
 const MAX_NAMED_NODES: usize = 5;
@@ -86,8 +86,8 @@ pub(crate) struct Move<'a> {
 #[derive(Debug)]
 pub(crate) struct Planner<'a> {
     hosts: &'a [Host],
-    /// The ids of the containers that the operator has named. Only these move if they can be jobs.
-    named: &'a BTreeSet<String>,
+    /// Whether the operator has named the containers. Only then do they move if one of them can be a job.
+    pub(crate) moves_jobs: bool,
     /// The running containers and the free memory of each host.
     nodes: Vec<Candidate>,
     /// The bytes that further volumes can use on each host.
@@ -102,7 +102,7 @@ pub(crate) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub(crate) fn new(hosts: &'a [Host], named: &'a BTreeSet<String>) -> Self {
+    pub(crate) fn new(hosts: &'a [Host]) -> Self {
         let (mut groups, mut nodes) = (BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(), Vec::new());
         for (index, host) in hosts.iter().enumerate() {
             let mut node = host.candidate.clone();
@@ -116,7 +116,7 @@ impl<'a> Planner<'a> {
         }
         Self {
             hosts,
-            named,
+            moves_jobs: false,
             nodes,
             rooms: hosts.iter().map(|host| host.disk.room).collect(),
             groups,
@@ -144,9 +144,8 @@ impl<'a> Planner<'a> {
             error.hint = resident.needs_volumes.then(|| hint.to_owned());
             return Some(error);
         }
-        let Resident { id, name, .. } = resident;
-        let is_job =
-            resident.can_be_job && !self.named.contains(id) && !self.has_replicas(resident);
+        let name = &resident.name;
+        let is_job = resident.can_be_job && !self.moves_jobs && !self.has_replicas(resident);
         let flag = match resident.has_volumes {
             true => " --volumes",
             false => "",

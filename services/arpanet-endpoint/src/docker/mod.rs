@@ -12,7 +12,7 @@ mod volume;
 pub(crate) use self::container::{Container, Status};
 pub(crate) use self::json::{Json, add_report};
 pub(crate) use self::labels::Labels;
-pub(crate) use self::mounts::Mount;
+pub(crate) use self::mounts::{Mount, is_anonymous, is_docker_socket};
 pub(crate) use self::settings::{Binding, Endpoints, Settings};
 pub(crate) use self::version::{ApiVersion, ApiVersions};
 pub(crate) use self::volume::{PENDING_SUFFIX, Volume};

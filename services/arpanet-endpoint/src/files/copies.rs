@@ -20,8 +20,7 @@ use super::Original;
 use super::tree::{ReadError, Tree};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
-use crate::inventory::claims::Claims;
-use crate::inventory::{COPIES_DIRECTORY, Inventories};
+use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
 use crate::transport::{Engine, Selection, Site, peer_requests};
 
 peer_requests! {

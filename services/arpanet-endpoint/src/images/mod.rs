@@ -41,6 +41,8 @@ use self::tags::{Tag, Tags};
 use self::transfer::Consignment;
 use crate::transport::{Site, Streamed, peer_requests};
 
+pub(crate) use self::lookup::{ClusterImage, ImageCopy, missing_image, require, resolve};
+
 peer_requests! {
     /// Returns the image that a name means on the node's engine.
     GET "images/inspect" since ENDPOINT: InspectImage(name: String) -> LocalImage;

@@ -357,7 +357,7 @@ impl Inventories {
         loop {
             let nodes = self.site.nodes();
             let answers = nodes.ask_each(KnownData::with(local.node)).await?;
-            let has_answer = nodes.count() == 1
+            let has_answer = nodes.by_address.len() == 1
                 || (answers.found.iter()).any(|(engine, _)| engine.node != local.node);
             let is_late = Instant::now() >= deadline;
             // Discovery can still return the records from before the restore, so only the engine counts.

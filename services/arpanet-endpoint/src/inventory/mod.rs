@@ -28,7 +28,6 @@ use arpanet_core::roster::NodePublicKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use self::claims::Claims;
 use self::local::LocalInventory;
 use self::records::Records;
 use self::tracker::Tracker;
@@ -37,6 +36,8 @@ use crate::images::ImageCatalog;
 use crate::model::{Inventory, Removal, Removals, Transfer, Transfers, Vanished};
 use crate::transport::{Nodes, Site, state_file};
 
+pub(crate) use self::claims::{Claims, Owner};
+pub(crate) use self::lookup::{Found, LostContainer};
 pub(crate) use self::publisher::COPIES_DIRECTORY;
 
 /// The content of `endpoint.json`.

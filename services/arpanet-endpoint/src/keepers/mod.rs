@@ -16,14 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::docker::{Json, Settings, labels};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::inventory::Inventories;
-use crate::inventory::claims::{Claim, Owner};
+use crate::inventory::claims::Claim;
+use crate::inventory::{Inventories, Owner};
 use crate::model::stable_hash;
 use crate::transport::response::full_body;
-use crate::transport::retry::outlast_prunes;
 use crate::transport::{
     Engine, JsonLines, LocalHost, LocalLock, Parameters, RemovalOptions, Request, Route, Selection,
-    Site,
+    Site, outlast_prunes,
 };
 
 /// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed

@@ -69,7 +69,7 @@ pub(crate) fn for_first_start(container: &Container) -> Vec<AppAddr> {
 pub(crate) async fn grant(services: &Services, request: TakeTurn) -> Streamed {
     let TakeTurn { preferred, tenure } = request;
     let (site, starts) = (&services.site, Arc::clone(&services.starts));
-    let (reply, released) = tenure.grant();
+    let (reply, released) = Streamed::grant(tenure);
     if preferred.is_empty() {
         let turn = timeout(TURN_TIMEOUT, starts.read_owned()).await;
         site.spawn(async move { drop((released.await, turn)) });

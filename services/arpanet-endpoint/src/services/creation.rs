@@ -15,12 +15,12 @@ use crate::decisions::survey::Survey;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Result};
 use crate::files::copies;
-use crate::inventory::Inventories;
-use crate::inventory::lookup::Found;
+use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, Place, Removal};
 use crate::networks;
-use crate::transport::retry::{RETRY_INTERVAL, retry_if_missing};
-use crate::transport::{ClusterLock, Engine, Lease, RemovalOptions, Site};
+use crate::transport::{
+    ClusterLock, Engine, Lease, RETRY_INTERVAL, RemovalOptions, Site, retry_if_missing,
+};
 
 /// Time until a node's reported memory includes a new container.
 const SETTLING_TIME: Duration = Duration::from_secs(30);

@@ -121,12 +121,6 @@ impl Package {
         })
     }
 
-    /// Whether the engine of this node still has the image of the container.
-    pub(super) async fn has_image(&self, site: &Site) -> bool {
-        let (_, id) = &self.images[0];
-        site.local.image(id).await.is_ok()
-    }
-
     /// Copies its images to another node, and gives the recipe their ids there.
     pub(super) async fn send_images(
         &mut self,

@@ -14,23 +14,17 @@ use super::reconciler::{Duty, Wake};
 use super::{Services, successor};
 use crate::docker::{Container, Status};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::inventory::claims::Owner;
-use crate::inventory::{Inventories, cause};
+use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
 use crate::model::{AnyContainer, ContainerSummary, Order, Place, temporary_name};
-use crate::transport::retry::outlast_prunes;
 use crate::transport::store::{self, Stored};
-use crate::transport::{Engine, LocalLock, RemovalOptions, Selection, Site};
+use crate::transport::{Engine, LocalLock, RemovalOptions, Selection, Site, outlast_prunes};
 
 /// How long a spare waits for a client to start its container, as after `compose create` or an import.
 const START_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for the changes that the inventory does not show.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-fn owner(key: &str) -> Owner {
-    Owner::Spare(key.to_owned())
-}
 
 /// Protects a container of this node until it runs under its own name. Does nothing for one that no endpoint has created.
 ///
@@ -43,7 +37,10 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
         return Ok(());
     }
     let (key, mounts) = (container.key(), container.data_volumes());
-    let (lock, owner) = (site.lock_locally(LocalLock::Spare(key)).await, owner(key));
+    let (lock, owner) = (
+        site.lock_locally(LocalLock::Spare(key)).await,
+        Owner::Spare(key.to_owned()),
+    );
     let volumes = Vec::from_iter(mounts.iter().map(|mount| mount.source.as_str()));
     let mut are_in_use = true;
     for name in &volumes {
@@ -72,7 +69,7 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
 pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> {
     if inventories.claims.has_spare(key) {
         store::remove(&inventories.site, Stored::Spare, key).await?;
-        keepers::release(inventories, &owner(key)).await?;
+        keepers::release(inventories, &Owner::Spare(key.to_owned())).await?;
         // The inventory has kept the container, also if it is missing.
         if let Some(known) = summary(&inventories.site, key) {
             inventories.refresh_containers(&[&known.id]).await?;

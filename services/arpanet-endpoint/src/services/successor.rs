@@ -6,14 +6,12 @@ use std::path::PathBuf;
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
-use crate::docker::mounts::{is_anonymous, is_docker_socket};
-use crate::docker::{Container, Settings, labels};
+use crate::docker::{Container, Settings, is_anonymous, is_docker_socket, labels};
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
 use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, temporary_name};
-use crate::transport::retry::retry_if_missing;
-use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
+use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests, retry_if_missing};
 
 /// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
 const MAX_FORMER_IDS: usize = 8;

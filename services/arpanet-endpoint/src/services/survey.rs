@@ -15,7 +15,7 @@ use crate::docker::Status;
 use crate::error::{Fault, Optional, Result};
 use crate::files::ProjectFiles;
 use crate::files::paths::PathLocation;
-use crate::images::lookup::{missing_image, require, resolve};
+use crate::images::{missing_image, require, resolve};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Dependencies};
 use crate::networks::LocalNetwork;
@@ -129,7 +129,7 @@ async fn resolve_ties(
             let cause = format!("uses the network {name}, {kind}");
             (network.nodes, Some(cause))
         };
-        if (1..nodes.count()).contains(&holders.len()) {
+        if (1..nodes.by_address.len()).contains(&holders.len()) {
             let tie = Tie::new(format!("the network {name}"), holders);
             ties.push(ResolvedTie::new(tie, cause));
         }

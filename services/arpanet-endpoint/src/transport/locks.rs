@@ -18,9 +18,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::peer::Parameter;
 use super::response::{self, read_body};
-use super::{Body, BodySender, Call, Engine, Request, Site, Streamed, peer_requests};
+use super::{Body, BodySender, Call, Engine, Site, Streamed, peer_requests};
 use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
@@ -81,30 +80,14 @@ pub(crate) enum LocalLock<'a> {
 }
 
 /// The open body of a request for a lock, as the node that grants the lock has it.
-#[derive(Debug)]
-pub(crate) struct Tenure {
-    body: Body,
-}
+pub(crate) type Tenure = Body;
 
-impl Parameter for Tenure {
-    fn write(self, name: &str, request: Request) -> Request {
-        self.body.write(name, request)
-    }
-
-    fn read(name: &str, request: &mut Request) -> Result<Self> {
-        Body::read(name, request).map(|body| Self { body })
-    }
-}
-
-impl Tenure {
-    /// Returns the reply, and a future that ends when the holder releases the lock. Dropping that future revokes the lock.
-    pub(crate) fn grant(self) -> (Streamed, impl Future<Output = ()>) {
+impl Streamed {
+    /// Returns the reply that grants a lock, and a future that ends when the holder releases it. Dropping that future revokes the lock.
+    pub(crate) fn grant(tenure: Tenure) -> (Self, impl Future<Output = ()>) {
         let (sender, response) = response::json_stream();
-        let released = async move {
-            let _ = read_body(self.body).await;
-            drop(sender);
-        };
-        (Streamed { response }, released)
+        let released = async move { drop((read_body(tenure).await, sender)) };
+        (Self { response }, released)
     }
 }
 
@@ -122,7 +105,7 @@ impl Hold {
         call: impl FnOnce(Tenure) -> Call<Streamed>,
     ) -> Result<Self> {
         let ((_request, body), ended) = (response::streamed_body(), CancellationToken::new());
-        let Streamed { response } = engine.ask(call(Tenure { body })).await?;
+        let Streamed { response } = engine.ask(call(body)).await?;
         let end = ended.clone();
         spawn_boxed(async move {
             let _ = read_body(response.into_body()).await;
@@ -203,7 +186,7 @@ impl Site {
     pub(crate) async fn grant(&self, request: Lock) -> Streamed {
         let (cluster, requested) = (self.cluster.clone(), Instant::now());
         let guard = self.locks.get(&request.name).lock_owned().await;
-        let (reply, released) = request.tenure.grant();
+        let (reply, released) = Streamed::grant(request.tenure);
         let holder_fails = async move {
             // A holder that has just returned can still count as down. So only a failure after the request counts.
             let downtime = || cluster.downtime(request.holder?);

@@ -28,12 +28,15 @@ pub(crate) use self::host::LocalHost;
 pub(crate) use self::locks::{ClusterLock, Hold, Lease, LocalLock, Lock, Tenure};
 pub(crate) use self::nodes::{Node, Nodes};
 pub(crate) use self::operations::{Parameters, RemovalOptions, Selection, Verb};
-pub(crate) use self::peer::{Call, Change, Streamed, peer_requests};
+pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
 pub(crate) use self::query::{Filters, Query};
 pub(crate) use self::reports::Reporter;
 pub(crate) use self::request::Request;
 pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};
+pub(crate) use self::retry::{
+    RESTART_TIME, RETRY_INTERVAL, can_be_race, outlast_prunes, retry_if_missing,
+};
 pub(crate) use self::shared::SharedByName;
 pub use self::site::EndpointConfig;
 pub(crate) use self::site::Site;

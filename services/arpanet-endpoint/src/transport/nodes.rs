@@ -125,10 +125,6 @@ impl Nodes {
         self.by_address.values()
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.by_address.len()
-    }
-
     pub(crate) fn get(&self, node: NodeAddr) -> Option<&Node> {
         self.by_address.get(&node)
     }

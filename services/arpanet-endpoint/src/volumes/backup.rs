@@ -19,8 +19,7 @@ use super::VolumeLocation;
 use super::disk::{LocalVolume, Staging, discard_staged, users};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::inventory::Inventories;
-use crate::inventory::claims::Owner;
+use crate::inventory::{Inventories, Owner};
 use crate::keepers;
 use crate::transport::{
     Body, ClusterLock, Engine, LocalLock, Response, Site, Streamed, peer_requests, response,

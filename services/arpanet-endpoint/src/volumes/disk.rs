@@ -16,8 +16,7 @@ use super::backup::ExportVolume;
 use super::{Usage, content, pipe};
 use crate::docker::{Container, Json, Labels, Volume, labels};
 use crate::error::{Error, Fault, Result};
-use crate::inventory::Inventories;
-use crate::inventory::claims::Owner;
+use crate::inventory::{Inventories, Owner};
 use crate::keepers;
 use crate::transport::{Body, BodySender, Engine, Selection, Site};
 

@@ -2,8 +2,7 @@
 
 use arpanet_core::NodeAddr;
 
-use crate::docker::mounts::is_anonymous;
-use crate::docker::{PENDING_SUFFIX, Volume, labels};
+use crate::docker::{PENDING_SUFFIX, Volume, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::transport::{Engine, Request};

@@ -7,4 +7,5 @@ mod location;
 mod pipe;
 
 pub(crate) use self::content::Usage;
+pub(crate) use self::disk::Disk;
 pub(crate) use self::location::VolumeLocation;

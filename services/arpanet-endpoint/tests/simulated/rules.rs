@@ -162,6 +162,21 @@ async fn a_drain_leaves_and_names_a_possible_job_which_a_move_by_name_takes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_move_by_name_takes_a_possible_job_along_that_shares_the_volume() {
+    let (cluster, _) = volumes::start().await;
+    cluster
+        .docker(0)
+        .run(&Service::with_path("backup", "shop_db"))
+        .await
+        .unwrap();
+    let events = cluster
+        .relocate_volumes(2, cluster.to("shop-db-1", 1))
+        .await
+        .unwrap();
+    assert_eq!(cluster.layout()[1], "backup db-1", "{events}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_plan_warns_of_a_hook_but_not_of_a_command_of_a_person() {
     let cluster = SimulatedCluster::start().await;
     let docker = cluster.docker(0);

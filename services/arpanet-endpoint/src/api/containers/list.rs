@@ -12,8 +12,7 @@ use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
-use crate::inventory::Inventories;
-use crate::inventory::lookup::Found;
+use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, ContainerSummary};
 use crate::transport::{Engine, Filters, Nodes, Request, Response, response};
 

@@ -11,7 +11,7 @@ use super::original;
 use crate::api::{DockerApi, compose};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Result};
-use crate::inventory::lookup::LostContainer;
+use crate::inventory::LostContainer;
 use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, Vanished};
 use crate::services::relocation::failover;
 use crate::transport::response::{self, full_body};

@@ -21,17 +21,16 @@ use super::{DockerApi, compose};
 use crate::docker::{Container, Json};
 use crate::error::{Error, Result};
 use crate::files::{copies, uploads};
-use crate::inventory::lookup::Found;
+use crate::inventory::Found;
 use crate::model::{AnyContainer, Place};
 use crate::services::addresses;
 use crate::services::replacement::driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::start::Inspected;
-use crate::transport::peer::Reply;
-use crate::transport::retry::{RETRY_INTERVAL, can_be_race};
 use crate::transport::{
-    ClusterLock, Engine, Parameters, RemovalOptions, Request, Response, Site, proxy, response,
+    ClusterLock, Engine, Parameters, RETRY_INTERVAL, RemovalOptions, Reply, Request, Response,
+    Site, can_be_race, proxy, response,
 };
 
 /// Handles `/containers/PATH`.

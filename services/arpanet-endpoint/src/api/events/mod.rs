@@ -22,8 +22,7 @@ use crate::inventory::Inventories;
 use crate::model::Defect;
 use crate::transport::history::{self, now, timestamp};
 use crate::transport::response::{self, json_line};
-use crate::transport::retry::RETRY_INTERVAL;
-use crate::transport::{BodySender, Engine, JsonLines, Request, Response};
+use crate::transport::{BodySender, Engine, JsonLines, RETRY_INTERVAL, Request, Response};
 
 /// If an engine is unreachable for longer than this, its containers are reported as ended.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);

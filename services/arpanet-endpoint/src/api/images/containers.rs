@@ -5,9 +5,8 @@ use futures_util::future::join_all;
 use serde_json::Value;
 
 use crate::docker::{Container, Json};
-use crate::images::ImageCatalog;
-use crate::images::lookup::{ImageCopy, resolve};
 use crate::images::origin::{Identity, identify_on};
+use crate::images::{ImageCatalog, ImageCopy, resolve};
 use crate::transport::{Engine, Filters, Query};
 
 const DESCRIPTOR: &str = "ImageManifestDescriptor";

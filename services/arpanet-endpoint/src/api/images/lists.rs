@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use crate::docker::{Json, add_report};
 use crate::error::Result;
-use crate::images::ImageCatalog;
 use crate::images::local::{tags_of, untag};
-use crate::images::lookup::{ClusterTags, ImageCopy, require, resolve};
+use crate::images::lookup::ClusterTags;
 use crate::images::origin::identify_on;
+use crate::images::{ImageCatalog, ImageCopy, require, resolve};
 use crate::transport::requests::ReleaseKeepers;
 use crate::transport::{Engine, Request, Response, response};
 

@@ -10,8 +10,9 @@ use hyper::StatusCode;
 
 use super::networks::ids;
 use crate::error::Result;
-use crate::images::lookup::{self, ClusterImage, ImageCopy, resolve};
-use crate::images::{ImageCatalog, holds, origin, registry, tags};
+use crate::images::{
+    ClusterImage, ImageCatalog, ImageCopy, holds, lookup, origin, registry, resolve, tags,
+};
 use crate::transport::{Request, Response, proxy, response};
 
 /// Handles `/images/PATH`.

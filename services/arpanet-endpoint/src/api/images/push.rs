@@ -8,9 +8,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Fault, Result};
-use crate::images::ImageCatalog;
 use crate::images::copy::copy;
-use crate::images::lookup::{ClusterImage, resolve};
+use crate::images::{ClusterImage, ImageCatalog, resolve};
 use crate::transport::response::{self, json_line};
 use crate::transport::{Engine, Node, Nodes, Request, Response};
 

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::docker::mounts::is_anonymous;
-use crate::docker::{ApiVersion, Json, PENDING_SUFFIX, add_report};
+use crate::docker::{ApiVersion, Json, PENDING_SUFFIX, add_report, is_anonymous};
 use crate::error::{Error, Result};
 use crate::model::EngineInfo;
 use crate::transport::{Engine, Filters, Node, Nodes, Request, Response, response};

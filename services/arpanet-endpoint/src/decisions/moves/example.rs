@@ -1,7 +1,5 @@
 //! A generated cluster, for the benchmark of the planner.
 
-use std::collections::BTreeSet;
-
 use arpanet_core::NodeAddr;
 
 use super::{Planner, Resident};
@@ -42,8 +40,8 @@ impl ExampleCluster {
     /// Plans the evacuation of the first node, and separately a rebalance. Returns the number of moves.
     #[must_use]
     pub fn plan(&self) -> usize {
-        let (Self(hosts), named) = (self, BTreeSet::new());
-        let [mut evacuation, mut rebalance] = [(); 2].map(|()| Planner::new(hosts, &named));
+        let Self(hosts) = self;
+        let [mut evacuation, mut rebalance] = [(); 2].map(|()| Planner::new(hosts));
         evacuation.relocate(None, |node, _| node == hosts[0].candidate.address);
         rebalance.rebalance();
         evacuation.moves.len() + rebalance.moves.len()

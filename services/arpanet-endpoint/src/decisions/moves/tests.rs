@@ -1,7 +1,5 @@
 use super::*;
 
-static NAMED: BTreeSet<String> = BTreeSet::new();
-
 /// Each letter is a running container of that group. One with a capital letter cannot move.
 fn hosts(layout: &[&str]) -> Vec<Host> {
     let host = |(index, groups): (usize, &&str)| {
@@ -46,7 +44,7 @@ fn a_rebalance_moves_no_more_than_it_must() {
         (&["aBCD", "a"], ""),
     ] {
         let hosts = hosts(layout);
-        let mut planner = Planner::new(&hosts, &NAMED);
+        let mut planner = Planner::new(&hosts);
         planner.rebalance();
         let sorted =
             |text: &str| std::collections::BTreeSet::from_iter(text.split(' ').map(str::to_owned));
@@ -60,7 +58,7 @@ fn an_evacuation_spreads_replicas_and_names_each_cause() {
     hosts[3].candidate.obstacle = Some("is drained".to_owned());
     hosts[0].residents[3].demands.constraint = "!1".to_owned();
     hosts[0].residents[4].demands.memory = 1 << 20;
-    let mut planner = Planner::new(&hosts, &NAMED);
+    let mut planner = Planner::new(&hosts);
     planner.relocate(None, |node, _| node == hosts[0].candidate.address);
     let expected = "a02 a01 b: it has data c02 d: 1 has only 0 MiB of memory left, and 2 has only 0 MiB of memory left, and 3 is drained";
     assert_eq!(describe(&planner), expected);
@@ -83,7 +81,7 @@ fn containers_with_a_common_volume_move_together_to_a_node_with_room() {
         .map(|name| (name.to_owned(), 2 << 20))
         .into();
     (hosts[1].disk.room, hosts[2].disk.room) = (1 << 20, 5 << 20);
-    let mut planner = Planner::new(&hosts, &NAMED);
+    let mut planner = Planner::new(&hosts);
     planner.relocate(None, |node, resident| {
         node == hosts[0].candidate.address && resident.group != "b"
     });

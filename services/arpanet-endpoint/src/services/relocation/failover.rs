@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::standby::DiscardRecipe;
 use crate::error::{Error, Result};
-use crate::inventory::lookup::LostContainer;
+use crate::inventory::LostContainer;
 use crate::model::{AnyContainer, ContainerSummary, Generation, Member, Order, Place, policy};
 use crate::services::Services;
 use crate::services::homes::Forwarding;

@@ -22,8 +22,7 @@ use crate::services::replacement::driver::Driver;
 use crate::services::replacement::readiness;
 use crate::services::successor::Receive;
 use crate::services::{Services, homes};
-use crate::transport::retry::RETRY_INTERVAL;
-use crate::transport::{ClusterLock, Engine, Site, peer_requests};
+use crate::transport::{ClusterLock, Engine, RETRY_INTERVAL, Site, peer_requests};
 
 /// A free lock is granted within this time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -96,7 +95,8 @@ pub(crate) async fn move_containers(
     if with_volumes {
         survey::measure_disks(inventories, &mut hosts, is_selected).await?;
     }
-    let mut planner = Planner::new(&hosts, &named);
+    let mut planner = Planner::new(&hosts);
+    planner.moves_jobs = !named.is_empty();
     match request.goal {
         MoveGoal::Rebalance => planner.rebalance(),
         _ => planner.relocate(target, is_selected),

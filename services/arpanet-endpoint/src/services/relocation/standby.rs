@@ -8,8 +8,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::error::Result;
-use crate::inventory::Inventories;
-use crate::inventory::claims::Owner;
+use crate::inventory::{Inventories, Owner};
 use crate::keepers;
 use crate::services::Services;
 use crate::services::recipe::Arrival;

@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::readiness::Verify;
+use super::members;
+use super::readiness::{self, Verify};
 use super::retirement::Retire;
-use super::{members, readiness};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
 use crate::services::{addresses, start};
-use crate::transport::retry::{RETRY_INTERVAL, outlast_prunes};
-use crate::transport::{ClusterLock, Engine, Lease, Site};
+use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes};
 
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);

@@ -10,8 +10,7 @@ use super::sockets::Sockets;
 use crate::docker::Status;
 use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Place};
-use crate::transport::retry::{RESTART_TIME, RETRY_INTERVAL};
-use crate::transport::{LocalLock, Site, peer_requests};
+use crate::transport::{LocalLock, RESTART_TIME, RETRY_INTERVAL, Site, peer_requests};
 
 /// Time in which a node gets the records of a renamed container.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);

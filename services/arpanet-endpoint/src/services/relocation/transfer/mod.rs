@@ -23,7 +23,7 @@ use crate::inventory::{Inventories, StoredState};
 use crate::model::Transfer;
 use crate::services::recipe::Arrival;
 use crate::transport::{Streamed, peer_requests};
-use crate::volumes::disk::Disk;
+use crate::volumes::Disk;
 
 peer_requests! {
     /// Returns the free space for volumes, and the sizes of these ones.

@@ -15,11 +15,12 @@ use crate::model::{AnyContainer, Transfer};
 use crate::services::recipe::{Arrival, Package, Recipe};
 use crate::services::removals::STUCK_TIME;
 use crate::services::{Services, spares, start};
-use crate::transport::retry::outlast_prunes;
 use crate::transport::store::{self, Stored};
-use crate::transport::{ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed};
-use crate::volumes::disk::{self, Disk, LocalVolume};
-use crate::volumes::{Usage, VolumeLocation, backup};
+use crate::transport::{
+    ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed, outlast_prunes,
+};
+use crate::volumes::disk::{self, LocalVolume};
+use crate::volumes::{Disk, Usage, VolumeLocation, backup};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without an answer of the target, the client gets an error. The transfer continues.

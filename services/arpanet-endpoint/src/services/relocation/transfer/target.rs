@@ -11,17 +11,16 @@ use tokio::time::Instant;
 use super::{Fetch, Install, Reservation, Shipment, Started};
 use crate::docker::Status;
 use crate::error::{Error, Fault, Optional, Result};
-use crate::inventory::claims::Owner;
-use crate::inventory::{Inventories, StoredState};
+use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
 use crate::model::{AnyContainer, Generation, Order, Removal, Transfer};
 use crate::services::recipe::Arrival;
 use crate::services::successor::Successor;
 use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
-use crate::transport::retry::retry_if_missing;
-use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed};
-use crate::volumes::disk::{self, Disk, LocalVolume, Staging, staging_name};
+use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed, retry_if_missing};
+use crate::volumes::Disk;
+use crate::volumes::disk::{self, LocalVolume, Staging, staging_name};
 
 /// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
 const MARKER: &str = "arpanet2-transfer";

@@ -37,10 +37,8 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
         return Ok(());
     }
     let (key, mounts) = (container.key(), container.data_volumes());
-    let (lock, owner) = (
-        site.lock_locally(LocalLock::Spare(key)).await,
-        Owner::Spare(key.to_owned()),
-    );
+    let lock = site.lock_locally(LocalLock::Spare(key)).await;
+    let owner = Owner::Spare(key.to_owned());
     let volumes = Vec::from_iter(mounts.iter().map(|mount| mount.source.as_str()));
     let mut are_in_use = true;
     for name in &volumes {

@@ -121,7 +121,7 @@ async fn find_deputies(
     let mut demands = Demands::of(&inspected.settings());
     let info = nodes.info(site.local.node);
     demands.architecture = info.iter().map(|info| &*info.architecture).collect();
-    let image = inspected.image_id().to_owned();
+    let has_image = site.local.image(inspected.image_id()).await.is_ok();
     let mut package = Package::new(services, inspected, false).await?;
     let mut hosts = survey::hosts(&services.inventories).await?;
     fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
@@ -142,9 +142,7 @@ async fn find_deputies(
             (Some(engine), None) => match deliver(services, &mut package, engine).await {
                 Ok(()) => deputies.push(node),
                 // The containerd store drops the image of a running container when a build takes its name. The deputy still has its copy.
-                Err(_) if was_deputy && site.local.image(&image).await.is_err() => {
-                    deputies.push(node)
-                }
+                Err(_) if was_deputy && !has_image => deputies.push(node),
                 Err(error) => {
                     tracing::warn!(%error, container = known.name, node = name, "could not prepare a node for failover");
                     causes.push(format!("{name} could not get its image and settings"));

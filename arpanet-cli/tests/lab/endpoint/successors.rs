@@ -72,6 +72,22 @@ fn the_requests_of_the_comparison_set_each_portable_field() {
     }
 }
 
+/// Describes each value that differs, with its path.
+fn add_differences(path: &str, before: &Value, after: &Value, all: &mut BTreeSet<String>) {
+    if let (Some(old), Some(new)) = (before.as_object(), after.as_object()) {
+        for field in old.keys().chain(new.keys()) {
+            add_differences(
+                &format!("{path}.{field}"),
+                &before[field],
+                &after[field],
+                all,
+            );
+        }
+    } else if before != after {
+        all.insert(format!("{path}: {before} has become {after}"));
+    }
+}
+
 impl Cluster {
     /// Creates a container through a socket of the first host. Returns the message of a refusal.
     fn create(&self, socket: &str, name: &str, request: &Value) -> Option<String> {
@@ -141,6 +157,7 @@ fn moved_containers_have_the_inspections_of_their_predecessors() {
         docker create --name base -l arpanet.node=node1 arpanet2-lab true
         docker commit -c 'ENTRYPOINT [\"false\"]' -c 'ENV FROM_IMAGE=1' -c 'LABEL inherited=1 arpanet.node=' base with-entrypoint; docker rm base",
     );
+    let mut differences = BTreeSet::new();
     let running = running_requests().map(|request| (request, true));
     let stopped = stopped_requests()
         .into_iter()
@@ -166,9 +183,10 @@ fn moved_containers_have_the_inspections_of_their_predecessors() {
             cluster.0.arpanet2("node3", &format!("move {name}"));
             let (new_node, settings) = cluster.inspect(&name);
             assert_ne!(std::mem::replace(&mut node, new_node), node);
-            assert_eq!(settings, expected, "{request}");
+            add_differences(&name, &expected, &settings, &mut differences);
         }
     }
+    assert!(differences.is_empty(), "{differences:#?}");
 }
 
 #[arpanet_live::needs(docker, current-docker, clients)]

@@ -69,10 +69,11 @@ impl Successor<'_> {
         let mut ids = earlier_ids.split(',').chain([&*short_id]);
         let former_id = ids.find(|id| settings.host_name() == *id);
         stamp.former_id = former_id.unwrap_or_default().to_owned();
-        let had_bindings = !settings.bindings().is_empty();
-        let bindings = settings.replace_bindings(&[]);
-        if had_bindings && stamp.original.ports.is_null() {
-            stamp.original.ports = bindings;
+        if !settings.bindings().is_empty() {
+            let bindings = settings.replace_bindings(&[]);
+            if stamp.original.ports.is_null() {
+                stamp.original.ports = bindings;
+            }
         }
         stamp.apply(&mut settings, |name| recipe.settings.labels().has(name));
 

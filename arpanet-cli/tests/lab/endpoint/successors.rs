@@ -124,12 +124,19 @@ impl Cluster {
             .as_object()
             .unwrap();
         let requested = |endpoint: &Value| {
-            ["Aliases", "Links", "DriverOpts", "GwPriority"].map(|field| endpoint[field].clone())
+            // Engines write an empty list of aliases in two ways.
+            let aliases = endpoint["Aliases"].as_array().cloned().unwrap_or_default();
+            json!([
+                aliases,
+                endpoint["Links"],
+                endpoint["DriverOpts"],
+                endpoint["GwPriority"]
+            ])
         };
         let networks = Value::from_iter(
             networks
                 .iter()
-                .map(|(name, endpoint)| (name, json!(requested(endpoint)))),
+                .map(|(name, endpoint)| (name, requested(endpoint))),
         );
         let fields = [
             "Name",

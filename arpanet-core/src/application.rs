@@ -196,14 +196,6 @@ impl ServiceContainer {
             cause: None,
         }
     }
-
-    /// Sets the cause, and the reason that belongs to it.
-    #[must_use]
-    pub fn caused_by(mut self, cause: Cause) -> Self {
-        self.reason = Some(cause.to_string());
-        self.cause = Some(cause);
-        self
-    }
 }
 
 /// Why a container is [failing](ServingState::Failing) or [lost](ServingState::Lost). `Display` writes its [reason].

@@ -52,6 +52,7 @@ mod consul_keys;
 mod consul_servers;
 mod container_dns;
 mod demo;
+mod deputies;
 mod diagnostics;
 mod docker;
 mod docker_services;

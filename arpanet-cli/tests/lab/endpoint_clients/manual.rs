@@ -3,6 +3,7 @@
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
 use super::{HOSTS, wait_for_all_engines};
+use crate::deputies::wait_for_deputies;
 use crate::endpoint_registry::HTPASSWD;
 use crate::pages::{block, procedure};
 use crate::test_lab::{BINARY, TestLab, assert_contains};
@@ -89,13 +90,12 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     assert_eq!(reader.replicas(HOSTS), [1; 3]);
 
     reader.follow(GETTING_STARTED, "failover");
-    let recipes = |host| {
-        lab.shell(
-            host,
-            "ls /var/lib/arpanet2/recipes | grep -c recipe || true",
-        )
-    };
-    wait_for_eq(["2"; 3], || HOSTS.map(recipes));
+    wait_for_deputies(
+        lab,
+        "node3",
+        "-f label=com.docker.compose.service=web",
+        &HOSTS[..2],
+    );
     lab.power_off("node3");
     let rules = block(OPERATIONS, "yaml alerts");
     reader.write("rules.yaml", rules);

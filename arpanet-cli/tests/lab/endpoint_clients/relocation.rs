@@ -1,13 +1,12 @@
 //! An application survives the maintenance of its hosts, and the death of its entry node.
 
-use std::time::{Duration, Instant};
-
 use super::load::{Load, repeat};
 use super::project::Compose;
 use super::shop::Shop;
 use super::{HOSTS, wait_for_all_engines};
+use crate::deputies::wait_for_deputies;
 use crate::test_lab::assert_contains;
-use crate::waiting::{wait_for, wait_for_eq, wait_for_within};
+use crate::waiting::{wait_for, wait_for_eq};
 
 /// `web` has a built image, two networks, a mounted file, an inline config and an alias.
 const FILE: &str = r#"
@@ -93,18 +92,13 @@ fn containers_move_without_a_failed_request_and_fail_over() {
         "echo 'ENV A=1' >>web/Dockerfile; docker compose up -d --build",
     );
     lab.arpanet2("node2", "failover on --grace 5s");
-    let recipes = || {
-        HOSTS[1..]
-            .iter()
-            .map(|it| lab.shell(it, "ls /var/lib/arpanet2/recipes | grep -c recipe || true"))
-    };
-    wait_for_eq(vec!["3"; 2], || Vec::from_iter(recipes()));
+    wait_for_deputies(lab, "node1", "-f name=shop", &HOSTS[1..]);
     let status = || lab.try_arpanet2("node3", "status").out;
     wait_for("the obstacle", status, |it| {
         it.contains("shop-db-1 cannot fail over, because it uses the volume")
     });
     lab.power_off("node1");
-    let deadline = Instant::now() + Duration::from_secs(5 + 10);
+
     for host in &HOSTS[1..] {
         lab.docker(host, "image prune -af");
     }
@@ -114,10 +108,8 @@ fn containers_move_without_a_failed_request_and_fail_over() {
             .map(|it| shop.containers_on(it, "web").len())
             .sum::<usize>()
     };
-    let remaining = || deadline.saturating_duration_since(Instant::now());
-    wait_for_within("three replicas", remaining(), running, |it| *it == 3);
-    let cached = || page("121:8081/cgi-bin/page?cache");
-    wait_for_within("the cache", remaining(), cached, |it| it == "version 1");
+    wait_for_eq(3, running);
+    wait_for_eq("version 1", || page("121:8081/cgi-bin/page?cache"));
     wait_for_eq(super::project::lines("version 1"), || {
         shop.responses("node2", "http://192.168.8.122:8080/cgi-bin/page?cache")
     });

@@ -8,12 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use arpanet_netlink::Namespace;
-use serde_json::Value;
 
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
 use super::prunes::IMAGE_WITH_LINK;
 use super::{HOSTS, wait_for_all_engines};
+use crate::deputies::wait_for_deputies;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release, third_release};
 use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
 
@@ -301,29 +301,13 @@ fn both_releases_deploy_and_move_together() {
     }
 }
 
-/// Returns the number of deputies that a host has stored for a container.
-fn count_deputies(lab: &TestLab, host: &str, id: &str) -> usize {
-    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
-    let stored = parse(&lab.run(host, "cat /var/lib/arpanet2/endpoint.json"));
-    let nodes = stored["nodes"].as_array().unwrap().iter();
-    let records = nodes.flat_map(|it| it["records"].as_object().unwrap());
-    let lists = records.filter(|(key, _)| key.starts_with("endpoint/containers/"));
-    lists
-        .flat_map(|(_, list)| parse(list.as_str().unwrap()).as_array().unwrap().clone())
-        .filter(|container| container["id"].as_str().unwrap().starts_with(id))
-        .filter_map(|it| Some(it["details"]["protection"]["deputies"].as_array()?.len()))
-        .sum()
-}
-
 /// Cuts the power of a host, and waits until the two others run all replicas of `web`.
 fn fail_over(project: &Project, lost: &str) {
     let lab = &project.lab;
     let others = Vec::from_iter(HOSTS.into_iter().zip(PORTS).filter(|it| it.0 != lost));
-    let replicas = project.containers_on(lost, "web");
-    assert_eq!(replicas.len(), 1);
-    for (host, _) in &others {
-        wait_for_eq(2, || count_deputies(lab, host, replicas.first().unwrap()));
-    }
+    assert_eq!(project.containers_on(lost, "web").len(), 1);
+    let names = Vec::from_iter(others.iter().map(|(host, _)| *host));
+    wait_for_deputies(lab, lost, "-f label=com.docker.compose.service=web", &names);
     lab.power_off(lost);
     let running = || {
         let on_host = |host| {

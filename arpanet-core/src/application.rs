@@ -2,7 +2,7 @@
 //!
 //! The cluster endpoint collects them from all Docker engines; see [`Cluster::applications`](crate::Cluster::applications).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use derive_more::{Constructor, Display};
@@ -23,6 +23,9 @@ pub struct Applications {
     pub duplicates: Vec<Duplicate>,
     /// The data that only one node has, such as "the volume db".
     pub data: BTreeMap<NodeAddr, Vec<String>>,
+    /// The names of the volumes whose files are on one node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<NodeAddr, BTreeSet<String>>,
     /// The containers that should fail over, and cannot.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failover_obstacles: Vec<FailoverObstacle>,
@@ -44,14 +47,14 @@ pub struct StuckRemoval {
     pub reason: String,
 }
 
-/// A service of a Compose project, or the other Docker containers with one value of `arpanet.service`.
+/// A service of a project, or the other Docker containers with one value of `arpanet.service`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ApplicationService {
     /// `PROJECT/SERVICE`, or without Compose the value of `arpanet.service`.
     pub name: String,
-    /// The Compose project.
+    /// The project of Compose, or of `apply`.
     pub project: Option<String>,
     /// The number of containers that are `running` or `starting`.
     pub running: usize,
@@ -62,6 +65,9 @@ pub struct ApplicationService {
     /// The replacement of its containers, while one is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deploy: Option<Deploy>,
+    /// Whether a call of `apply` has created it, and not Compose.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_applied: bool,
 }
 
 /// The replacement of a service's containers by successors.
@@ -149,6 +155,7 @@ impl ApplicationService {
             project,
             containers,
             deploy: None,
+            is_applied: false,
         }
     }
 

@@ -40,6 +40,10 @@ pub enum ErrorKind {
     Corrupt,
     /// A disk, table or range is full.
     Exhausted,
+    /// A new version of a service has not become ready, and the earlier state is restored.
+    RolledBack,
+    /// A container of a service has not become ready, and stays.
+    NotReady,
     /// Any other error, such as a violated invariant or a failed system call.
     #[serde(other)]
     Internal,
@@ -68,6 +72,8 @@ impl fmt::Display for ErrorKind {
             Self::Incompatible => "incompatible",
             Self::Corrupt => "corrupt",
             Self::Exhausted => "exhausted",
+            Self::RolledBack => "rolled back",
+            Self::NotReady => "not ready",
             Self::Internal => "internal error",
         })
     }

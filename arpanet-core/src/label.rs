@@ -82,6 +82,8 @@ pub const UPDATE: &str = "arpanet.update";
 pub const UPDATE_TIMEOUT: &str = "arpanet.update.timeout";
 /// Whether the container starts on another node when its host is down: `true` or `false`.
 pub const FAILOVER: &str = "arpanet.failover";
+/// Marks a container of a [service that `apply` has created](crate::Deployments::apply). The value identifies its image and settings.
+pub const REVISION: &str = "arpanet.revision";
 /// The addresses that the predecessors of a container have had, with prefix lengths and commas. The cluster endpoint writes this label.
 pub const FORMER_ADDRESSES: &str = "arpanet.placement.addresses";
 /// The run of a container that is [marked as ready](crate::Cluster::mark_ready).
@@ -139,6 +141,7 @@ pub fn is_parsed(name: &str) -> bool {
 #[must_use]
 pub fn is_for_endpoint(name: &str) -> bool {
     FOR_ENDPOINT.contains(&name)
+        || name == REVISION
         || (name.starts_with(PLACEMENT) && ![PUBLISHED, FORMER_ADDRESSES].contains(&name))
 }
 

@@ -7,6 +7,8 @@ pub mod application;
 pub mod blocking;
 pub mod claim;
 pub mod cluster;
+pub mod constraint;
+pub mod deployment;
 pub mod discovery;
 mod error;
 #[doc(hidden)]
@@ -44,6 +46,8 @@ pub use self::addr::{AppAddr, AppNet, NodeAddr, SystemSubnet};
 pub use self::claim::Claim;
 #[doc(inline)]
 pub use self::cluster::Cluster;
+#[doc(inline)]
+pub use self::deployment::Deployments;
 #[doc(inline)]
 pub use self::discovery::Discovery;
 pub use self::error::{Error, ErrorKind, Result};

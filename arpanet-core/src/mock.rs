@@ -41,6 +41,7 @@ pub use mockall::{Sequence, predicate};
 
 pub use crate::admission::{MockAdmission, MockAdmissionPolicy, MockMembershipStore};
 pub use crate::cluster::MockSubsystem;
+pub use crate::deployment::MockDeployments;
 pub use crate::discovery::MockDiscovery;
 pub use crate::health::MockProber;
 pub use crate::kv::MockKeyValue;

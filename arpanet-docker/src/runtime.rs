@@ -8,6 +8,7 @@ use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::runtime::{
     Container, ContainerSpec, ContainerState, Exec, ExecSpec, LogOptions, Output, Pull, PullPolicy,
     PullReporter, PullRequest, ResolverConfig, RestartPolicy, Runtime, RuntimeCapabilities,
+    validate_image_name,
 };
 use arpanet_core::watch::Watch;
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
@@ -399,7 +400,8 @@ impl Runtime for DockerRuntime {
     }
 
     async fn pull(&self, request: &PullRequest) -> Result<Pull> {
-        spec::validate_image_name(&request.image).map_err(|error| error.operation("pull"))?;
+        validate_image_name(&request.image)
+            .map_err(|error| error.operation("pull").backend(BACKEND))?;
         let (inner, request) = (Arc::clone(&self.inner), request.clone());
         Ok(Pull::spawn(async move |reporter| {
             let pulled = image::pull(&inner.inventory.client, &request, &reporter).await;

@@ -17,7 +17,7 @@ use bollard::models::{
 use serde::{Deserialize, Serialize};
 
 use crate::creator_settings::{self, CreatorSettings, env_value};
-use crate::error::backend_error;
+use crate::error::{BACKEND, backend_error};
 use crate::first_release;
 use crate::host_resources;
 use crate::image::ImageDefaults;
@@ -50,47 +50,17 @@ pub(crate) fn validate(spec: &ContainerSpec) -> Result<&ContainerName> {
         .name
         .as_ref()
         .ok_or_else(|| invalid("the container has no name".to_owned()))?;
-    match spec.image.as_deref() {
-        None | Some("") => {
-            let message = format!("the container {name} has no image");
-            return Err(
-                invalid(message).with_hint("specify one, as in arpanet2 run --image busybox:1")
-            );
-        }
-        Some(image) => validate_image_name(image)?,
+    if spec.image.as_ref().is_none_or(String::is_empty) {
+        let message = format!("the container {name} has no image");
+        return Err(invalid(message).with_hint("specify one, as in arpanet2 run --image busybox:1"));
     }
-    if let Some(invalid_name) = spec.env.0.keys().find(|key| !is_variable_name(key)) {
-        return Err(invalid(format!(
-            "{invalid_name:?} is not a valid variable name"
-        )));
-    }
-    if spec.env.0.values().any(|value| value.contains('\0')) {
-        return Err(invalid("a variable cannot contain a null byte".to_owned()));
-    }
+    (spec.validate_for_engine()).map_err(|error| error.backend(BACKEND))?;
     if spec.labels.contains_key(SPEC_LABEL) {
         return Err(invalid(format!(
             "the label {SPEC_LABEL} is reserved for arpanet2"
         )));
     }
     Ok(name)
-}
-
-/// Rejects invalid image names, which could change the path of a request.
-pub(crate) fn validate_image_name(image: &str) -> Result<()> {
-    let is_valid = image
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
-    if is_valid && !image.is_empty() && !image.contains("..") && !image.starts_with('/') {
-        return Ok(());
-    }
-    Err(backend_error(
-        ErrorKind::InvalidInput,
-        format!("{image:?} is not a valid image name"),
-    ))
-}
-
-fn is_variable_name(name: &str) -> bool {
-    !name.is_empty() && !name.contains(['=', '\0'])
 }
 
 /// Creates the request for a new container.

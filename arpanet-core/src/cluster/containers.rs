@@ -19,6 +19,7 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`ErrorKind::Conflict`] if the name, an address or a published port is in use, or if another service has an ingress port
+    /// - [`ErrorKind::Conflict`] if the label `arpanet.node` excludes this node, or if only other nodes have a volume of the container
     /// - [`ErrorKind::NotFound`] if a named network does not exist
     /// - [`ErrorKind::Exhausted`] if a network has no free address
     /// - [`ErrorKind::Unsupported`] if the runtime lacks mounts, published ports or limits, and the spec has them
@@ -33,6 +34,8 @@ impl Cluster {
         if spec.uses_host_resources() {
             runtime.capabilities().check(runtime.name(), spec)?;
         }
+        self.check_constraint(spec).await?;
+        self.check_volumes(spec)?;
         let mut pending = PendingContainer::begin(node, spec.name.as_ref())?;
         let name = pending.name.clone();
         let bindings = node.bind_requested(&spec.nets)?;

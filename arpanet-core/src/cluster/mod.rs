@@ -59,6 +59,7 @@ mod local_containers;
 mod multimap;
 mod network_snapshot;
 mod networks;
+mod node_choice;
 mod node_labels;
 mod node_view;
 mod privileges;

@@ -28,7 +28,7 @@ pub use self::host::{HostContainerRuntime, HostContainerSpec};
 pub use self::mount::Mount;
 pub use self::pull::{
     Pull, PullPhase, PullPolicy, PullProgress, PullReporter, PullRequest, PulledImage,
-    RegistryCredentials,
+    RegistryCredentials, validate_image_name,
 };
 pub use self::spec::{ContainerSpec, Environment, NetRequest, RestartPolicy, ServiceRequest};
 pub use crate::port::published::PublishedPort;
@@ -159,6 +159,7 @@ impl Container {
 
 /// An output stream of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum OutputStream {

@@ -7,11 +7,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use derive_more::Display;
 use derive_setters::Setters;
 use futures_util::Stream;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::task::spawn_boxed;
@@ -91,6 +93,19 @@ impl RegistryCredentials {
             password: password.into(),
         }
     }
+
+    /// Returns the value of Docker's header `X-Registry-Auth`. It contains the secrets.
+    #[must_use]
+    pub fn to_docker_header(&self) -> String {
+        let json = match self {
+            Self::Password { username, password } => {
+                json!({"username": username, "password": password})
+            }
+            Self::IdentityToken(token) => json!({"identitytoken": token}),
+            Self::RegistryToken(token) => json!({"registrytoken": token}),
+        };
+        BASE64_URL_SAFE.encode(json.to_string())
+    }
 }
 
 impl fmt::Debug for RegistryCredentials {
@@ -101,6 +116,20 @@ impl fmt::Debug for RegistryCredentials {
             Self::RegistryToken(_) => "RegistryToken(secret)",
         })
     }
+}
+
+/// Rejects a name of an image that could change the path of a request to an engine.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`] for such a name.
+pub fn validate_image_name(image: &str) -> Result<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte);
+    let is_plain = !image.is_empty() && !image.contains("..") && !image.starts_with('/');
+    if is_plain && image.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let message = format!("{image:?} is not a valid image name");
+    Err(Error::new(ErrorKind::InvalidInput, message))
 }
 
 /// A request to pull an image.

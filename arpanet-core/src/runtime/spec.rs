@@ -9,7 +9,7 @@ use std::time::Duration;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Mount, PublishedPort, PullPolicy};
+use super::{Check, Mount, PublishedPort, PullPolicy, validate_image_name};
 use crate::addr::PluginBlock;
 use crate::port::ingress::IngressPort;
 use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
@@ -324,7 +324,24 @@ impl ContainerSpec {
         !self.mounts.is_empty() || !self.ports.is_empty() || self.has_limits()
     }
 
-    pub(super) fn validate_host_resources(&self) -> Result<()> {
+    /// Rejects an image or a variable that no container engine accepts.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`] with the setting.
+    pub fn validate_for_engine(&self) -> Result<()> {
+        let invalid = |message| Err(Error::new(ErrorKind::InvalidInput, message));
+        self.image.as_deref().map(validate_image_name).transpose()?;
+        let is_invalid = |name: &&String| name.is_empty() || name.contains(['=', '\0']);
+        if let Some(name) = self.env.0.keys().find(is_invalid) {
+            return invalid(format!("{name:?} is not a valid variable name"));
+        }
+        match self.env.0.values().any(|value| value.contains('\0')) {
+            true => invalid("a variable cannot contain a null byte".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn validate_host_resources(&self) -> Result<()> {
         let invalid = |message: String, hint: &str| {
             Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
         };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use arpanet_core::Result;
 use arpanet_core::label::WEAVE_CIDR;
+use arpanet_core::runtime::validate_image_name;
 use bollard::errors::Error as Failure;
 use bollard::models::{ContainerInspectResponse, OciDescriptor};
 use parking_lot::Mutex;
@@ -17,7 +18,6 @@ use tokio::time::timeout;
 
 use crate::client::{EngineClient, QUERY_TIMEOUT};
 use crate::error::if_found;
-use crate::spec::validate_image_name;
 
 /// Maximum number of concurrent image inspections.
 const MAX_CONCURRENT_INSPECTIONS: usize = 32;

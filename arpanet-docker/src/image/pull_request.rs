@@ -8,11 +8,8 @@ use std::time::Duration;
 use arpanet_core::runtime::{PullReporter, PullRequest, RegistryCredentials};
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::http::read_body;
-use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE;
 use reqwest::header::HeaderValue;
 use reqwest::{Method, RequestBuilder, StatusCode};
-use serde_json::json;
 
 use super::pull_error::pull_error;
 use super::pull_events::{JsonStreamDecoder, PullStreamEvent};
@@ -91,18 +88,7 @@ fn with_tag(image: &str) -> String {
 
 /// Encodes credentials for the header `X-Registry-Auth`.
 fn encode_credentials(credentials: &RegistryCredentials) -> Result<HeaderValue> {
-    let json = match credentials {
-        RegistryCredentials::Password { username, password } => {
-            json!({"username": username, "password": password})
-        }
-        RegistryCredentials::IdentityToken(token) => json!({"identitytoken": token}),
-        RegistryCredentials::RegistryToken(token) => json!({"registrytoken": token}),
-        _ => {
-            let message = "the engine does not support this type of credentials";
-            return Err(backend_error(ErrorKind::Unsupported, message));
-        }
-    };
-    let mut value = HeaderValue::try_from(BASE64_URL_SAFE.encode(json.to_string()))
+    let mut value = HeaderValue::try_from(credentials.to_docker_header())
         .map_err(|_| backend_error(ErrorKind::Internal, "cannot encode the credentials"))?;
     value.set_sensitive(true);
     Ok(value)
@@ -110,6 +96,8 @@ fn encode_credentials(credentials: &RegistryCredentials) -> Result<HeaderValue> 
 
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_URL_SAFE, Engine as _};
+
     use super::*;
 
     #[test]

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use arpanet_core::runtime::{HostContainerRuntime, HostContainerSpec, PullReporter, PullRequest};
+use arpanet_core::runtime::{
+    HostContainerRuntime, HostContainerSpec, PullReporter, PullRequest, validate_image_name,
+};
 use arpanet_core::{ErrorKind, Result};
 use arpanet_macros::async_impl;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
@@ -14,7 +16,7 @@ use super::running_pid;
 use crate::DockerConfig;
 use crate::client::EngineClient;
 use crate::error::{backend_error, if_found};
-use crate::{image, spec};
+use crate::image;
 
 /// Capabilities for networks, packets, namespaces and kernel modules, but not for disks and devices.
 const CAPABILITIES: [&str; 5] = [
@@ -49,7 +51,7 @@ impl DockerHostContainers {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if the engine does not respond.
     pub async fn has_image(&self, image: &str) -> Result<bool> {
-        spec::validate_image_name(image)?;
+        validate_image_name(image)?;
         Ok(image::find_image_id(&self.client, image).await?.is_some())
     }
 
@@ -58,7 +60,7 @@ impl DockerHostContainers {
     /// # Errors
     /// Errors of [`Runtime::pull`](arpanet_core::Runtime::pull).
     pub async fn pull_image(&self, image: &str) -> Result<bool> {
-        spec::validate_image_name(image)?;
+        validate_image_name(image)?;
         let request = PullRequest::new(image);
         let pulled = image::pull(&self.client, &request, &PullReporter::default()).await?;
         Ok(pulled.is_new)

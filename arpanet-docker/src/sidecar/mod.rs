@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use arpanet_core::runtime::{PullReporter, PullRequest};
+use arpanet_core::runtime::{PullReporter, PullRequest, validate_image_name};
 use arpanet_core::{ContainerName, ErrorKind, Result};
 use bollard::Docker;
 use bollard::models::{
@@ -22,7 +22,6 @@ use crate::config::DockerConfig;
 use crate::creator_settings;
 use crate::error::{backend_error, if_found};
 use crate::image;
-use crate::spec::validate_image_name;
 
 /// Label with the [`SidecarConfig`], which identifies a sidecar container.
 const SIDECAR_LABEL: &str = "arpanet.sidecar";

@@ -1,0 +1,121 @@
+//! Services with replicas on several nodes: deploys without a failed request, rollbacks, logs and volumes.
+//!
+//! A [`ServiceSpec`] describes a service, and [`Deployments::apply`] makes the cluster run it. `Node::deployments` of `arpanet-node`,
+//! `NodeClient::deployments` of `arpanet-client` and the `SimulatedCluster` of `arpanet-testkit` all return this trait.
+//!
+//! ```
+//! use arpanet_core::deployment::{Deployments, ServiceSpec};
+//! use arpanet_core::runtime::ContainerSpec;
+//!
+//! async fn deploy(deployments: &dyn Deployments) -> arpanet_core::Result<()> {
+//!     let container = ContainerSpec::image("nginx:1").ingress("8080:80".parse()?);
+//!     let web = ServiceSpec::new("shop/web", container).replicas(3).failover(true);
+//!     let applied = deployments.apply(&web).await?.finished().await?;
+//!     println!("{} replicas run", applied.deployment.running);
+//!     Ok(())
+//! }
+//! ```
+
+mod operation;
+mod results;
+mod spec;
+
+use std::fmt;
+
+use async_trait::async_trait;
+use futures_util::stream::BoxStream;
+
+pub use self::operation::{Operation, Update};
+pub use self::results::{
+    Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, LogLine, Manager, PlannedChange,
+    Replica, ServiceRemoval, VolumeStatus,
+};
+pub use self::spec::{ApplyRequest, CommandRequest, FileSpec, ServiceSpec};
+use crate::Result;
+use crate::runtime::LogOptions;
+
+/// Deploys services on the Docker engines of a cluster. Any node with Docker can do that, and all give the same results.
+///
+/// The cluster stores no desired state: a service consists of its containers. Its name is `PROJECT/SERVICE`.
+///
+/// # Errors
+/// All calls can fail with:
+/// - [`Unsupported`](crate::ErrorKind::Unsupported) on a node without Docker
+/// - [`Unavailable`](crate::ErrorKind::Unavailable) if the node has stopped, or the connection to it is lost
+/// - [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid name or [spec](ServiceSpec::validate)
+#[cfg_attr(feature = "mock", mockall::automock)]
+#[async_trait]
+pub trait Deployments: fmt::Debug + Send + Sync + 'static {
+    /// Same as [`apply_with`](Self::apply_with), with the default options.
+    async fn apply(&self, spec: &ServiceSpec) -> Result<Operation<ApplyEvent, Applied>> {
+        self.apply_with(&ApplyRequest::new(spec.clone())).await
+    }
+
+    /// Creates, updates or scales a service. The operation ends when all replicas are ready. An unchanged spec changes nothing.
+    ///
+    /// Calls for one service take turns, so this first waits for an earlier one. If the caller drops the operation or dies, the nodes
+    /// finish it or roll it back. A second call continues what remains, starts stopped replicas, and replaces lost ones without data.
+    ///
+    /// # Errors
+    /// The running version stays after all of these, except for `NotReady`. The call itself returns:
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or does not have the expected version
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if a version is expected, and no majority of the nodes responds
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.3 or older
+    ///
+    /// The operation returns:
+    /// - [`NotFound`](crate::ErrorKind::NotFound) for a missing image or network, and the other errors of a [pull](crate::Runtime::pull)
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits
+    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready. The message has the reason and the log.
+    /// - [`NotReady`](crate::ErrorKind::NotReady) for the same, if the replica has already started on its data, or was not new
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile
+    async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>>;
+
+    /// Returns the state and the version of a service. The replicas of an unreachable node have their last known state.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service has no containers.
+    async fn get(&self, name: &str) -> Result<Deployment>;
+
+    /// Returns all services, sorted by name. Services of Compose are included.
+    async fn list(&self) -> Result<Vec<Deployment>>;
+
+    /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
+    ///
+    /// `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service has no containers.
+    async fn logs(
+        &self,
+        name: &str,
+        options: LogOptions,
+    ) -> Result<BoxStream<'static, Result<LogLine>>>;
+
+    /// Runs a command once, with the image, variables, files, mounts and networks of a spec. The result is its exit code.
+    ///
+    /// The service need not exist, so a migration can precede its deploy. The command gets no traffic of the service. It runs to its
+    /// end if the caller drops the operation, and its container is removed then. A second call runs it again.
+    ///
+    /// # Errors
+    /// The operation has the errors of an [`apply`](Self::apply_with) for images, networks and nodes. After
+    /// [`Unavailable`](crate::ErrorKind::Unavailable), the command can still be running.
+    async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>>;
+
+    /// Stops and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
+    ///
+    /// The containers of an unreachable node are removed when it returns. The removal continues if the call is cancelled.
+    ///
+    /// # Errors
+    /// [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or is moving with its volumes.
+    async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval>;
+
+    /// Returns the named volumes of all nodes, sorted by name.
+    async fn volumes(&self) -> Result<Vec<VolumeStatus>>;
+
+    /// Deletes a volume with its files. A second call does nothing.
+    ///
+    /// # Errors
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if a container uses the volume
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if its node is unreachable
+    async fn remove_volume(&self, name: &str) -> Result<()>;
+}

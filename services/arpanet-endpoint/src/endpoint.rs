@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use arpanet_core::cluster::{CallStream, CallTransport};
 use arpanet_core::relocation::{MoveEvent, MoveRequest, VolumeImport};
-use arpanet_core::{Cluster, NodeAddr, Result};
+use arpanet_core::{Cluster, Deployments, NodeAddr, Result};
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream};
 use hyper::server::conn::http1;
@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::api::{self, DockerApi};
+use crate::deployments::ServiceApi;
 use crate::images::ImageCatalog;
 use crate::inventory::{Inventories, applications};
 use crate::peers;
@@ -120,6 +121,12 @@ impl Endpoint {
     /// Serves a client or another endpoint in a new task, until the connection ends.
     pub fn serve(&self, stream: impl CallStream) {
         serve(&self.api, stream);
+    }
+
+    /// Returns the service API. Its calls fail as [`Unavailable`](arpanet_core::ErrorKind::Unavailable) after this endpoint has stopped.
+    #[must_use]
+    pub fn deployments(&self) -> Arc<dyn Deployments> {
+        Arc::new(ServiceApi(Arc::clone(&self.api.services)))
     }
 
     /// Creates a container on a suitable node, as `POST /containers/create` does. `name` can be empty.

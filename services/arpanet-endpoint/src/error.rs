@@ -23,6 +23,8 @@ pub(crate) enum Fault {
     DiskFull,
     /// A registry does not respond.
     RegistryTimeout,
+    /// A new version has not become ready, and its predecessors have returned.
+    RolledBack,
     Internal,
     /// Any other status of an engine. Clients get it unchanged.
     Other(u16),
@@ -147,6 +149,7 @@ impl From<Error> for arpanet_core::Error {
             Fault::Conflict | Fault::NameInUse | Fault::Unsupported => ErrorKind::Conflict,
             Fault::Unavailable => ErrorKind::Unavailable,
             Fault::DiskFull => ErrorKind::Exhausted,
+            Fault::RolledBack => ErrorKind::RolledBack,
             _ => ErrorKind::Internal,
         };
         match source.hint {

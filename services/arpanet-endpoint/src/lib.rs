@@ -4,6 +4,7 @@
 // `docs/architecture/services.md` explains these layers, and `tests/layers.rs` has their order.
 mod api;
 mod decisions;
+mod deployments;
 mod docker;
 mod endpoint;
 mod error;

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 /// Each layer may use those before it.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 16] = [
     "error",
     "docker",
     "model",
@@ -18,6 +18,7 @@ const LAYERS: [&str; 15] = [
     "volumes",
     "decisions",
     "services",
+    "deployments",
     "api",
     "peers",
     "endpoint",
@@ -92,7 +93,7 @@ fn the_model_and_the_decisions_have_no_io() {
 
 #[test]
 fn the_decisions_and_the_services_know_no_http() {
-    for layer in ["model", "decisions", "services"] {
+    for layer in ["model", "decisions", "services", "deployments"] {
         assert_lacks(
             layer,
             &[

@@ -5,8 +5,7 @@
 #[cfg(feature = "browser")]
 pub mod browser;
 pub mod dns_load;
-#[cfg(feature = "engine")]
-pub mod engine;
+
 #[cfg(feature = "registry")]
 pub mod registry;
 #[cfg(feature = "weave-router")]

@@ -3,6 +3,9 @@
 
 pub mod conformance;
 pub mod corpus;
+#[cfg(feature = "deployments")]
+#[doc(hidden)]
+pub mod engine;
 pub mod prerequisites;
 pub mod random_tests;
 pub mod simulation;

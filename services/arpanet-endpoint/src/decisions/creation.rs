@@ -15,7 +15,7 @@ use crate::docker::{Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
 use crate::inventory::{Found, duplicates};
-use crate::model::{DataKind, Stamp, data_of};
+use crate::model::{DataKind, Generation, Order, Stamp, data_of};
 use crate::volumes::VolumeLocation;
 
 /// What the client of a creation must know about the container that it replaces.
@@ -48,6 +48,18 @@ pub(crate) struct Plan {
     pub(crate) warnings: Vec<String>,
 }
 
+impl Plan {
+    /// Returns the container's name without the marks of a replacement.
+    pub(crate) fn replica(&self) -> &str {
+        &self.occupant.name
+    }
+
+    pub(crate) fn order(&self) -> Order {
+        let generation = Generation::of(self.settings.labels());
+        generation.unwrap_or_default().order
+    }
+}
+
 /// Plans a container that gets this [key](crate::model::AnyContainer::key).
 ///
 /// # Errors
@@ -75,7 +87,11 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
             _ => error,
         })?;
     let node_name = survey.nodes.name(node);
-    let ports = publication.plan(node, key, generation.is_some())?;
+    let ports = publication.plan(
+        node,
+        key,
+        generation.is_some_and(|own| !own.order.stops_first()),
+    )?;
     let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
         id: key.to_owned(),
         source: survey.entry,

@@ -205,7 +205,7 @@ impl Host {
         };
         (self.candidate.obstacle.clone())
             .or_else(|| self.info.as_ref().and_then(by_engine))
-            .or_else(|| constraint.violation(&self.candidate))
+            .or_else(|| constraint.violation(self.candidate.properties()))
     }
 }
 

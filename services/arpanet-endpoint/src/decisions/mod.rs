@@ -8,6 +8,7 @@
 //! | Can it run beside its successor? | [`overlap`] |
 //! | Where do its ports open? | [`publication`] |
 //! | How is it created? | [`creation`] |
+//! | Which replicas does an `apply` change? | [`replicas`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
@@ -20,6 +21,7 @@ pub mod placement;
 pub(crate) mod portability;
 pub(crate) mod ports;
 mod publication;
+pub(crate) mod replicas;
 pub(crate) mod request;
 mod rewrite;
 pub(crate) mod steps;

@@ -57,14 +57,14 @@ pub(super) fn name_obstacle(name: &str) -> Option<String> {
 
 /// Returns whether the labels of a container request that it starts first. With `None`, it does so if its service has several replicas.
 pub(crate) fn requested_order(labels: Labels<'_>) -> Option<bool> {
-    let has_ingress = labels.is_set(label::INGRESS).then_some(true);
-    policy::starts_first(labels).ok().flatten().or(has_ingress)
+    let default = (labels.is_set(label::INGRESS) || labels.is_applied()).then_some(true);
+    policy::starts_first(labels).ok().flatten().or(default)
 }
 
 /// How a new container takes over from the earlier ones of its service.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
-    /// `None` unless it starts first.
+    /// `None` if its client stops the predecessor and starts the container, as on one engine.
     pub(super) generation: Option<Generation>,
     /// The end of a sentence about the container.
     pub(super) warning: Option<String>,
@@ -76,7 +76,11 @@ impl Succession {
     pub(super) fn decide(survey: &Survey, ports: &Publication<'_>) -> Result<Self> {
         let (labels, name) = (survey.request.labels(), survey.request.shown_name());
         let service = ServiceId::of(name, labels);
-        if service.project().is_none() || !may_overlap(survey, ports)? {
+        if service.project().is_none() {
+            return Ok(Self::outside_of_project(labels));
+        }
+        let may_overlap = may_overlap(survey, ports)?;
+        if !may_overlap && !labels.is_applied() {
             return Ok(Self::default());
         }
         let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
@@ -88,6 +92,10 @@ impl Succession {
                 replicas += usize::from(known.is_serving());
                 serving.extend((known.is_serving() && is_reachable).then_some(known));
             }
+        }
+        if labels.is_applied() {
+            let starts_first = may_overlap && requested_order(labels) == Some(true);
+            return Ok(Self::of_apply(survey, &members, starts_first));
         }
         let is_same_version = |other: &&ContainerSummary| {
             let is_same = |name| other.labels().get(name) == labels.get(name);
@@ -125,6 +133,44 @@ impl Succession {
             generation: Some(Generation { number, order }),
             warning: None,
         })
+    }
+
+    /// Only a client that names its predecessor in a project gets a deploy. Others stop and remove the container themselves.
+    fn outside_of_project(labels: Labels<'_>) -> Self {
+        let is_requested = policy::starts_first(labels) == Ok(Some(true)) && !labels.is_one_off();
+        let (label, order) = (label::UPDATE, policy::START_FIRST);
+        let warning = is_requested.then(|| {
+            format!("has {label}={order}, which concerns only its moves; to replace it without a failed request, use Compose or POST /v1/deployments")
+        });
+        Self {
+            generation: None,
+            warning,
+        }
+    }
+
+    /// Each container of an `apply` is a successor, also the first one of its replica. So none gets traffic before it is ready.
+    fn of_apply(survey: &Survey, members: &[&ContainerSummary], starts_first: bool) -> Self {
+        let request = &survey.request;
+        let earlier = members
+            .iter()
+            .filter(|member| member.place() != Place::Temporary);
+        let mut serving = earlier.clone().filter(|member| member.is_serving());
+        let has_obstacle = serving.any(|member| obstacle_of_earlier(member).is_some());
+        let data = data_of(
+            &survey.image.mounts_with(&request.settings),
+            request.labels(),
+        );
+        let order = match survey.predecessor {
+            _ if !data.is_empty() => Order::DeployOnData,
+            _ if !starts_first || has_obstacle => Order::DeployStopFirst,
+            Some(_) => Order::Deploy,
+            None => Order::DeployAdded,
+        };
+        let generations = earlier.filter_map(|member| member.generation());
+        Self {
+            generation: Some(Generation::after(generations, order)),
+            warning: None,
+        }
     }
 }
 

@@ -19,14 +19,13 @@
 //! # Ok::<(), arpanet_core::Error>(())
 //! ```
 
-mod constraint;
-
 use std::collections::BTreeSet;
 
 use arpanet_core::cluster::NodeLabels;
+use arpanet_core::constraint::NodeProperties;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 
-pub use self::constraint::Constraint;
+pub use arpanet_core::constraint::Constraint;
 
 /// The number of nodes that a reason names.
 const MAX_NAMED_NODES: usize = 12;
@@ -64,6 +63,10 @@ impl Candidate {
             containers: 0,
             free_memory: 0,
         }
+    }
+
+    pub(super) fn properties(&self) -> NodeProperties<'_> {
+        NodeProperties::new(self.address, &self.name, &self.labels)
     }
 }
 
@@ -117,7 +120,8 @@ pub struct Placement {
 /// - [`ErrorKind::InvalidInput`] if the constraint names something that no node is or has
 /// - [`ErrorKind::Conflict`] if all nodes are excluded. The message has the cause for each.
 pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
-    needs.constraint.check_names(candidates)?;
+    let properties = Vec::from_iter(candidates.iter().map(Candidate::properties));
+    needs.constraint.check_names(&properties)?;
     let (mut remaining, mut excluded) = (Vec::new(), Vec::new());
     for node in candidates {
         match exclusion(needs, node) {
@@ -165,7 +169,7 @@ fn exclusion(needs: &Needs, node: &Candidate) -> Option<String> {
     let mut ties = needs.ties.iter();
     let missing = ties.find(|tie| !tie.nodes.contains(&node.address));
     (node.obstacle.clone())
-        .or_else(|| needs.constraint.violation(node))
+        .or_else(|| needs.constraint.violation(node.properties()))
         .or_else(|| missing.map(|tie| format!("does not have {}", tie.object)))
 }
 

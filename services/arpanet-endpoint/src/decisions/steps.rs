@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::error::Result;
-use crate::model::{Member, Order, Place};
+use crate::model::{Generation, Member, Order, Place};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -23,8 +23,7 @@ pub(crate) type Step<'a> = (&'a Member, Action);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Situation<'a> {
     pub(crate) members: &'a [Member],
-    /// The key of the successor whose start a client has requested. Other successors must not start
-    /// yet: they may lack their secrets, or wait for a migration.
+    /// The key of the successor whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
     pub(crate) requested: Option<&'a str>,
     /// The ids of the launched containers, with the reason if they have not become ready.
     pub(crate) verdicts: &'a BTreeMap<String, Result<(), String>>,
@@ -76,21 +75,47 @@ fn select<'a>(steps: impl Iterator<Item = Step<'a>>) -> Option<Step<'a>> {
 impl<'a> Situation<'a> {
     /// Returns `None` if the service is settled, or waits for a client.
     pub(crate) fn next_step(&self) -> Option<Step<'a>> {
-        let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
-        let members = self.members.iter();
-        for member in members.filter(|member| member.place != Place::Temporary) {
-            by_name.entry(&member.replica).or_default().push(member);
-        }
-        let replicas = Vec::from_iter(by_name.into_values().map(|mut all| {
-            let rank = |member: &Member| (member.generation.number, self.is_requested(member));
-            all.sort_by_key(|member| (rank(member), &member.id));
-            Replica { members: all }
-        }));
+        let replicas = self.replicas();
         let failed = self.in_place(Place::Failed);
         match failed.map(|member| member.generation.number).max() {
             Some(generation) => self.roll_back(&replicas, generation),
             None => self.roll_forward(&replicas),
         }
+    }
+
+    /// Returns the successors that are launched together with this one: those of its `apply`, with at most one on each node.
+    ///
+    /// The first replica of a version is launched alone, so that a broken version gets no further.
+    pub(crate) fn companions(&self, launched: &Member) -> Vec<&'a Member> {
+        let is_peer = |other: &Member| other.generation.number == launched.generation.number;
+        let has_passed = self.in_place(Place::Current).any(is_peer);
+        if !launched.is_applied || !has_passed || self.in_place(Place::Failed).next().is_some() {
+            return Vec::new();
+        }
+        let mut by_node = BTreeMap::new();
+        for replica in self.replicas() {
+            if let Some((other, Action::Launch)) = self.advance(&replica)
+                && is_peer(other)
+                && !other.is_lost
+            {
+                by_node.entry(other.node).or_insert(other);
+            }
+        }
+        by_node.remove(&launched.node);
+        by_node.into_values().collect()
+    }
+
+    fn replicas(&self) -> Vec<Replica<'a>> {
+        let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
+        let members = self.members.iter();
+        for member in members.filter(|member| member.place != Place::Temporary) {
+            by_name.entry(&member.replica).or_default().push(member);
+        }
+        Vec::from_iter(by_name.into_values().map(|mut all| {
+            let rank = |member: &Member| (member.generation.number, self.is_requested(member));
+            all.sort_by_key(|member| (rank(member), &member.id));
+            Replica { members: all }
+        }))
     }
 
     fn in_place(&self, place: Place) -> impl Iterator<Item = &'a Member> {
@@ -100,6 +125,11 @@ impl<'a> Situation<'a> {
 
     fn is_requested(&self, member: &Member) -> bool {
         self.requested == Some(&member.key)
+    }
+
+    /// Whether a successor may start now.
+    fn is_due(&self, successor: &Member) -> bool {
+        self.is_requested(successor) || (successor.is_complete() && !successor.is_lost)
     }
 
     fn verdict(&self, member: &Member) -> Option<bool> {
@@ -119,12 +149,33 @@ impl<'a> Situation<'a> {
         if let Some(step) = select(broken.map(|member| (member, Action::Rename(Place::Failed)))) {
             return Some(step);
         }
+        if let Some(step) = select(
+            replicas
+                .iter()
+                .filter_map(|replica| self.make_room(replica)),
+        ) {
+            return Some(step);
+        }
         select(replicas.iter().filter_map(|replica| self.advance(replica))).or_else(|| {
             let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
             let old = || self.in_place(Place::Old).filter(|_| is_complete);
             let running = old().filter(|member| member.is_running && !member.is_lost);
             select(running.map(discard)).or_else(|| select(old().map(discard)))
         })
+    }
+
+    /// Returns the step that stops the predecessor of a successor which must not run beside it.
+    fn make_room(&self, replica: &Replica<'a>) -> Option<Step<'a>> {
+        replica.successor().filter(|next| {
+            next.generation.order.stops_first() && self.is_due(next) && self.verdict(next).is_none()
+        })?;
+        match replica.find(Place::Current) {
+            Some(current) => Some((current, Action::Rename(Place::Old))),
+            None => replica
+                .find(Place::Old)
+                .filter(|old| old.is_running)
+                .map(discard),
+        }
     }
 
     fn advance(&self, replica: &Replica<'a>) -> Option<Step<'a>> {
@@ -141,22 +192,14 @@ impl<'a> Situation<'a> {
             let abandoned = replica.find(Place::Old).filter(|_| current.is_none());
             return abandoned.map(|old| (old, Action::Rename(Place::Current)));
         };
-        let order = successor.generation.order;
-        let is_requested = self.is_requested(successor) || (order.is_move() && !successor.is_lost);
+        let is_due = self.is_due(successor);
         match self.verdict(successor) {
-            None if order == Order::MoveStopped && is_requested => {
+            None if successor.generation.order == Order::MoveStopped && is_due => {
                 Some(replica.hand_over(successor))
             }
-            None if order == Order::MoveStopFirst && is_requested => {
-                let running = replica.find(Place::Old).filter(|old| old.is_running);
-                Some(match current {
-                    Some(current) => (current, Action::Rename(Place::Old)),
-                    None => running.map_or((successor, Action::Launch), discard),
-                })
-            }
             Some(true) => Some(replica.hand_over(successor)),
-            None if !is_requested && (successor.is_lost || !successor.has_started) => None,
-            None if is_requested || successor.is_running => {
+            None if !is_due && (successor.is_lost || !successor.has_started) => None,
+            None if is_due || successor.is_running => {
                 // An interrupted deploy can have left an old container. It is discarded first,
                 // because it can have the successor's address.
                 let earlier = replica.find(Place::Old).filter(|_| current.is_some());
@@ -182,8 +225,15 @@ impl<'a> Situation<'a> {
         });
         let failed = || self.in_place(Place::Failed);
         let mut running = failed().filter(|member| member.is_running);
-        let exclusive = running.find(|member| member.generation.order == Order::MoveStopFirst);
-        (exclusive.map(discard))
+        let exclusive = running.find(|member| member.generation.order.stops_first());
+        // The predecessors of a deploy that stops first can return only after all its containers have stopped.
+        let condemned = self.members.iter().find(|member| {
+            let Generation { number, order } = member.generation;
+            let is_enlisted = [Place::Next, Place::Current].contains(&member.place);
+            is_enlisted && number == generation && order.stops_first() && !order.is_move()
+        });
+        (condemned.map(|member| (member, Action::Rename(Place::Failed))))
+            .or_else(|| exclusive.map(discard))
             .or_else(|| select(restorations))
             .or_else(|| select(surplus.map(discard)))
             .or_else(|| select(failed().map(discard)))

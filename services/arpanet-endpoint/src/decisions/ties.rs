@@ -71,7 +71,9 @@ impl<'a> Ties<'a> {
         // A constraint that excludes the usual host means that the user has chosen another one.
         let is_allowed = |node: NodeAddr| {
             let mut all = candidates.iter();
-            all.any(|other| other.address == node && request.constraint.violation(other).is_none())
+            all.any(|other| {
+                other.address == node && request.constraint.violation(other.properties()).is_none()
+            })
         };
         let is_held_elsewhere = !ties.allow(survey.entry);
         if let Some(feature) = request.dependencies.feature_with(Pull::NeedsEntry)
@@ -215,7 +217,8 @@ impl<'a> Ties<'a> {
             for node in survey.nodes.iter().filter(has_project) {
                 prefer(node.address, "has the other volumes of the project");
             }
-            if volume.is_requested_by_compose() && !survey.files.ties_volumes {
+            let is_of_project = volume.is_requested_by_compose() || request.labels().is_applied();
+            if is_of_project && !survey.files.ties_volumes {
                 let reason = "had the most free disk space and memory for the volumes of a project";
                 (by_room(survey, hosts, occupants).into_iter())
                     .for_each(|node| prefer(node, reason));

@@ -41,9 +41,13 @@ pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
 /// The settings of a container of `arpanet2 run`, as JSON.
 pub(crate) const SPEC: &str = "arpanet.spec";
 
+pub(crate) const COMPOSE_PREFIX: &str = "com.docker.compose.";
 pub(crate) const PROJECT: &str = "com.docker.compose.project";
 pub(crate) const SERVICE: &str = "com.docker.compose.service";
 pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
+/// The name of a volume or a network within its project.
+pub(crate) const VOLUME: &str = "com.docker.compose.volume";
+pub(crate) const NETWORK: &str = "com.docker.compose.network";
 /// The project's directory on the host of the client.
 pub(crate) const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
 /// The paths of the project's compose files, separated by commas.
@@ -129,6 +133,17 @@ impl<'a> Labels<'a> {
 
     pub(crate) fn is_one_off(self) -> bool {
         self.get(ONE_OFF) == "True"
+    }
+
+    /// Whether the service API has created a container. One that inherits the label from an image has another hash.
+    pub(crate) fn is_applied(self) -> bool {
+        self.is_set(label::REVISION) && self.get(label::REVISION) == self.get(CONFIG_HASH)
+    }
+
+    /// Whether `arpanet2 run` or a program has created a container on a chosen node, with the restart policy `always`.
+    pub(crate) fn restarts_on_chosen_node(self) -> bool {
+        let spec: Value = self.decode(SPEC).unwrap_or_default();
+        spec["spec"]["restart"] == "always"
     }
 
     /// Returns the name with which a container is registered in discovery, by its label or by `arpanet2 run`.

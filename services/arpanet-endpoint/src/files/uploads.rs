@@ -142,6 +142,13 @@ pub(crate) async fn forward(
     Ok(response)
 }
 
+/// Unpacks a tar archive at the root of a container that has not started, and makes its node store a copy.
+pub(crate) async fn send(engine: &Engine, id: &str, archive: &[u8]) -> Result<()> {
+    let upload = Upload::new("path=%2F&noOverwriteDirNonDir=true".to_owned(), archive);
+    upload.apply(engine, id).await?;
+    engine.ask(StoreUpload::with(id, &upload)).await
+}
+
 /// Stores an upload of a container of this node.
 pub(crate) async fn add(site: &Site, id: &str, mut upload: Upload) -> Result<()> {
     let _guard = site.lock_locally(LocalLock::Uploads(id)).await;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::runtime::RegistryCredentials;
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -33,6 +34,12 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
 
 impl Credentials {
+    fn insert(&self, name: &str, mut header: HeaderValue) {
+        header.set_sensitive(true);
+        let key = repository(&normalize(name)).to_owned();
+        self.0.lock().insert(key, header);
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<HeaderValue> {
         self.0.lock().get(repository(&normalize(name))).cloned()
     }
@@ -51,10 +58,8 @@ pub(crate) async fn forward(
     let is_kept = !request.path.ends_with("/push") || credentials.get(name).is_none();
     let header = request.headers.get(AUTH_HEADER).cloned();
     let response = proxy::forward(&catalog.site, engine, request).await?;
-    if let Some(mut header) = header.filter(|_| is_kept && !name.is_empty()) {
-        header.set_sensitive(true);
-        let key = repository(&normalize(name)).to_owned();
-        credentials.0.lock().insert(key, header);
+    if let Some(header) = header.filter(|_| is_kept && !name.is_empty()) {
+        credentials.insert(name, header);
     }
     Ok(response)
 }
@@ -79,6 +84,13 @@ pub(crate) async fn pull_for(catalog: &ImageCatalog, pull: PullImage) -> Result<
 }
 
 impl ImageCatalog {
+    /// Keeps the credentials of a client of the service API, for the nodes that must pull their own variant of an image.
+    pub(crate) fn keep_credentials(&self, name: &str, credentials: &RegistryCredentials) {
+        if let Ok(header) = credentials.to_docker_header().try_into() {
+            self.credentials.insert(name, header);
+        }
+    }
+
     /// Sends a request to the engine of a node, with the credentials that this node has for an image.
     async fn relay(&self, node: NodeAddr, name: &str, mut request: Request) -> Result<Response> {
         if let Some(header) = self.credentials.get(name) {

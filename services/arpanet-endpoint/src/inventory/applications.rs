@@ -87,15 +87,8 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
     let site = &inventories.site;
     let mut changes = site.nodes.subscribe();
     loop {
-        let nodes = site.nodes();
-        let mut sources = Vec::from_iter(nodes.iter().filter_map(|node| {
-            let (is_up, inventory) = (node.engine.is_some(), node.inventory.as_ref()?);
-            Some(Source::member(node.address, is_up, inventory))
-        }));
-        let absent = inventories.absent(&nodes);
-        let former = (absent.iter()).map(|(node, last)| Source::new(*node, Presence::Former, last));
-        sources.extend(former);
-        let current = apply(&site.cluster, &sources, &inventories.removals());
+        let removals = inventories.removals();
+        let current = inventories.with_sources(|sources| apply(&site.cluster, sources, &removals));
         hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
         let _ = changes.changed().await;
     }
@@ -173,6 +166,14 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
         let (node, inventory) = (member.node, member.inventory);
         let data = Some(inventory.local_data()).filter(|data| !data.is_empty());
         applications.data.extend(data.map(|data| (node, data)));
+        let volumes = inventory
+            .volumes
+            .values()
+            .filter(|volume| !volume.is_shared);
+        let names = BTreeSet::from_iter(volumes.map(|volume| volume.name.clone()));
+        applications
+            .volumes
+            .extend((!names.is_empty()).then_some((node, names)));
         (applications.stuck_removals).extend(inventory.stuck_removals.values().cloned());
     }
     let found = &mut applications.duplicates;
@@ -220,6 +221,9 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
         let mut service = ApplicationService::new(name, project, describe_containers(&entries));
         service.deploy =
             describe_transfer(&entries, &transfers, members).or_else(|| describe_deploy(&entries));
+        service.is_applied = entries
+            .iter()
+            .all(|entry| entry.container.labels().is_applied());
         applications.services.push(service);
     }
     (applications, hidden)
@@ -280,9 +284,9 @@ fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
     let generations = (entries.iter()).filter_map(|entry| entry.container.generation());
     let latest = generations.max_by_key(|generation| generation.number);
     let kind = match latest.unwrap_or_default().order {
-        Order::Deploy | Order::DeployAdded => DeployKind::Deploy,
         Order::Failover => DeployKind::Failover,
-        _ => DeployKind::Move,
+        order if order.is_move() => DeployKind::Move,
+        _ => DeployKind::Deploy,
     };
     let number = |generation: Option<Generation>| generation.map(|own| own.number);
     let current = in_place(Place::Current);
@@ -343,6 +347,23 @@ fn duplicate_paths(members: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
 }
 
 impl Inventories {
+    fn with_sources<T>(&self, read: impl FnOnce(&[Source<'_>]) -> T) -> T {
+        let nodes = self.site.nodes();
+        let mut sources = Vec::from_iter(nodes.iter().filter_map(|node| {
+            let (is_up, inventory) = (node.engine.is_some(), node.inventory.as_ref()?);
+            Some(Source::member(node.address, is_up, inventory))
+        }));
+        let absent = self.absent(&nodes);
+        let former = (absent.iter()).map(|(node, last)| Source::new(*node, Presence::Former, last));
+        sources.extend(former);
+        read(&sources)
+    }
+
+    /// Same as [`Cluster::applications`], without the moment that [`report`] takes after a change.
+    pub(crate) fn applications(&self) -> Applications {
+        self.with_sources(|sources| summarize(sources, &self.removals()).0)
+    }
+
     /// Handles [`KnownData`].
     pub(crate) fn known_data(&self, node: NodeAddr) -> Vec<String> {
         let (nodes, former) = (self.site.nodes(), self.former.lock().get(&node).cloned());

@@ -196,7 +196,10 @@ impl LocalInventory {
                 let names = volumes.map(|volume| volume.name.clone()).collect();
                 self.private_volumes.insert(id.to_owned(), names);
             }
-            let is_published = summary.is_in_cluster() || summary.service().is_some();
+            // `status` must be able to name a container that `failover on` cannot protect.
+            let is_published = summary.is_in_cluster()
+                || summary.service().is_some()
+                || listed.labels().restarts_on_chosen_node();
             current.extend(is_published.then(|| (id.to_owned(), summary)));
         }
         self.replace_containers(inventories, changes, current).await;

@@ -24,7 +24,8 @@ const OMITTED_LABELS: [&str; 7] = [
     label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST,
 ];
 /// The labels that a summary keeps first, beside those of the placement.
-const NEEDED_LABELS: [&str; 5] = [
+const NEEDED_LABELS: [&str; 6] = [
+    label::REVISION,
     label::SERVICE,
     label::INGRESS,
     label::HOME,
@@ -163,7 +164,7 @@ fn networks_of_labels(labels: Labels<'_>) -> impl Iterator<Item = String> {
 /// Selects the labels that Compose and the endpoint need. Others can be large or secret.
 pub(super) fn summary_labels(labels: Labels<'_>) -> Value {
     let mut selected = Vec::from_iter(labels.0.entries().filter(|(name, value)| {
-        (name.starts_with("com.docker.compose.") || name.starts_with("arpanet."))
+        (name.starts_with(labels::COMPOSE_PREFIX) || name.starts_with("arpanet."))
             && !OMITTED_LABELS.contains(&name.as_str())
             && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
     }));

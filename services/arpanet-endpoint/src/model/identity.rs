@@ -18,11 +18,28 @@ pub(crate) enum ServiceId {
 }
 
 impl ServiceId {
+    pub(crate) fn in_project(project: &str, name: &str) -> Self {
+        Self::InProject {
+            project: project.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+
+    /// Returns labels that all its containers have, and that others can have, too.
+    pub(crate) fn label_filter(&self) -> Vec<String> {
+        match self {
+            Self::InProject { project, name } => vec![
+                format!("{}={project}", labels::PROJECT),
+                format!("{}={name}", labels::SERVICE),
+            ],
+            _ => vec![labels::ID.to_owned()],
+        }
+    }
+
     /// Returns the service of a project that labels name, also those of a command that runs once in that service.
     pub(crate) fn declared(labels: Labels<'_>) -> Option<Self> {
-        let project = labels.get(labels::PROJECT).to_owned();
-        let name = labels.get(labels::SERVICE).to_owned();
-        (!name.is_empty()).then_some(Self::InProject { project, name })
+        let (project, name) = (labels.get(labels::PROJECT), labels.get(labels::SERVICE));
+        (!name.is_empty()).then(|| Self::in_project(project, name))
     }
 
     pub(crate) fn of(name: &str, labels: Labels<'_>) -> Self {
@@ -104,6 +121,9 @@ impl Place {
         matches!(self, Self::Old | Self::Failed)
     }
 }
+
+/// Stands for the id of a predecessor in the [temporary name](temporary_name) of a replica's first container.
+pub(crate) const NO_PREDECESSOR: &str = "000000000000";
 
 /// Returns the name under which a successor is created, while the container with this id still has the name of the replica.
 pub(crate) fn temporary_name(predecessor: &str, replica: &str) -> String {

@@ -16,7 +16,8 @@ use crate::docker::ApiVersions;
 pub(crate) struct Inventory {
     /// `None` for a node without the endpoint.
     pub(crate) info: Option<EngineInfo>,
-    /// By their ids, the containers that an endpoint has created, that belong to a service, or that have data and a cluster network.
+    /// By their ids, the containers that an endpoint has created, that belong to a service, that have data and a cluster network,
+    /// or that `arpanet2 run` has created with the restart policy `always`.
     pub(crate) containers: BTreeMap<String, ContainerSummary>,
     /// All named volumes.
     pub(crate) volumes: BTreeMap<String, VolumeSummary>,

@@ -17,6 +17,10 @@ pub(crate) enum Order {
     Deploy,
     /// The same without a running predecessor, so that a rollback only removes it.
     DeployAdded,
+    /// All predecessors of an `apply` stop before its first successor starts.
+    DeployStopFirst,
+    /// The same for a container with data. After its start, it is never rolled back, because it can have converted that data.
+    DeployOnData,
     MoveStartFirst,
     MoveStopFirst,
     /// Neither container runs.
@@ -26,9 +30,20 @@ pub(crate) enum Order {
 }
 
 impl Order {
-    /// Whether the container is complete from its creation, so that any node can start it.
+    /// Whether the container continues one of another node, with the same settings.
     pub(crate) const fn is_move(self) -> bool {
-        !matches!(self, Self::Deploy | Self::DeployAdded)
+        matches!(
+            self,
+            Self::MoveStartFirst | Self::MoveStopFirst | Self::MoveStopped | Self::Failover
+        )
+    }
+
+    /// Whether the container must not run beside a predecessor that its node can stop.
+    pub(crate) const fn stops_first(self) -> bool {
+        matches!(
+            self,
+            Self::DeployStopFirst | Self::DeployOnData | Self::MoveStopFirst
+        )
     }
 }
 
@@ -76,6 +91,10 @@ pub(crate) struct Member {
     pub(crate) replica: String,
     pub(crate) place: Place,
     pub(crate) generation: Generation,
+    /// Identifies the version of its service. Empty outside of a project.
+    pub(crate) revision: String,
+    /// See [`Labels::is_applied`].
+    pub(crate) is_applied: bool,
     pub(crate) former_addresses: Vec<AppAddr>,
     pub(crate) has_started: bool,
     pub(crate) is_running: bool,
@@ -105,11 +124,26 @@ impl Member {
             replica: container.replica().to_owned(),
             place: container.place(),
             generation: container.generation().unwrap_or_default(),
+            revision: container.labels().get(labels::CONFIG_HASH).to_owned(),
+            is_applied: container.labels().is_applied(),
             former_addresses: addresses::of_label(container.labels()),
             has_started: container.is_running(),
             is_running: container.is_running(),
             is_broken: false,
             is_lost: true,
+        }
+    }
+
+    /// Whether any node can start it as a successor. One of Compose can still lack its secrets, or wait for a migration.
+    pub(crate) const fn is_complete(&self) -> bool {
+        self.generation.order.is_move() || self.is_applied
+    }
+
+    /// Returns the hint for a client whose deploy has not ended.
+    pub(crate) const fn repetition(&self) -> &'static str {
+        match self.is_applied {
+            true => "apply the service again",
+            false => "run docker compose up again",
         }
     }
 

@@ -16,7 +16,9 @@ mod transfer;
 pub(crate) use self::capability::Capability;
 pub(crate) use self::condition::{Condition, Defect};
 pub(crate) use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
-pub(crate) use self::identity::{AnyContainer, Place, ServiceId, split_temporary, temporary_name};
+pub(crate) use self::identity::{
+    AnyContainer, NO_PREDECESSOR, Place, ServiceId, split_temporary, temporary_name,
+};
 pub(crate) use self::inventory::{
     EngineInfo, Inventory, Removal, Removals, UsedPath, Vanished, VolumeSummary, stable_hash,
 };

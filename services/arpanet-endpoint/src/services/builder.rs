@@ -82,7 +82,8 @@ impl Blueprint<'_> {
         try_join_all(Vec::from_iter(copies)).await?;
         let mut settings = self.settings.clone();
         let further = match self.purpose {
-            Purpose::Request { .. } => Endpoints::new(),
+            // A client of Docker's API gets the engine's own answer to several networks.
+            Purpose::Request { .. } if !settings.labels().is_applied() => Endpoints::new(),
             _ => settings.take_further_endpoints(),
         };
         let creation = engine.create(self.name, self.parameters, &settings);

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::builder::{Blueprint, Purpose};
 use super::{Services, survey};
-use crate::decisions::creation::{Plan, Predecessor, plan};
+use crate::decisions::creation::{Plan, plan};
 use crate::decisions::occupants::Creation;
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::Survey;
@@ -29,8 +29,8 @@ const SETTLING_TIME: Duration = Duration::from_secs(30);
 pub(crate) struct Created {
     /// The engine's response, which has the id and its own warnings.
     pub(crate) container: Container,
-    pub(crate) warnings: Vec<String>,
-    pub(crate) predecessor: Predecessor,
+    pub(crate) engine: Engine,
+    pub(crate) plan: Plan,
 }
 
 pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Result<Created> {
@@ -63,6 +63,21 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Returns the plan of a creation without applying it. `earlier` has the containers of the same dry run, and gets this one.
+pub(crate) async fn preview(
+    services: &Services,
+    request: ContainerRequest,
+    earlier: &mut Vec<Creation>,
+) -> Result<Plan> {
+    let survey = survey::take(services, &Arc::new(request)).await?;
+    let plan = plan(&survey, earlier, &labels::new_id())?;
+    earlier.push(Creation {
+        occupant: plan.occupant.clone(),
+        completed: None,
+    });
+    Ok(plan)
 }
 
 /// Whether the creation of a successor waits for an agent that can be restarting. A predecessor that counts as lost would be killed.
@@ -118,8 +133,8 @@ async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -
     }
     Ok(Created {
         container: created?,
-        warnings: plan.warnings,
-        predecessor: plan.predecessor,
+        engine: target.clone(),
+        plan,
     })
 }
 

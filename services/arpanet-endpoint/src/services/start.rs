@@ -93,6 +93,6 @@ impl Inspected<'_> {
 }
 
 /// Fails if a container has a duplicate with other data.
-pub(super) fn check_unique(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
+pub(crate) fn check_unique(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
     duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
 }

@@ -36,9 +36,15 @@ pub(crate) enum ClusterLock {
     /// One command moves containers at a time.
     #[display("moves")]
     Moves,
+    /// One client of the service API changes a service at a time.
+    #[display("apply {_0}")]
+    Apply(ServiceId),
     /// One node applies the steps of a replacement.
     #[display("service {_0}")]
     Service(ServiceId),
+    /// The service API does not remove the network of a project while it creates containers in that.
+    #[display("project {_0}")]
+    Project(String),
     /// A name that was found to be free stays free until its container exists.
     #[display("container {_0}")]
     Container(String),

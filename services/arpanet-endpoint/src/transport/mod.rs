@@ -6,6 +6,7 @@ mod engine;
 pub(crate) mod history;
 mod host;
 mod locks;
+mod logs;
 mod nodes;
 mod operations;
 pub(crate) mod peer;

@@ -210,20 +210,10 @@ impl Engine {
         self.apply(request.param("v", options.with_volumes)).await
     }
 
-    /// Returns the last lines of a container's output, from both streams.
-    pub(crate) async fn log(&self, container: &str, lines: usize) -> Result<Vec<u8>> {
-        let request = Request::get(format!("/containers/{container}/logs")).param("tail", lines);
-        let request = request.param("stdout", true).param("stderr", true);
-        let body = self.read_body(self.call(request).await?).await?;
-        let (mut rest, mut text) = (&body[..], Vec::new());
-        // Without a terminal, each line has a header with its stream and its length.
-        while let [0..=2, 0, 0, 0, a, b, c, d, frames @ ..] = rest {
-            let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
-            let line;
-            (line, rest) = frames.split_at(length.min(frames.len()));
-            text.extend(line);
-        }
-        Ok([&text, rest].concat())
+    /// Waits until a container has ended, and returns its exit code.
+    pub(crate) async fn wait(&self, container: &str) -> Result<i32> {
+        let result = self.json(action(container, "wait")).await?;
+        serde_json::from_value(result["StatusCode"].clone()).map_err(|error| self.invalid(&error))
     }
 
     pub(crate) async fn image(&self, name: &str) -> Result<Value> {
@@ -257,7 +247,13 @@ impl Engine {
 
     /// Succeeds if the volume does not exist.
     pub(crate) async fn remove_volume(&self, name: &str) -> Result<()> {
-        let removed = self.json(Request::delete(format!("/volumes/{name}"))).await;
+        let removed = self.delete_volume(name, false).await;
         removed.unless(Fault::NotFound).map(drop)
+    }
+
+    /// With `force`, the engine ignores the errors of the volume's driver.
+    pub(crate) async fn delete_volume(&self, name: &str, force: bool) -> Result<()> {
+        let request = Request::delete(format!("/volumes/{name}"));
+        self.apply(request.param("force", force)).await
     }
 }

@@ -5,6 +5,7 @@ mod content;
 pub(crate) mod disk;
 mod location;
 mod pipe;
+pub(crate) mod removal;
 
 pub(crate) use self::content::Usage;
 pub(crate) use self::disk::Disk;

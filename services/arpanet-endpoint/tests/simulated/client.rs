@@ -1,6 +1,6 @@
 //! Sends the request sequences of Docker's client and of Compose 2.40, for the project `shop`.
 
-use arpanet_test_support::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_with_bytes, filters};
+use arpanet_testkit::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_with_bytes, filters};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;

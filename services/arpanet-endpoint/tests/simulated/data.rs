@@ -1,7 +1,7 @@
 //! No command abandons, deletes or duplicates data unless it would on one engine.
 
 use arpanet_core::SystemSubnet;
-use arpanet_test_support::engine::filters;
+use arpanet_testkit::engine::filters;
 use serde_json::{Value, json};
 
 use crate::client::{Service, assert_refused};
@@ -367,7 +367,7 @@ async fn the_other_nodes_name_the_data_that_a_restored_node_lacks() {
     assert_eq!(cluster.endpoint(1).missing_data().await.unwrap(), [""; 0]);
     cluster.power_off(1).await;
     cluster.hosts[1].state_dir = tempfile::tempdir().unwrap();
-    cluster.hosts[1].engine = arpanet_test_support::engine::FakeEngine::new(51, 9);
+    cluster.hosts[1].engine = arpanet_testkit::engine::FakeEngine::new(51, 9);
     cluster.power_on(1).await;
     assert_eq!(cluster.endpoint(1).missing_data().await.unwrap(), data);
 }

@@ -1,6 +1,6 @@
 //! The merged list of containers has the order and the filters of one engine.
 
-use arpanet_test_support::engine::filters;
+use arpanet_testkit::engine::filters;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

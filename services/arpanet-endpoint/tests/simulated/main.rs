@@ -6,6 +6,7 @@ mod applications;
 mod client;
 mod cluster;
 mod data;
+mod deployments;
 mod deploys;
 mod duplicates;
 mod failover;

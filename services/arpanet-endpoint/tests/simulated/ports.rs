@@ -1,10 +1,11 @@
 //! The node on which a published port opens, and the containers to which it leads.
 
 use arpanet_core::ingress::{PortHolder, PublicPort};
+use arpanet_testkit::engine::PROGRAM_PORT;
 use serde_json::{Value, json};
 
 use crate::client::{Service, assert_refused};
-use crate::cluster::{PROGRAM_PORT, SimulatedCluster};
+use crate::cluster::SimulatedCluster;
 
 fn web(address: &str) -> Service {
     Service::stateless("web", 1).publish(address)

@@ -4,7 +4,7 @@ use std::io;
 use std::pin::pin;
 
 use arpanet_core::relocation::VolumeImport;
-use arpanet_test_support::engine::{IMAGE, filters};
+use arpanet_testkit::engine::{IMAGE, filters};
 use futures_util::stream;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use arpanet_test_support::engine::{DATA_LINK, File};
+use arpanet_testkit::engine::{DATA_LINK, File};
 use flate2::write::GzEncoder;
 
 use crate::client::{Service, archive, assert_refused};

@@ -1,7 +1,8 @@
 //! Conformance suites for authors of backends. They test whether a backend follows the rules of its trait.
 //!
 //! Implement the harness of the layer: [`DiscoveryHarness`], [`OverlayHarness`], [`RuntimeHarness`] or
-//! [`KeyValueHarness`]. It provides nodes that the suite can start, kill, restart and disconnect.
+//! [`KeyValueHarness`]. It provides nodes that the suite can start, kill, restart and disconnect. A [`DeploymentsHarness`] does the same for
+//! the service API.
 //!
 //! Each test quotes a requirement from the trait's documentation and uses a new harness. Tests that the backend or
 //! harness does not support are skipped, and the [`SuiteReport`] lists them. The suites wait for conditions, so they
@@ -49,6 +50,7 @@
 //! ```
 
 mod contract_test;
+mod deployments;
 mod discovery;
 mod key_value;
 mod overlay;
@@ -56,6 +58,7 @@ mod report;
 mod runtime;
 mod watched;
 
+pub use self::deployments::{DeploymentsHarness, deployments};
 pub use self::discovery::{DiscoveryHarness, discovery};
 pub use self::key_value::{KeyValueHarness, key_value};
 pub use self::overlay::{OverlayHarness, PingResult, PingSource, overlay};

@@ -48,7 +48,10 @@ mod prober;
 mod replication;
 mod router;
 mod runtime;
+#[cfg(feature = "deployments")]
+mod services;
 mod state;
+mod test_image;
 mod underlay;
 mod underlay_state;
 mod world;
@@ -61,4 +64,7 @@ pub use self::key_value::MemoryKeyValue;
 pub use self::overlay::MemoryOverlay;
 pub use self::prober::{ContainerFault, MemoryProber};
 pub use self::runtime::MemoryRuntime;
+#[cfg(feature = "deployments")]
+pub use self::services::SimulatedCluster;
+pub use self::test_image::TestImage;
 pub use self::world::{World, WorldHost};

@@ -29,10 +29,10 @@ pub(crate) async fn create(
     }
     request.predecessor = compose::predecessor_of(&request);
     let created = creation::create(&api.services, request).await?;
-    compose::expect_end(&api, &created.predecessor).await?;
+    compose::expect_end(&api, &created.plan.predecessor).await?;
     let mut response = created.container.json;
-    if !created.warnings.is_empty() {
-        add_report(response.field_mut("Warnings"), created.warnings.into());
+    if !created.plan.warnings.is_empty() {
+        add_report(response.field_mut("Warnings"), created.plan.warnings.into());
     }
     Ok(response)
 }

@@ -148,7 +148,7 @@ async fn call_live(
             Ok(response::ok(&inspection))
         }
         "start" | "restart" if container.place() == Place::Next => {
-            let deploy = driver::deploy(Arc::clone(inventories), container);
+            let deploy = driver::deploy(Arc::clone(inventories), engine.node, container);
             site.complete(deploy).await.map(|()| response::done())
         }
         "start" => {

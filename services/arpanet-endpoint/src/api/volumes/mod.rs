@@ -10,8 +10,8 @@ use crate::docker::{Json, PENDING_SUFFIX};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::VolumeSummary;
-use crate::transport::{ClusterLock, Node, Nodes, Request, Response, Selection, proxy, response};
-use crate::volumes::VolumeLocation;
+use crate::transport::{ClusterLock, Node, Request, Response, proxy, response};
+use crate::volumes::{VolumeLocation, removal};
 
 /// Handles `/volumes/PATH`.
 pub(crate) async fn route(inventories: &Inventories, request: Request) -> Result<Response> {
@@ -104,38 +104,9 @@ fn without_suffix(error: Error) -> Error {
 }
 
 async fn remove(inventories: &Inventories, name: &str, request: Request) -> Result<Response> {
-    let site = &inventories.site;
-    let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
-    let location = VolumeLocation::find(inventories, name).await?;
-    if location.copies.is_empty() && location.requests.is_empty() {
-        return site.local.send(request).await;
-    }
-    if location.node().is_none() && !location.is_new() {
-        check_unused(&site.nodes(), name).await?;
-    }
-    for (engine, _) in &location.copies {
-        engine.json(request.head()).await?;
-        engine.announce(&[]).await?;
-    }
-    location.remove_requests().await?;
-    Ok(response::done())
-}
-
-/// Fails if a container on any node uses a shared volume.
-///
-/// Each engine checks only its own containers, and a plugin deletes the shared data at the first
-/// removal.
-async fn check_unused(nodes: &Nodes, name: &str) -> Result<()> {
-    let answers = nodes.list(Selection::Volume(name)).await?;
-    for (engine, list) in &answers.found {
-        if let Some(user) = list.first() {
-            let message = format!("remove {name}: volume is in use - [{}]", user.id());
-            return Err(Error::conflict(message).on_node(&engine.name));
-        }
-    }
-    let has_copy = |node: &&Node| node.volume(name).is_some();
-    match answers.unreachable.iter().find(has_copy) {
-        Some(node) => Err(node.unreachable(&format!("the volume {name} can be in use"))),
-        None => Ok(()),
+    match removal::remove(inventories, name, request.query.is_true("force")).await? {
+        true => Ok(response::done()),
+        // The engine has the usual error.
+        false => inventories.site.local.send(request).await,
     }
 }

@@ -1,5 +1,4 @@
 use super::*;
-use crate::model::Generation;
 
 fn member(replica: usize, generation: u64, place: Place) -> Member {
     let id = format!("{replica}v{generation}");
@@ -14,6 +13,8 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
             number: generation,
             order: Order::Deploy,
         },
+        revision: String::new(),
+        is_applied: false,
         former_addresses: Vec::new(),
         has_started: place == Place::Current,
         is_running: place == Place::Current,

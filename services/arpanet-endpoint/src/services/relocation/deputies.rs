@@ -86,7 +86,8 @@ impl Duty for Deputies {
 /// Returns `None` if the container has neither the label nor a restart policy that requests failover.
 async fn protect(services: &Services, known: &ContainerSummary) -> Result<Option<Protection>> {
     let inspected = services.site.local.inspect(&known.id).await?;
-    let has_policy = known.is_placed() && inspected.settings().restarts_always();
+    let is_of_cluster = known.is_placed() || inspected.labels().restarts_on_chosen_node();
+    let has_policy = is_of_cluster && inspected.settings().restarts_always();
     if !has_policy && policy::fails_over(known.labels()) != Ok(Some(true)) {
         return Ok(None);
     }

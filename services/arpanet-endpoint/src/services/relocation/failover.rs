@@ -122,7 +122,7 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
         |member: &Member| member.id == lost.id && member.is_lost && member.place == Place::Current;
     let is_replacement = |member: &Member| {
         let is_arriving =
-            member.place == Place::Next && (member.is_running || member.generation.order.is_move());
+            member.place == Place::Next && (member.is_running || member.is_complete());
         member.replica == lost.name
             && !member.is_lost
             && (member.place == Place::Current || is_arriving)

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::NodeAddr;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::members;
@@ -11,7 +13,7 @@ use super::readiness::{self, Verify};
 use super::retirement::Retire;
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::Container;
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
 use crate::services::{addresses, start};
@@ -23,34 +25,15 @@ const RETRY_TIME: Duration = Duration::from_secs(15);
 /// Starts an inspected successor, and returns when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
 /// # Errors
-/// After a rollback, with the cause. [`Fault::Unavailable`](crate::error::Fault::Unavailable) if its node stays unreachable.
-pub(crate) async fn deploy(inventories: Arc<Inventories>, successor: Container) -> Result<()> {
-    let (service, key) = (successor.unit(), successor.key());
-    let mut driver = Driver::lock(&inventories, service.clone()).await?;
-    let members = driver.run(Some(key)).await?;
-    match (driver.failure, find_current(&members, key)) {
-        (None, Some(_)) => Ok(()),
-        (Some(failure), Some(member)) if member.generation.number > failure.generation => Ok(()),
-        (None, None) => {
-            let message = format!(
-                "the deploy of {service} was rolled back or superseded before {} had started",
-                successor.replica()
-            );
-            Err(Error::conflict(message).with_hint("run docker compose up again"))
-        }
-        (Some(Failure { generation, cause }), _) => {
-            let is_remaining = |member: &&Member| member.generation.number == generation;
-            let remaining = members.iter().filter(is_remaining);
-            let names = Vec::from_iter(remaining.map(|member| member.name.as_str())).join(", ");
-            let exception = match names.is_empty() {
-                true => names,
-                false => format!(", except for {names}, whose predecessor could not return"),
-            };
-            Err(Error::internal(format!(
-                "the new version of {service} was rolled back{exception}: {cause}"
-            )))
-        }
-    }
+/// After a rollback, with the cause. [`Fault::Unavailable`] if its node stays unreachable.
+pub(crate) async fn deploy(
+    inventories: Arc<Inventories>,
+    node: NodeAddr,
+    successor: Container,
+) -> Result<()> {
+    let mut driver = Driver::lock(&inventories, successor.unit()).await?;
+    let successors = [Member::live(node, &successor)];
+    driver.roll_out(&successors).await.map(drop)
 }
 
 /// Returns the container with a key, if it has the name of its replica.
@@ -64,6 +47,9 @@ struct Failure {
     cause: String,
 }
 
+/// Is called before each attempt of a step.
+type Observer<'a> = &'a (dyn Fn(&Member, Action) + Sync);
+
 /// The holder of the lock of a service.
 pub(crate) struct Driver<'a> {
     inventories: &'a Inventories,
@@ -73,6 +59,7 @@ pub(crate) struct Driver<'a> {
     /// See [`Situation`].
     verdicts: BTreeMap<String, Result<(), String>>,
     failure: Option<Failure>,
+    pub(crate) observer: Option<Observer<'a>>,
 }
 
 impl<'a> Driver<'a> {
@@ -87,6 +74,7 @@ impl<'a> Driver<'a> {
             lease,
             verdicts: BTreeMap::new(),
             failure: None,
+            observer: None,
         })
     }
 
@@ -96,19 +84,77 @@ impl<'a> Driver<'a> {
         members::list(self.inventories, &self.service).await
     }
 
+    /// Gives a successor with a temporary name the suffix `next`.
+    pub(crate) async fn enlist(&self, engine: &Engine, id: &str) -> Result<Member> {
+        let attempt = || async {
+            let restored = self.inventories.substitute(id, false).await;
+            let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
+            let successor = Member::live(engine.node, &inspected);
+            members::rename(engine, &successor, Place::Next).await?;
+            Ok(successor)
+        };
+        outlast_prunes(attempt).await
+    }
+
+    /// Ends the replacement that is under way, for a client that requests no start. A rollback is no error here.
+    pub(crate) async fn settle(&mut self) -> Result<Vec<Member>> {
+        let members = self.run(Some("")).await;
+        self.failure = None;
+        self.verdicts.clear();
+        members
+    }
+
+    /// Lets the successors of a client's deploy replace their predecessors, and returns the containers after that.
+    ///
+    /// # Errors
+    /// [`Fault::RolledBack`] with the cause. [`Fault::Unavailable`] if the node of a successor stays unreachable.
+    pub(crate) async fn roll_out(&mut self, successors: &[Member]) -> Result<Vec<Member>> {
+        let requested = successors.first().map_or("", |first| &first.key);
+        let members = self.run(Some(requested)).await?;
+        for successor in successors {
+            match (&self.failure, find_current(&members, &successor.key)) {
+                (None, Some(_)) => {}
+                (Some(failure), Some(current))
+                    if current.generation.number > failure.generation => {}
+                (Some(failure), _) => return Err(self.rolled_back(failure, &members)),
+                (None, None)
+                    if members
+                        .iter()
+                        .any(|own| own.key == successor.key && own.is_lost) =>
+                {
+                    return Err(self.unreachable(successor));
+                }
+                (None, None) => {
+                    let (service, name) = (&self.service, &successor.replica);
+                    let message = format!(
+                        "the deploy of {service} was rolled back or superseded before {name} had started"
+                    );
+                    return Err(Error::conflict(message).with_hint(successor.repetition()));
+                }
+            }
+        }
+        Ok(members)
+    }
+
+    fn rolled_back(&self, failure: &Failure, members: &[Member]) -> Error {
+        let (service, cause) = (&self.service, &failure.cause);
+        let is_remaining = |member: &&Member| member.generation.number == failure.generation;
+        let remaining = members.iter().filter(is_remaining);
+        let names = Vec::from_iter(remaining.map(|member| member.name.as_str())).join(", ");
+        let exception = match names.is_empty() {
+            true => names,
+            false => format!(", except for {names}, whose predecessor could not return"),
+        };
+        let message = format!("the new version of {service} was rolled back{exception}: {cause}");
+        Error::new(Fault::RolledBack, message)
+    }
+
     /// Lets a successor that a move or a failover has created under a temporary name replace its predecessor.
     ///
     /// # Errors
     /// After a rollback, with the cause.
     pub(crate) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
-        let enlist = || async {
-            let restored = self.inventories.substitute(id, false).await;
-            let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
-            let successor = Member::live(engine.node, &inspected);
-            members::rename(engine, &successor, Place::Next).await?;
-            Ok(successor.key)
-        };
-        let key = outlast_prunes(enlist).await?;
+        let key = self.enlist(engine, id).await?.key;
         let members = self.run(Some(&key)).await?;
         match self.failure {
             _ if find_current(&members, &key).is_some() => Ok(()),
@@ -128,12 +174,12 @@ impl<'a> Driver<'a> {
             let since = earlier_failure.unwrap_or_else(Instant::now);
             self.fail_lost_move(&mut members, since);
             let verdicts = &self.verdicts.clone();
-            let Some((member, action)) = (Situation {
+            let situation = Situation {
                 members: &members,
                 requested,
                 verdicts,
-            })
-            .next_step() else {
+            };
+            let Some((member, action)) = situation.next_step() else {
                 return Ok(members);
             };
             // A failover has already waited for the node.
@@ -144,7 +190,7 @@ impl<'a> Driver<'a> {
             };
             let engine = self.site.nodes().engine(member.node).cloned();
             let result = match engine.filter(|_| !member.is_lost) {
-                Some(engine) => self.apply(&engine, member, action, &members).await,
+                Some(engine) => self.apply(&engine, member, action, situation).await,
                 None if !members.iter().any(is_failover)
                     && self.site.can_return(member.node, since) =>
                 {
@@ -198,13 +244,29 @@ impl<'a> Driver<'a> {
         engine: &Engine,
         member: &Member,
         action: Action,
-        members: &[Member],
+        situation: Situation<'_>,
     ) -> Result<()> {
+        self.observer.inspect(|observe| observe(member, action));
         match action {
             Action::Launch => {
-                let verdict = self.launch(engine, member, members).await?;
-                self.verdicts.insert(member.id.clone(), verdict);
-                Ok(())
+                let nodes = self.site.nodes();
+                let mut launches = vec![(engine, member)];
+                for companion in situation.companions(member) {
+                    self.observer.inspect(|observe| observe(companion, action));
+                    launches.extend(nodes.engine(companion.node).zip(Some(companion)));
+                }
+                let attempts = launches
+                    .iter()
+                    .map(|(engine, own)| self.launch(engine, own, situation.members));
+                let results = join_all(Vec::from_iter(attempts)).await;
+                let mut outcome = Ok(());
+                for ((_, own), result) in launches.into_iter().zip(results) {
+                    match result {
+                        Ok(verdict) => _ = self.verdicts.insert(own.id.clone(), verdict),
+                        Err(error) => outcome = outcome.and(Err(error)),
+                    }
+                }
+                outcome
             }
             Action::Rename(place) => {
                 if place == Place::Failed && !self.has_failed(member.generation.number) {
@@ -225,16 +287,22 @@ impl<'a> Driver<'a> {
         members: &[Member],
     ) -> Result<Result<(), String>> {
         let former = addresses::of_replica(self.site, member, members);
+        let is_latest = !members.iter().any(|other| other.succeeds(member));
+        let is_on_data = is_latest && member.generation.order == Order::DeployOnData;
         if !member.is_running {
             let inspected = engine.inspect(&member.id).await?;
             let stopped = start::Inspected::new(self.inventories, engine, &inspected);
-            if let Err(error) = stopped.try_start(&former).await? {
+            // After one replica has started on the data, no failure of another one can bring the predecessors back.
+            let has_used_data = |other: &Member| {
+                is_on_data && other.generation == member.generation && other.has_started
+            };
+            if let Err(error) = stopped.try_start(&former).await?
+                && !members.iter().any(has_used_data)
+            {
                 return Ok(Err(format!("could not start: {error}")));
             }
         }
-        if member.generation.order == Order::Failover
-            && !members.iter().any(|other| other.succeeds(member))
-        {
+        if is_on_data || (is_latest && member.generation.order == Order::Failover) {
             return Ok(Ok(()));
         }
         let serving = members
@@ -283,6 +351,9 @@ impl<'a> Driver<'a> {
         Error::unavailable(format!(
             "the deploy of {service} has stopped at {name}, because {node} is unreachable"
         ))
-        .with_hint("run docker compose up again, which uses the other nodes")
+        .with_hint(format!(
+            "{}, which uses the other nodes",
+            member.repetition()
+        ))
     }
 }

@@ -3,22 +3,19 @@
 use arpanet_core::application::Cause;
 use futures_util::future::join_all;
 
-use crate::docker::{Status, labels};
+use super::retirement::Retire;
+use crate::docker::Status;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, Defect, Member, Place, Removal, ServiceId};
+use crate::model::{
+    AnyContainer, ContainerSummary, Defect, Member, Order, Place, Removal, ServiceId,
+};
 use crate::transport::{Engine, Nodes, RemovalOptions, Selection};
 
 /// Asks all engines for the containers of a service. Those of a deploy that a prune has just removed are restored first.
 pub(crate) async fn list(inventories: &Inventories, service: &ServiceId) -> Result<Vec<Member>> {
     let nodes = inventories.site.nodes();
-    let filter = match service {
-        ServiceId::InProject { project, name } => vec![
-            format!("{}={project}", labels::PROJECT),
-            format!("{}={name}", labels::SERVICE),
-        ],
-        _ => vec![labels::ID.to_owned()],
-    };
+    let filter = service.label_filter();
     let mut answers = nodes.list(Selection::Labels(&filter)).await?;
     let is_expected =
         |known: &ContainerSummary| known.place() != Place::Current && known.unit() == *service;
@@ -49,7 +46,9 @@ pub(crate) async fn list(inventories: &Inventories, service: &ServiceId) -> Resu
     }
     let all = members.clone();
     let on_trial = members.iter_mut().filter(|member| {
-        member.place == Place::Current && all.iter().any(|other| member.succeeds(other))
+        member.place == Place::Current
+            && member.generation.order != Order::DeployOnData
+            && all.iter().any(|other| member.succeeds(other))
     });
     let checks = on_trial.map(|member| async {
         let defect = find_defect(&nodes, member).await;
@@ -88,7 +87,7 @@ pub(crate) async fn rename(engine: &Engine, member: &Member, place: Place) -> Re
 }
 
 /// As in Compose, the anonymous volumes stay, because the successor can have them.
-pub(super) async fn remove(engine: &Engine, id: &str) -> Result<()> {
+pub(crate) async fn remove(engine: &Engine, id: &str) -> Result<()> {
     let removed = engine.remove(id, RemovalOptions::FORCED).await;
     removed.unless(Fault::NotFound)?;
     let _ = engine.announce(&[id]).await;
@@ -99,4 +98,17 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<()> {
 pub(super) async fn remove_later(inventories: &Inventories, member: &Member) -> Result<()> {
     let removal = Removal::new(member.node, &member.key);
     inventories.remove_later(removal).await
+}
+
+/// Removes a container that gets no successor, after its last request. The caller holds the lock of its service.
+pub(crate) async fn dismiss(inventories: &Inventories, member: &Member) -> Result<()> {
+    let nodes = inventories.site.nodes();
+    let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
+        return remove_later(inventories, member).await;
+    };
+    if member.is_running {
+        rename(engine, member, Place::Old).await?;
+        engine.ask(Retire::with(&member.id)).await?;
+    }
+    remove(engine, &member.id).await
 }

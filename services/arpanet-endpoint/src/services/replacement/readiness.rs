@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressPort;
-use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec};
+use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec, LogOptions};
 use arpanet_core::{AppAddr, ContainerName, label};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -13,7 +13,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::sockets::{ListListeners, Sockets};
 use crate::docker::{Container, Settings};
 use crate::error::Result;
+use crate::inventory::Inventories;
 use crate::model::{Defect, Member, policy};
+use crate::services::addresses;
+use crate::services::start::Inspected;
 use crate::transport::{Engine, Site, peer_requests};
 
 /// The start period of the engine's check is added.
@@ -54,6 +57,24 @@ pub(crate) async fn wait_until_ready(engine: &Engine, id: &str) -> Result<Result
         Ok(()) => Ok(Ok(())),
         Err(cause) => Ok(Err(cause + &last_lines(engine, id).await)),
     }
+}
+
+/// Same as [`wait_until_ready`], and starts the container first unless it runs.
+pub(crate) async fn start_and_wait(
+    inventories: &Inventories,
+    engine: &Engine,
+    id: &str,
+) -> Result<Result<(), String>> {
+    let inspected = engine.inspect(id).await?;
+    let container = Inspected::new(inventories, engine, &inspected);
+    if !inspected.is_running()
+        && let Err(error) = container
+            .try_start(&addresses::for_first_start(&inspected))
+            .await?
+    {
+        return Ok(Err(format!("could not start: {error}")));
+    }
+    wait_until_ready(engine, id).await
 }
 
 /// Handles [`Verify`].
@@ -255,7 +276,13 @@ fn printable(output: &[u8]) -> String {
 
 /// Returns the end of a container's log as an addition to a message. It is empty if the engine has none.
 pub(super) async fn last_lines(engine: &Engine, id: &str) -> String {
-    match printable(&engine.log(id, LOG_LINES).await.unwrap_or_default()).trim_end() {
+    let mut lines = Vec::new();
+    if let Ok(mut output) = engine.logs(id, &LogOptions::all().tail(LOG_LINES)).await {
+        while let Ok(Some(entry)) = output.next().await {
+            lines.push(entry.text);
+        }
+    }
+    match printable(lines.join("\n").as_bytes()).trim_end() {
         "" => String::new(),
         lines => format!("\nThe last lines of its log:\n{lines}"),
     }

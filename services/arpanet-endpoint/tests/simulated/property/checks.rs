@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::reason;
-use arpanet_test_support::engine::Container;
+use arpanet_testkit::engine::{Container, Host};
 use serde_json::json;
 
 use super::commands::Command;
 use super::{Run, has_data, is_in_transit, service_of};
-use crate::cluster::{Host, wait};
+use crate::cluster::wait;
 
 impl Run {
     /// Whatever has happened, `up` leaves the requested replicas of the new version, and nothing else.

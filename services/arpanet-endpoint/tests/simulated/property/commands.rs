@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_test_support::engine::{Container, filters};
+use arpanet_testkit::engine::{Container, filters};
 use rand::seq::IndexedRandom;
 use serde_json::json;
 

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use arpanet_core::ContainerName;
-use arpanet_test_support::engine::Container;
+use arpanet_testkit::engine::Container;
 
 use super::commands::Command;
 use super::{Run, service_of};

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::replacement::Suffix;
-use arpanet_test_support::engine::Container;
+use arpanet_testkit::engine::Container;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

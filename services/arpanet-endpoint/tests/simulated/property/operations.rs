@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arpanet_core::relocation::MoveGoal;
-use arpanet_test_support::engine::DATA_LINK;
+use arpanet_testkit::engine::DATA_LINK;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::json;

@@ -4,12 +4,28 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::routes::text;
+use super::routes::{Request, text};
 use super::{EngineState, IMAGE, IMAGE_WITH_VOLUME, Outcome};
+use crate::simulation::TestImage;
+
+/// Returns a name with its tag, as an engine lists it.
+fn with_tag(name: &str) -> String {
+    let name = name
+        .trim_start_matches("docker.io/")
+        .trim_start_matches("library/");
+    match name
+        .rsplit('/')
+        .next()
+        .is_some_and(|last| last.contains(':'))
+    {
+        true => name.to_owned(),
+        false => format!("{name}:latest"),
+    }
+}
 
 fn describe(id: String, name: Option<&str>) -> (String, Value) {
     let volumes = (name == Some(IMAGE_WITH_VOLUME)).then(|| json!({"/data": {}}));
-    let tags = Vec::from_iter(name.map(|name| format!("{name}:latest")));
+    let tags = Vec::from_iter(name.map(with_tag));
     let image = json!({
         "Id": id, "RepoTags": tags, "Architecture": "amd64", "Created": 1,
         "Config": {"Volumes": volumes}, "RootFS": {"Layers": ["sha256:0"]},
@@ -24,11 +40,22 @@ pub(super) fn built_in() -> BTreeMap<String, Value> {
 }
 
 impl EngineState {
-    pub(super) fn route_images(&mut self, method: &str, path: &[&str]) -> Outcome {
+    pub(super) fn route_images(
+        &mut self,
+        method: &str,
+        path: &[&str],
+        request: &Request,
+    ) -> Outcome {
         let missing = |name: &str| (404, format!("No such image: {name}"));
         match (method, path) {
             ("GET", ["json"]) => Ok((200, self.images.values().cloned().collect())),
-            ("GET", [name, "json"]) => Ok((200, self.image(name).ok_or_else(|| missing(name))?)),
+            ("GET", [name @ .., "json"]) => {
+                let name = name.join("/");
+                Ok((200, self.image(&name).ok_or_else(|| missing(&name))?))
+            }
+            ("POST", ["create"]) if let Some(name) = request.query.get("fromImage") => {
+                Err(missing(name))
+            }
             ("POST", ["create"]) => {
                 let (id, image) = describe(format!("sha256:{}", self.new_id()), None);
                 self.images.insert(id.clone(), image);
@@ -52,9 +79,22 @@ impl EngineState {
         }
     }
 
+    /// Adds images with a `HEALTHCHECK`, before the first request. The same list gives all engines the same ids.
+    pub fn declare_images(&mut self, images: &[(&str, TestImage)]) {
+        for (number, (name, behaviour)) in images.iter().enumerate() {
+            let (id, mut image) = describe(format!("sha256:d{number:063x}"), Some(name));
+            image["Config"] = json!({"Healthcheck": {"Test": ["CMD", "sh", "-c", "ready"]}});
+            image["RootFS"]["Layers"][0] = id.as_str().into();
+            self.images
+                .retain(|_, other| other["RepoTags"] != image["RepoTags"]);
+            self.images.insert(id.clone(), image);
+            self.behaviours.insert(id, *behaviour);
+        }
+    }
+
     /// Returns an image by its name or its id.
     pub(super) fn image(&self, name: &str) -> Option<Value> {
-        let tag = format!("{}:latest", name.trim_end_matches(":latest"));
+        let tag = with_tag(name);
         let mut images = self.images.values();
         images
             .find(|image| image["Id"] == name || image["RepoTags"][0] == tag)

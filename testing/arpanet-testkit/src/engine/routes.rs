@@ -129,7 +129,18 @@ fn answer(
                 .header("x-docker-container-path-stat", BASE64_STANDARD.encode(stat));
             return response.body(Full::default().boxed_unsync()).unwrap();
         }
-        (method, ["images", rest @ ..]) => state.route_images(method, rest),
+        (_, ["containers", id, action @ ("logs" | "wait")])
+            if let Some(container) = state.find(id) =>
+        {
+            let parts = match *action {
+                "logs" => container.stream_log(&request),
+                _ => container.stream_exit(),
+            };
+            let body = StreamBody::new(parts.map(|part| Ok(Frame::data(part))));
+            return hyper::Response::new(body.boxed_unsync());
+        }
+        ("POST", ["networks", name, "connect"]) => state.connect(name, &request.body),
+        (method, ["images", rest @ ..]) => state.route_images(method, rest, &request),
         (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
         (method, ["volumes", rest @ ..]) => state.route_volumes(method, rest, &request),
         ("GET", rest) => state.describe(rest),

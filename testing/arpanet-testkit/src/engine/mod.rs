@@ -1,11 +1,18 @@
 //! A Docker engine in memory, with the part of the API that the cluster endpoint and Compose use for containers and volumes.
 //!
 //! All engines begin with the same [images](IMAGE), and cannot copy them. The lab compares [`transcript`] with real engines.
+//!
+//! The tests of this workspace use this module. Other programs use [`SimulatedCluster`](crate::simulation::SimulatedCluster).
+
+#![allow(clippy::unwrap_used, reason = "an error fails the test")]
 
 mod client;
+mod cluster;
 mod containers;
 mod files;
+mod host;
 mod images;
+mod programs;
 mod routes;
 mod transcript;
 mod volumes;
@@ -27,9 +34,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 pub use self::client::{Reply, call, call_with_bytes, filters};
+pub use self::cluster::EngineCluster;
 pub use self::containers::Container;
 pub use self::files::File;
+pub use self::host::{Host, PROGRAM_PORT};
 pub use self::transcript::transcript;
+use crate::simulation::TestImage;
 
 /// An image without volumes. Its containers run until they are stopped, unless their command ends with `exit CODE`.
 pub const IMAGE: &str = "arpanet2-lab";
@@ -57,6 +67,8 @@ pub struct EngineState {
     pub containers: BTreeMap<String, Container>,
     /// The images as the API returns them, by id.
     pub images: BTreeMap<String, Value>,
+    /// The behaviour of the declared images, by id.
+    behaviours: BTreeMap<String, TestImage>,
     /// How far the clock of its host is behind.
     pub clock_delay: Duration,
     /// The volumes as the API returns them, by name.
@@ -96,6 +108,7 @@ impl FakeEngine {
         Self(Arc::new(Mutex::new(EngineState {
             containers: BTreeMap::new(),
             images: images::built_in(),
+            behaviours: BTreeMap::new(),
             clock_delay: Duration::ZERO,
             volumes: BTreeMap::new(),
             content: BTreeMap::new(),

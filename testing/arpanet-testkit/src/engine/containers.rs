@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use tokio::sync::watch;
 
+use super::programs::LogLine;
 use super::routes::{Request, text, texts};
 use super::volumes::is_anonymous;
 use super::{EngineState, File, Outcome};
+use crate::simulation::TestImage;
 
 /// A container of a [`FakeEngine`](super::FakeEngine).
 #[derive(Debug, Clone)]
@@ -27,6 +30,13 @@ pub struct Container {
     pub is_unhealthy: bool,
     /// The files that clients have copied into it, outside of its mounts.
     pub files: BTreeMap<PathBuf, File>,
+    /// `None` unless its image is [declared](EngineState::declare_images).
+    pub(super) behaviour: Option<TestImage>,
+    /// Whether it has not passed the check of its declared image since its start.
+    pub is_starting: bool,
+    pub(super) log: Vec<LogLine>,
+    /// The exit code, or `None` while it runs.
+    pub(super) exit: watch::Sender<Option<i64>>,
     /// The id of its image.
     pub(super) image: String,
     pub(super) mounts: Vec<Value>,
@@ -34,7 +44,7 @@ pub struct Container {
     /// The starts by its restart policy since the last one by a request.
     restart_count: u64,
     created: SystemTime,
-    started: SystemTime,
+    pub(super) started: SystemTime,
     finished: SystemTime,
 }
 
@@ -63,18 +73,31 @@ impl Container {
 
     pub(super) fn end(&mut self, code: i64) {
         (self.state, self.exit_code, self.finished) = ("exited", code, SystemTime::now());
+        self.exit.send_replace(Some(code));
+    }
+
+    /// Returns its networks with its aliases, by their names.
+    pub(super) fn endpoints(&self) -> Map<String, Value> {
+        let mode = self.body["HostConfig"]["NetworkMode"].as_str();
+        let requested = &self.body["NetworkingConfig"]["EndpointsConfig"];
+        let names = texts(requested)
+            .into_iter()
+            .chain([mode.unwrap_or("bridge").to_owned()]);
+        let describe = |name: String| {
+            let endpoint = json!({"NetworkID": "", "Aliases": requested[&name]["Aliases"]});
+            (name, endpoint)
+        };
+        names.map(describe).collect()
     }
 
     fn networks(&self) -> Value {
-        let name = self.body["HostConfig"]["NetworkMode"]
-            .as_str()
-            .unwrap_or("bridge");
-        json!({"Networks": {name: {"NetworkID": ""}}})
+        json!({"Networks": self.endpoints()})
     }
 
     fn listed(&self) -> Value {
         let status = match self.state {
             "running" if self.is_unhealthy => "Up 1 second (unhealthy)".to_owned(),
+            "running" if self.is_starting => "Up 1 second (health: starting)".to_owned(),
             "running" => "Up 1 second".to_owned(),
             "restarting" => format!("Restarting ({}) 1 second ago", self.exit_code),
             "exited" => format!("Exited ({}) 1 second ago", self.exit_code),
@@ -214,6 +237,9 @@ impl EngineState {
         if text(&body["Hostname"]).is_empty() {
             body["Hostname"] = id[..12].into();
         }
+        if let Some(check) = image["Config"].get("Healthcheck") {
+            body["Healthcheck"] = check.clone();
+        }
         let name = request.query.get("name").filter(|name| !name.is_empty());
         let name = self.free_name(name.map_or(&id[..8], String::as_str))?;
         let mut requested = Vec::new();
@@ -258,6 +284,10 @@ impl EngineState {
             id: id.clone(),
             name,
             files: BTreeMap::new(),
+            behaviour: self.behaviours.get(text(&image["Id"])).copied(),
+            is_starting: false,
+            log: Vec::new(),
+            exit: watch::Sender::new(Some(0)),
             image: text(&image["Id"]).to_owned(),
             body,
             state: "created",
@@ -280,14 +310,23 @@ impl EngineState {
             ("running", SystemTime::now(), 0);
         (container.is_expected, container.is_unhealthy) = (true, false);
         container.restart_count = 0;
+        container.exit.send_replace(None);
         for source in container.sources().filter(|_| !container.is_keeper()) {
             self.content.entry(source.to_owned()).or_default();
         }
-        let command = texts(&container.body["Cmd"]).pop().unwrap_or_default();
+        let exit_code = container.run();
         self.emit_container("start", id, None);
-        if let Some(code) = command.strip_prefix("exit ") {
-            self.exit(id, code.parse().unwrap());
+        if let Some(code) = exit_code {
+            self.exit(id, code);
         }
+    }
+
+    pub(super) fn connect(&mut self, network: &str, body: &Value) -> Outcome {
+        let container = self.containers.get_mut(text(&body["Container"]));
+        let container = container.ok_or((404, "No such container".to_owned()))?;
+        container.body["NetworkingConfig"]["EndpointsConfig"][network] =
+            body["EndpointConfig"].clone();
+        Ok((200, Value::Null))
     }
 
     /// Ends a container without a request. With a restart policy, it restarts until a request stops it.
@@ -311,7 +350,8 @@ impl EngineState {
 
     /// Sets the result of a container's health check.
     pub fn set_unhealthy(&mut self, id: &str, is_unhealthy: bool) {
-        self.containers.get_mut(id).unwrap().is_unhealthy = is_unhealthy;
+        let container = self.containers.get_mut(id).unwrap();
+        (container.is_unhealthy, container.is_starting) = (is_unhealthy, false);
         let status = if is_unhealthy { "unhealthy" } else { "healthy" };
         self.emit_container(&format!("health_status: {status}"), id, None);
     }

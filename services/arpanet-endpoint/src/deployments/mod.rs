@@ -1,0 +1,156 @@
+//! The service API, as a client of the layers below beside Docker's API. [`Deployments`] documents its calls.
+//!
+//! A [`template`] turns a spec into the requests for its containers. These have the labels by which Compose names a project and a
+//! service, so placement, moves, failover and `status` treat both kinds of services alike.
+
+mod apply;
+mod command;
+mod logs;
+mod protection;
+mod provisions;
+mod removal;
+mod state;
+mod template;
+
+use std::sync::Arc;
+
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
+    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+};
+use arpanet_core::runtime::{LogOptions, Mount};
+use arpanet_core::{Error, ErrorKind, Result};
+use async_trait::async_trait;
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::mpsc;
+
+use crate::model::{AnyContainer, Capability, Member, ServiceId};
+use crate::services::Services;
+use crate::transport::Site;
+use crate::volumes;
+
+/// The events that wait for a slow caller. That is more than an `apply` of the largest service has.
+const QUEUED_EVENTS: usize = 4_096;
+
+/// Implements [`Deployments`] with the endpoint of one node.
+#[derive(Debug)]
+pub(crate) struct ServiceApi(pub(crate) Arc<Services>);
+
+impl ServiceApi {
+    /// A stopped endpoint no longer follows the cluster, so it would answer with an outdated state.
+    fn services(&self) -> Result<Arc<Services>> {
+        match self.0.site.stopped.is_cancelled() {
+            true => Err(stopped()),
+            false => Ok(Arc::clone(&self.0)),
+        }
+    }
+
+    /// Compose allows upper case in the name of a service, and `apply` writes lower case.
+    fn identify(&self, name: &str) -> Result<ServiceId> {
+        let (project, name) = ServiceSpec::split_name(name)?;
+        let (exact, nodes) = (ServiceId::in_project(project, name), self.0.site.nodes());
+        let exists = nodes.containers().any(|known| known.unit() == exact);
+        Ok(match exists {
+            true => exact,
+            false => ServiceId::in_project(&project.to_lowercase(), &name.to_lowercase()),
+        })
+    }
+}
+
+#[async_trait]
+impl Deployments for ServiceApi {
+    async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>> {
+        apply::begin(self.services()?, request.clone()).await
+    }
+
+    async fn get(&self, name: &str) -> Result<Deployment> {
+        let service = self.identify(name)?;
+        state::get(&self.services()?.inventories, &service).ok_or_else(|| missing(&service))
+    }
+
+    async fn list(&self) -> Result<Vec<Deployment>> {
+        Ok(state::list(&self.services()?.inventories))
+    }
+
+    async fn logs(
+        &self,
+        name: &str,
+        options: LogOptions,
+    ) -> Result<BoxStream<'static, Result<LogLine>>> {
+        logs::open(&self.services()?.inventories, self.identify(name)?, options)
+    }
+
+    async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
+        command::begin(self.services()?, request.clone())
+    }
+
+    async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
+        let removal = removal::remove(self.services()?, self.identify(name)?, with_volumes);
+        Ok(self.0.site.complete(removal).await?)
+    }
+
+    async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
+        Ok(state::volumes(&self.services()?.inventories))
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<()> {
+        let mount = format!("{name}:/data").parse::<Mount>();
+        if !mount.is_ok_and(|mount| mount.is_volume()) {
+            let message = format!("{:?} is not the name of a volume", Error::sanitize(name));
+            let error = Error::new(ErrorKind::InvalidInput, message);
+            return Err(error.with_hint("use a name from the list of volumes, such as shop_data"));
+        }
+        volumes::removal::remove(&self.services()?.inventories, name, false).await?;
+        Ok(())
+    }
+}
+
+fn stopped() -> Error {
+    Error::new(ErrorKind::Unavailable, "the node has stopped")
+}
+
+fn missing(service: &ServiceId) -> Error {
+    let message = format!("the service {service} does not exist");
+    Error::new(ErrorKind::NotFound, message).with_hint("arpanet2 status lists the services")
+}
+
+/// Sends the events of an operation.
+type Events<E, T> = mpsc::Sender<Update<E, T>>;
+
+/// Runs a call to its end, also if the caller drops the operation.
+fn spawn_operation<E: Send + 'static, T: Send + 'static, F>(
+    site: &Site,
+    call: impl FnOnce(Events<E, T>) -> F,
+) -> Operation<E, T>
+where
+    F: Future<Output = Result<T>> + Send + 'static,
+{
+    let (sender, mut updates) = mpsc::channel(QUEUED_EVENTS);
+    let call = call(sender.clone());
+    site.spawn(async move { sender.send(Update::End(call.await)).await.is_ok() });
+    Operation::new(stream::poll_fn(move |context| updates.poll_recv(context)))
+}
+
+/// Fails if Compose has created one of the containers of a service.
+fn check_not_composed(service: &ServiceId, members: &[Member]) -> crate::error::Result<()> {
+    if members.iter().all(|member| member.is_applied) {
+        return Ok(());
+    }
+    let error = crate::error::Error::conflict(format!("{service} belongs to Docker Compose"));
+    Err(error.with_hint(
+        "change it with docker compose; after docker compose down, apply can create it with the same volumes",
+    ))
+}
+
+/// Fails if a reachable node could neither continue a deploy of `apply`, nor protect it from a prune.
+fn check_releases(site: &Site) -> Result<()> {
+    let nodes = site.nodes();
+    let requirements = nodes
+        .engines()
+        .map(|engine| engine.require(Capability::KEEPERS));
+    let Some(refusal) = requirements.filter_map(|result| result.err()).next() else {
+        return Ok(());
+    };
+    let error = Error::new(ErrorKind::Incompatible, refusal.message);
+    Err(error.with_hint(refusal.hint.unwrap_or_default()))
+}

@@ -1,0 +1,61 @@
+//! Waits until the replicas of a service can fail over. A host that died right after an `apply` would otherwise keep its replicas.
+
+use std::time::Duration;
+
+use arpanet_core::runtime::RestartPolicy;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::template::Template;
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary};
+use crate::services::relocation::failover;
+use crate::transport::{Engine, RETRY_INTERVAL, Site};
+
+/// The deputies need the image, which can be large.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns a warning for each replica for which failover is requested, and that has no deputy.
+pub(super) async fn wait(inventories: &Inventories, template: &Template) -> Vec<String> {
+    let (site, deadline) = (&inventories.site, Instant::now() + TIMEOUT);
+    let mut replicas = requested(site, template);
+    while replicas
+        .iter()
+        .any(|(_, known)| known.protection().is_none())
+        && Instant::now() < deadline
+    {
+        sleep(RETRY_INTERVAL).await;
+        replicas = requested(site, template);
+    }
+    // A deputy acts only if it has received the inventory that names it.
+    let announcements = replicas
+        .iter()
+        .map(async |(engine, known)| engine.announce(&[&known.id]).await);
+    join_all(Vec::from_iter(announcements)).await;
+    let warnings = replicas.iter().filter_map(|(_, known)| {
+        let reason = match known.protection() {
+            Some(protection) => protection.obstacle.as_deref()?,
+            None => "no other node has its image yet",
+        };
+        Some(format!("{} cannot fail over, because {reason}", known.name))
+    });
+    warnings.collect()
+}
+
+/// Returns the serving replicas for which failover is requested.
+fn requested(site: &Site, template: &Template) -> Vec<(Engine, ContainerSummary)> {
+    let (spec, service, mut all) = (&template.spec, template.service(), Vec::new());
+    // The cluster's setting concerns only the containers that always restart.
+    if spec.failover.is_none() && spec.container.restart == RestartPolicy::OnFailure {
+        return all;
+    }
+    for node in site.nodes().iter() {
+        for known in node.containers() {
+            if known.is_serving() && failover::is_requested(site, known) && known.unit() == service
+            {
+                all.extend(node.engine.clone().map(|engine| (engine, known.clone())));
+            }
+        }
+    }
+    all
+}

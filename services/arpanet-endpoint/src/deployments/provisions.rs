@@ -1,0 +1,141 @@
+//! Provides the image, the networks and the files that the containers of a [`Template`] need.
+
+use std::path::Path;
+
+use arpanet_core::network::NetworkSettings;
+use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
+use arpanet_core::{Error, ErrorKind, Result};
+use futures_util::future::join_all;
+
+use super::template::{Template, default_network};
+use crate::decisions::request::ContainerRequest;
+use crate::docker::labels;
+use crate::files::uploads;
+use crate::images::{ClusterImage, resolve};
+use crate::model::AnyContainer;
+use crate::networks;
+use crate::services::Services;
+use crate::services::creation::{self, Created};
+use crate::transport::{ClusterLock, Lease, RemovalOptions, Site};
+
+/// Returns the image of a template. This node pulls it if the policy says so, and calls `before_pull` first.
+pub(super) async fn image(
+    services: &Services,
+    template: &Template,
+    credentials: Option<RegistryCredentials>,
+    before_pull: impl FnOnce(),
+) -> Result<ClusterImage> {
+    let (name, policy) = (template.image(), template.spec.container.pull);
+    let mut image = resolve(&services.images, name).await?;
+    if policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none()) {
+        before_pull();
+        let request = PullRequest::new(name).policy(PullPolicy::Always);
+        let request = request.credentials(credentials.clone());
+        let pull = services.site.cluster.runtime()?.pull(&request).await?;
+        pull.finish().await?;
+        image = resolve(&services.images, name).await?;
+    }
+    if let Some(credentials) = &credentials {
+        services.images.keep_credentials(name, credentials);
+    }
+    let image = image.ok_or_else(|| {
+        Error::new(ErrorKind::NotFound, format!("no node has the image {name}"))
+            .with_hint("check its name, or build or pull it on any node")
+    })?;
+    check_files(template, &image).map(|()| image)
+}
+
+/// A file in a mount would overwrite data, while the predecessor still runs.
+fn check_files(template: &Template, image: &ClusterImage) -> Result<()> {
+    for mount in image.mounts_with(&template.replica(0, "")) {
+        let mut paths = template.spec.files.iter().map(|file| &file.path);
+        if let Some(path) = paths.find(|path| Path::new(path).starts_with(&mount.target)) {
+            let message = format!("the file {path} would be in the mount at {}", mount.target);
+            let error = Error::new(ErrorKind::InvalidInput, message);
+            return Err(
+                error.with_hint("give it a path outside of volumes, also of those of the image")
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the spec names a network that does not exist.
+pub(super) fn check_networks(site: &Site, template: &Template) -> Result<()> {
+    let mut names = template.named_networks().into_iter();
+    let Some(name) = names.find(|name| !site.is_cluster_network(name)) else {
+        return Ok(());
+    };
+    let error = Error::new(
+        ErrorKind::NotFound,
+        format!("the network {name} does not exist"),
+    );
+    Err(error.with_hint(format!("create it with arpanet2 networks create {name}")))
+}
+
+/// Creates the network of the project if the template needs it. It is not removed as long as the caller has the lease.
+pub(super) async fn hold_network(site: &Site, template: &Template) -> Result<Lease> {
+    let project = &template.project;
+    let lease = site.lock(ClusterLock::Project(project.clone())).await?;
+    let Some(name) = template.default_network() else {
+        return Ok(lease);
+    };
+    networks::revive(site, &name).await?;
+    let _lock = site.lock(ClusterLock::Network(name.clone())).await?;
+    if !site.is_cluster_network(&name) {
+        // With these labels, Compose accepts the network for its services of the same project.
+        let all = [
+            (labels::PROJECT, project.as_str()),
+            (labels::NETWORK, "default"),
+        ];
+        let mut settings = NetworkSettings::default();
+        settings.labels = all
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into();
+        let subnet = site.cluster.choose_subnet().await?;
+        site.cluster
+            .add_network(&name, subnet.net(), settings)
+            .await?;
+        // The next holder of the lock must know the network. The creation of a container reports an engine that lacks it.
+        let nodes = site.nodes();
+        let dockers = nodes.with(|info| !info.is_podman).into_iter();
+        let engines = dockers.filter_map(|node| nodes.engine(node));
+        join_all(Vec::from_iter(
+            engines.map(|engine| networks::wait_on(site, engine, &name)),
+        ))
+        .await;
+    }
+    Ok(lease)
+}
+
+/// Removes the network of a project that has no containers. If that fails, a prune can remove it.
+pub(super) async fn release_network(services: &Services, project: &str) {
+    let (site, name) = (&services.site, default_network(project));
+    let Ok(_lease) = site.lock(ClusterLock::Project(project.to_owned())).await else {
+        return;
+    };
+    let is_used =
+        (site.nodes().containers()).any(|known| known.labels().get(labels::PROJECT) == project);
+    if !is_used && let Err(error) = site.cluster.remove_unused_network(&name).await {
+        tracing::debug!(%error, name, "the network of a project without containers stays");
+    }
+}
+
+/// Creates a container with the files of its template. After a failure, no incomplete container remains on a reachable node.
+pub(super) async fn create(
+    services: &Services,
+    template: &Template,
+    request: ContainerRequest,
+) -> Result<Created> {
+    let created = creation::create(services, request).await?;
+    let (engine, id) = (&created.engine, created.container.id());
+    if !template.archive.is_empty()
+        && let Err(error) = uploads::send(engine, id, &template.archive).await
+    {
+        let _ = engine.remove(id, RemovalOptions::PLAIN).await;
+        return Err(error
+            .context("could not write the files of the spec")
+            .into());
+    }
+    Ok(created)
+}

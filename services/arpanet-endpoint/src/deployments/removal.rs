@@ -1,0 +1,122 @@
+//! Removes a service with its commands, and on request its volumes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arpanet_core::deployment::ServiceRemoval;
+use futures_util::future::join_all;
+
+use super::{check_not_composed, provisions};
+use crate::docker::Container;
+use crate::error::{Fault, Optional, Result};
+use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId};
+use crate::services::Services;
+use crate::services::replacement::driver::Driver;
+use crate::transport::{ClusterLock, Engine, RemovalOptions, Selection};
+use crate::volumes;
+
+pub(super) async fn remove(
+    services: Arc<Services>,
+    service: ServiceId,
+    with_volumes: bool,
+) -> Result<ServiceRemoval> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    let _turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    let mut driver = Driver::lock(inventories, service.clone()).await?;
+    let members = driver.members().await?;
+    check_not_composed(&service, &members)?;
+    let has_member =
+        |moving: &crate::model::Transfer| members.iter().any(|own| moving.has_container(&own.key));
+    inventories.check_not_moving(&service.to_string(), has_member)?;
+
+    let is_own = |container: &dyn AnyContainer| {
+        container.labels().is_applied()
+            && ServiceId::declared(container.labels()).as_ref() == Some(&service)
+    };
+    let answers = site
+        .nodes()
+        .list(Selection::Labels(&service.label_filter()))
+        .await?;
+    let mut lost = Vec::from_iter(
+        answers
+            .unreachable
+            .iter()
+            .flat_map(|node| inventories.lost_on(node)),
+    );
+    lost.retain(|lost| is_own(&lost.summary));
+    if let Some(hidden) = lost.iter().find(|lost| lost.is_on_hidden_node()) {
+        return Err(hidden.unreachable());
+    }
+    let (mut report, mut volumes, mut removals) =
+        (ServiceRemoval::default(), BTreeSet::new(), Vec::new());
+    for (engine, list) in &answers.found {
+        for listed in list.iter().filter(|listed| is_own(*listed)) {
+            let data = listed.data().into_iter();
+            volumes.extend(
+                data.filter(|data| data.kind == DataKind::Volume)
+                    .map(|data| data.name),
+            );
+            report.removed.push(listed.name().to_owned());
+            removals.push(stop_and_remove(engine, listed, with_volumes));
+        }
+    }
+    let named_volumes = |known: &ContainerSummary| {
+        Vec::from_iter(known.data_of_kind(DataKind::Volume).map(str::to_owned))
+    };
+    for lost in &lost {
+        let mut removal = Removal::new(lost.node.address, lost.summary.key());
+        removal.with_volumes = with_volumes;
+        inventories.remove_later(removal).await?;
+        inventories
+            .settle_removed(&lost.node, &lost.summary)
+            .await?;
+        volumes.extend(named_volumes(&lost.summary));
+        report.pending.push(lost.summary.name.clone());
+    }
+    let vanished = inventories.vanished().into_iter();
+    let vanished = BTreeSet::from_iter(
+        vanished
+            .filter(|gone| is_own(&gone.container))
+            .map(|gone| gone.id),
+    );
+    if !vanished.is_empty() {
+        inventories.settle(vanished).await?;
+    }
+    join_all(removals)
+        .await
+        .into_iter()
+        .collect::<Result<()>>()?;
+    drop(driver);
+
+    for name in volumes {
+        if !with_volumes
+            || volumes::removal::remove(inventories, &name, false)
+                .await
+                .is_err()
+        {
+            report.kept_volumes.push(name);
+        }
+    }
+    provisions::release_network(&services, service.project().unwrap_or_default()).await;
+    report.removed.sort();
+    Ok(report)
+}
+
+/// `with_volumes` concerns the anonymous ones.
+async fn stop_and_remove(engine: &Engine, listed: &Container, with_volumes: bool) -> Result<()> {
+    let (id, options) = (
+        listed.id(),
+        RemovalOptions {
+            with_volumes,
+            ..RemovalOptions::FORCED
+        },
+    );
+    engine.stop(id).await.unless(Fault::NotFound)?;
+    // The call that has run a command removes its container, too.
+    if let Err(error) = engine.remove(id, options).await
+        && !engine.lacks(id).await
+    {
+        return Err(error);
+    }
+    engine.announce(&[id]).await
+}

@@ -1,0 +1,97 @@
+//! Describes services and volumes by the inventories, without a request to an engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::application::ApplicationService;
+use arpanet_core::deployment::{Deployment, Manager, Replica, VolumeStatus};
+use sha2::{Digest, Sha256};
+
+use crate::docker::{Labels, labels};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, DataKind, Member, Place, ServiceId};
+
+/// Returns the version of a service with these containers. A successor with the revision of its predecessor does not change it.
+pub(super) fn version(members: &[Member]) -> String {
+    let enlisted = members
+        .iter()
+        .filter(|member| member.place != Place::Temporary);
+    let replicas =
+        BTreeSet::from_iter(enlisted.map(|own| format!("{} {}\n", own.replica, own.revision)));
+    match replicas.is_empty() {
+        true => Deployment::ABSENT.to_owned(),
+        false => hex::encode(&Sha256::digest(String::from_iter(replicas))[..8]),
+    }
+}
+
+pub(super) fn get(inventories: &Inventories, service: &ServiceId) -> Option<Deployment> {
+    let name = service.to_string();
+    (list(inventories).into_iter()).find(|deployment| deployment.name == name)
+}
+
+pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
+    let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
+    let (mut members, mut images) = (BTreeMap::<String, Vec<Member>>::new(), BTreeMap::new());
+    for node in nodes.iter() {
+        for known in node.containers().filter(|known| !removals.covers(*known)) {
+            let of_service = members.entry(known.unit().to_string()).or_default();
+            of_service.push(Member::lost(node.address, known));
+            images.insert((node.address, known.name.as_str()), known.image.as_str());
+        }
+    }
+    let describe = |service: ApplicationService| {
+        let mut deployment = Deployment::absent(&service.name);
+        deployment.version = version(&members.remove(&service.name).unwrap_or_default());
+        deployment.manager = if service.is_applied {
+            Manager::Api
+        } else {
+            Manager::Compose
+        };
+        (deployment.running, deployment.deploy) = (service.running, service.deploy);
+        for own in service.containers {
+            let image = images.get(&(own.node, own.name.as_str())).copied();
+            let image = image.unwrap_or_default().to_owned();
+            (deployment.replicas).push(Replica::new(
+                own.name, own.node, image, own.state, own.reason,
+            ));
+        }
+        deployment
+            .replicas
+            .sort_by(|left, right| left.name.cmp(&right.name));
+        deployment
+    };
+    let services = inventories.applications().services.into_iter();
+    services
+        .filter(|service| service.project.is_some())
+        .map(describe)
+        .collect()
+}
+
+pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
+    let (nodes, transfers, mut all) = (
+        inventories.site.nodes(),
+        inventories.transfers(),
+        Vec::new(),
+    );
+    for node in nodes.iter() {
+        for volume in node.volumes() {
+            let name = &volume.name;
+            let is_user = |known: &&ContainerSummary| known.has_data(DataKind::Volume, name);
+            let users = node
+                .containers()
+                .filter(is_user)
+                .map(|known| known.name.clone());
+            let project = Labels(&volume.labels).get(labels::PROJECT).to_owned();
+            let project = Some(project).filter(|name| !name.is_empty());
+            if !transfers.hides_volume(node.address, name) {
+                all.push(VolumeStatus::new(
+                    name.clone(),
+                    node.address,
+                    project,
+                    users.collect(),
+                ));
+            }
+        }
+    }
+    all.sort_by(|left, right| left.name.cmp(&right.name));
+    all
+}

@@ -1,0 +1,316 @@
+//! Turns the spec of a service into the requests for its containers, without I/O.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use arpanet_core::deployment::{FileSpec, ServiceSpec};
+use arpanet_core::runtime::{ContainerSpec, Mount, NetRequest, Probe, RestartPolicy};
+use arpanet_core::{Error, ErrorKind, Result, label};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::decisions::request::ContainerRequest;
+use crate::docker::{Binding, Endpoints, Settings, labels};
+use crate::model::{ServiceId, policy};
+use crate::transport::Parameters;
+
+/// The labels that only arpanet2 and Compose write, by the starts of their names.
+const RESERVED_LABELS: [&str; 4] = [
+    labels::COMPOSE_PREFIX,
+    label::PLACEMENT,
+    label::REVISION,
+    labels::SPEC,
+];
+
+type LabelMap = BTreeMap<String, String>;
+
+/// A valid spec.
+#[derive(Debug)]
+pub(super) struct Template {
+    pub(super) spec: ServiceSpec,
+    pub(super) project: String,
+    name: String,
+    /// The spec's files as a tar archive. Empty without files.
+    pub(super) archive: Vec<u8>,
+}
+
+impl Template {
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`] for the first invalid setting or label.
+    pub(super) fn new(spec: ServiceSpec) -> Result<Self> {
+        spec.validate()?;
+        let lower = spec.name.to_lowercase();
+        let (project, name) = ServiceSpec::split_name(&lower)?;
+        let invalid = |message| Error::new(ErrorKind::InvalidInput, message);
+        let archive =
+            pack(&spec.files).map_err(|error| invalid(format!("invalid file: {error}")))?;
+        let template = Self {
+            project: project.to_owned(),
+            name: name.to_owned(),
+            archive,
+            spec,
+        };
+        let given = &template.spec.container.labels;
+        let is_reserved = |name: &&String| RESERVED_LABELS.iter().any(|own| name.starts_with(own));
+        if let Some(name) = given.keys().find(is_reserved) {
+            let message = format!("the label {} is reserved", Error::sanitize(name));
+            return Err(invalid(message).with_hint("remove it"));
+        }
+        let mut all = template.serving_labels();
+        // This value refers to a label that only the placement adds.
+        all.retain(|name, value| name != label::INGRESS || value != label::ALL_PUBLISHED_PORTS);
+        if let Some(problem) = label::parse(&all, None).problems.into_iter().next() {
+            return Err(
+                invalid(problem).with_hint("correct the setting that this label stands for")
+            );
+        }
+        ContainerRequest::new("", template.replica(0, ""), Parameters::default())?;
+        Ok(template)
+    }
+
+    pub(super) fn service(&self) -> ServiceId {
+        ServiceId::in_project(&self.project, &self.name)
+    }
+
+    /// Returns the start of the name of each container.
+    pub(super) fn prefix(&self) -> String {
+        format!("{}-{}-", self.project, self.name)
+    }
+
+    pub(super) fn image(&self) -> &str {
+        self.spec.container.image.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the name of the project's network, unless the spec names its networks. The name is that of Compose.
+    pub(super) fn default_network(&self) -> Option<String> {
+        (self.named_networks().is_empty()).then(|| default_network(&self.project))
+    }
+
+    pub(super) fn named_networks(&self) -> Vec<String> {
+        let all = self.spec.container.nets.iter();
+        let named = all.filter(|net| matches!(net, NetRequest::Named(_)));
+        named.map(NetRequest::to_string).collect()
+    }
+
+    /// Returns the name of a volume in the cluster. Two projects with a volume `data` must not share their files.
+    pub(super) fn volume_name(&self, mount: &Mount) -> String {
+        let prefix = format!("{}_", self.project);
+        let name = mount.source();
+        format!("{prefix}{}", name.strip_prefix(&prefix).unwrap_or(name))
+    }
+
+    /// Identifies everything for whose change a replica is replaced.
+    pub(super) fn revision(&self, image_id: &str) -> String {
+        let mut hash = Sha256::new();
+        hash.update(json!([image_id, self.replica(0, "")]).to_string());
+        hash.update(&self.archive);
+        hex::encode(&hash.finalize()[..16])
+    }
+
+    pub(super) fn replica(&self, number: usize, revision: &str) -> Settings {
+        let container = &self.spec.container;
+        let aliases = container.aliases.iter().map(|alias| alias.as_str());
+        let aliases = Vec::from_iter([self.name.as_str()].into_iter().chain(aliases));
+        let mut settings = self.common(
+            &container.command,
+            self.serving_labels(),
+            &aliases,
+            revision,
+        );
+        settings.set_label(labels::NUMBER, number);
+        settings.set_label(labels::ONE_OFF, "False");
+        // With `always`, a stopped predecessor would return with its engine.
+        let restart = match container.restart {
+            RestartPolicy::OnFailure => "on-failure",
+            _ => "unless-stopped",
+        };
+        settings.json["HostConfig"]["RestartPolicy"] = json!({"Name": restart});
+        let bindings = Vec::from_iter(container.ports.iter().map(|port| Binding {
+            port: format!(
+                "{}/{}",
+                port.container_port(),
+                if port.is_udp() { "udp" } else { "tcp" }
+            ),
+            host_ip: port.host_ip().map(|ip| ip.to_string()).unwrap_or_default(),
+            host_port: port.host_port().to_string(),
+        }));
+        let exposed = bindings
+            .iter()
+            .map(|binding| (binding.port.as_str(), json!({})));
+        settings.json["ExposedPorts"] = Value::from_iter(exposed);
+        settings.replace_bindings(&bindings);
+        settings
+    }
+
+    /// Returns the settings of a command that runs once. It has nothing by which it could get traffic, or start again.
+    pub(super) fn command(&self, command: &[String]) -> Settings {
+        let mut all = self.serving_labels();
+        all.retain(|name, _| {
+            name == label::NET || !(label::is_parsed(name) || name == label::FAILOVER)
+        });
+        let mut settings = self.common(command, all, &[], "command");
+        settings.set_label(labels::ONE_OFF, "True");
+        settings
+    }
+
+    fn common(
+        &self,
+        command: &[String],
+        all: LabelMap,
+        aliases: &[&str],
+        revision: &str,
+    ) -> Settings {
+        let container = &self.spec.container;
+        let variables = container.env.0.iter();
+        let variables = Vec::from_iter(variables.map(|(name, value)| format!("{name}={value}")));
+        let stop_timeout = container
+            .stop_grace
+            .map(|time| time.as_millis().div_ceil(1000));
+        // The engine doubles the limit for memory and swap together.
+        let memory = container.memory_bytes.unwrap_or_default().min(u64::MAX / 4);
+        let json = json!({
+            "Image": self.image(),
+            "Cmd": Some(command).filter(|words| !words.is_empty()),
+            "Env": variables,
+            "User": container.user,
+            "WorkingDir": container.workdir,
+            "StopTimeout": stop_timeout.map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX)),
+            "Labels": all,
+            "HostConfig": {
+                "Mounts": Vec::from_iter(container.mounts.iter().map(|mount| self.mount(mount))),
+                "Memory": memory,
+                "NanoCpus": u64::from(container.millicpus.unwrap_or_default()) * 1_000_000,
+                "Dns": container.dns,
+                "DnsSearch": container.dns_search,
+            },
+        });
+        let mut settings = Settings { json };
+        let networks = self
+            .named_networks()
+            .into_iter()
+            .chain(self.default_network());
+        let endpoints = networks.map(|name| (name, json!({"Aliases": aliases})));
+        settings.set_endpoints(Endpoints::from_iter(endpoints));
+        settings.set_label(labels::PROJECT, &self.project);
+        settings.set_label(labels::SERVICE, &self.name);
+        settings.set_label(labels::CONFIG_HASH, revision);
+        settings.set_label(label::REVISION, revision);
+        settings
+    }
+
+    fn mount(&self, mount: &Mount) -> Value {
+        let mut json = json!({"Type": "bind", "Source": mount.source(), "Target": mount.target(), "ReadOnly": mount.is_read_only()});
+        if mount.is_volume() {
+            let name = self.volume_name(mount);
+            let short_name = &name[self.project.len() + 1..];
+            let all = json!({labels::PROJECT: self.project, labels::VOLUME: short_name});
+            json["VolumeOptions"] = json!({"Labels": all});
+            (json["Type"], json["Source"]) = ("volume".into(), name.into());
+        }
+        json
+    }
+
+    /// Returns the labels of the spec, and those that stand for its other settings.
+    fn serving_labels(&self) -> LabelMap {
+        let (spec, container) = (&self.spec, &self.spec.container);
+        let (service, check) = (container.service.as_ref(), container.checks.first());
+        let nets = || container.nets.iter();
+        let subnets = nets().filter(|net| matches!(net, NetRequest::Net(_)));
+        let addresses = nets().filter(|net| matches!(net, NetRequest::Addr(_)));
+        let time = |time: Duration| format!("{}ms", time.as_millis());
+        let count = |count: NonZeroU32| count.to_string();
+        let values = [
+            (label::NET, list(subnets)),
+            (label::IP, list(addresses)),
+            (label::SERVICE, list(service.map(|own| &own.name))),
+            (
+                label::PORT,
+                list(service.map(|own| own.port).filter(|port| *port != 0)),
+            ),
+            (label::TAGS, list(service.iter().flat_map(|own| &own.tags))),
+            (
+                label::PLUGIN,
+                list(container.plugin.map(|block| json!(block))),
+            ),
+            (label::INGRESS, list(&container.ingress)),
+            (
+                label::INGRESS_PREFER,
+                list(container.ingress_prefers_local.then_some("local")),
+            ),
+            (
+                label::CHECK,
+                list(check.map(|own| with_port(&own.probe, container))),
+            ),
+            (
+                label::CHECK_INTERVAL,
+                check.and_then(|own| own.interval).map(time),
+            ),
+            (
+                label::CHECK_TIMEOUT,
+                check.and_then(|own| own.timeout).map(time),
+            ),
+            (
+                label::CHECK_START,
+                check.and_then(|own| own.start_period).map(time),
+            ),
+            (label::CHECK_RISE, check.and_then(|own| own.rise).map(count)),
+            (label::CHECK_FALL, check.and_then(|own| own.fall).map(count)),
+            (label::NODE, spec.nodes.clone()),
+            (label::FAILOVER, list(spec.failover)),
+            (
+                label::UPDATE,
+                list(spec.stop_first.then_some(policy::STOP_FIRST)),
+            ),
+            (label::UPDATE_TIMEOUT, spec.ready_timeout.map(time)),
+        ];
+        let mut all = container.labels.clone();
+        all.extend(
+            values
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+        );
+        all
+    }
+}
+
+pub(super) fn default_network(project: &str) -> String {
+    format!("{project}_default")
+}
+
+/// Returns the value of a label with these items, or `None` without any.
+fn list(items: impl IntoIterator<Item: ToString>) -> Option<String> {
+    let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    (!texts.is_empty()).then(|| texts.join(","))
+}
+
+/// Gives a probe without a port that of the container's service, or else the first TCP port that the container publishes.
+fn with_port(probe: &Probe, container: &ContainerSpec) -> Probe {
+    let registered = container.service.iter().map(|service| service.port);
+    let published = container.ports.iter().map(|port| (*port).into());
+    let public = container.ingress.iter().copied().chain(published);
+    let public = public.filter(|port| !port.public().is_udp());
+    let mut ports = registered.chain(public.map(|port| port.container_port()));
+    let mut probe = probe.clone();
+    if let Probe::Http { port, .. } | Probe::Tcp { port } = &mut probe {
+        *port = port.or(ports.find(|number| *number != 0));
+    }
+    probe
+}
+
+/// The archive has no times, so the same files give the same revision.
+fn pack(files: &[FileSpec]) -> std::io::Result<Vec<u8>> {
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut builder = tar::Builder::new(Vec::new());
+    for file in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(file.content.len() as u64);
+        header.set_mode(if file.executable { 0o755 } else { 0o644 });
+        header.set_uid(0);
+        header.set_gid(0);
+        builder.append_data(&mut header, &file.path[1..], &file.content[..])?;
+    }
+    builder.into_inner()
+}

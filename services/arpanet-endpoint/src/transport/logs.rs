@@ -1,0 +1,134 @@
+//! Reads the output of a container from its engine.
+
+use std::time::SystemTime;
+
+use arpanet_core::runtime::{LogOptions, OutputStream};
+use bytes::{Buf, BytesMut};
+use http_body_util::BodyExt;
+use serde_json::Value;
+
+use super::{Body, Engine, Request};
+use crate::docker::Json;
+use crate::error::Result;
+
+const HEADER_BYTES: usize = 8;
+
+/// A line of output, without its line break.
+#[derive(Debug)]
+pub(crate) struct LogEntry {
+    pub(crate) stream: OutputStream,
+    /// When the engine has received it, by the clock of its host.
+    pub(crate) time: Option<SystemTime>,
+    pub(crate) text: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct LogReader<'a> {
+    engine: &'a Engine,
+    body: Body,
+    buffer: BytesMut,
+}
+
+impl Engine {
+    /// With `follow`, the output ends with the container's current run.
+    pub(crate) async fn logs(&self, id: &str, options: &LogOptions) -> Result<LogReader<'_>> {
+        let mut request = Request::get(format!("/containers/{id}/logs"));
+        for name in ["stdout", "stderr", "timestamps"] {
+            request.query.set(name, true);
+        }
+        request.query.set("follow", options.follow);
+        if let Some(lines) = options.tail {
+            request.query.set("tail", lines);
+        }
+        let since = options
+            .since
+            .map(|time| time.duration_since(SystemTime::UNIX_EPOCH));
+        if let Some(Ok(since)) = since {
+            let (seconds, nanoseconds) = (since.as_secs(), since.subsec_nanos());
+            request
+                .query
+                .set("since", format!("{seconds}.{nanoseconds:09}"));
+        }
+        Ok(LogReader {
+            engine: self,
+            body: self.call(request).await?.into_body(),
+            buffer: BytesMut::new(),
+        })
+    }
+}
+
+impl LogReader<'_> {
+    /// Returns `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<LogEntry>> {
+        loop {
+            if let Some(entry) = take_entry(&mut self.buffer) {
+                return Ok(Some(entry));
+            }
+            let Some(frame) = self.body.frame().await else {
+                // The last line of a terminal can lack its line break.
+                let rest = self.buffer.split();
+                return Ok((!rest.is_empty()).then(|| parse(OutputStream::Stdout, &rest)));
+            };
+            let frame = frame.map_err(|error| self.engine.unreachable(&error))?;
+            (self.buffer).extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+    }
+}
+
+/// Without a terminal, each line has a header with its stream and its length. With one, a line begins with the digits of its time.
+fn take_entry(buffer: &mut BytesMut) -> Option<LogEntry> {
+    let (stream, length) = match *buffer.first()? {
+        kind @ 0..=2 => {
+            let length = buffer.get(4..HEADER_BYTES)?.get_u32() as usize;
+            buffer.get(..HEADER_BYTES + length)?;
+            buffer.advance(HEADER_BYTES);
+            let is_error = kind == 2;
+            (
+                if is_error {
+                    OutputStream::Stderr
+                } else {
+                    OutputStream::Stdout
+                },
+                length,
+            )
+        }
+        _ => (
+            OutputStream::Stdout,
+            buffer.iter().position(|byte| *byte == b'\n')? + 1,
+        ),
+    };
+    Some(parse(stream, &buffer.split_to(length)))
+}
+
+fn parse(stream: OutputStream, line: &[u8]) -> LogEntry {
+    let line = String::from_utf8_lossy(line);
+    let (time, text) = line.split_once(' ').unwrap_or(("", &line));
+    LogEntry {
+        stream,
+        time: Value::from(time).time().map(SystemTime::from),
+        text: text.trim_end_matches(['\r', '\n']).to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn takes_only_whole_lines_with_and_without_a_terminal() {
+        let line = b"2026-01-02T03:04:05.000000006Z a b\r\n";
+        let framed = [&[2, 0, 0, 0, 0, 0, 0, line.len() as u8], &line[..]].concat();
+        for (bytes, stream) in [
+            (&framed[..], OutputStream::Stderr),
+            (line, OutputStream::Stdout),
+        ] {
+            for length in 0..bytes.len() {
+                assert!(take_entry(&mut bytes[..length].into()).is_none());
+            }
+            let mut buffer = BytesMut::from(bytes);
+            let entry = take_entry(&mut buffer).unwrap();
+            assert_eq!((entry.stream, &*entry.text), (stream, "a b"));
+            assert!(entry.time.is_some() && buffer.is_empty());
+        }
+    }
+}

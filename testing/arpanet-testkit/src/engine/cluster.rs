@@ -1,0 +1,195 @@
+//! Hosts with a node, an endpoint and a fake engine. Their numbers start at 0.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::admission::{Password, Seed};
+use arpanet_core::discovery::Health;
+use arpanet_core::roster::Role;
+use arpanet_core::{Cluster, NodeAddr};
+use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions};
+use parking_lot::Mutex;
+
+use super::host::FakeHost;
+use super::{FakeEngine, Host};
+use crate::simulation::World;
+
+/// A running cluster.
+#[derive(Debug)]
+pub struct EngineCluster {
+    /// The network and the backends of its nodes.
+    pub world: World,
+    /// Its hosts, in the order of their addresses.
+    pub hosts: Vec<Host>,
+    endpoints: Arc<Mutex<BTreeMap<NodeAddr, Arc<Endpoint>>>>,
+}
+
+impl EngineCluster {
+    /// Gives each node of a world an engine and an endpoint.
+    pub async fn start(
+        world: World,
+        nodes: impl IntoIterator<Item = (Cluster, FakeEngine)>,
+    ) -> Self {
+        let hosts = Vec::from_iter(nodes.into_iter().map(|(node, engine)| {
+            let mut host = Host::new(node.local_node(), engine);
+            host.attach(&world, node);
+            host
+        }));
+        let endpoints = Arc::default();
+        let cluster = Self {
+            world,
+            hosts,
+            endpoints,
+        };
+        for host in 0..cluster.hosts.len() {
+            cluster.start_endpoint(host).await;
+        }
+        cluster.settle().await;
+        cluster
+    }
+
+    /// Returns the node of a host that is on.
+    #[must_use]
+    #[track_caller]
+    pub fn node(&self, host: usize) -> &Cluster {
+        self.hosts[host].node.as_ref().expect("the host is on")
+    }
+
+    /// Returns the endpoint of a host that is on.
+    #[must_use]
+    #[track_caller]
+    pub fn endpoint(&self, host: usize) -> Arc<Endpoint> {
+        let endpoint = self
+            .endpoints
+            .lock()
+            .get(&self.hosts[host].address)
+            .cloned();
+        endpoint.expect("the host is on")
+    }
+
+    /// Starts the endpoint of a host, as its agent does.
+    pub async fn start_endpoint(&self, number: usize) {
+        let (host, endpoints) = (&self.hosts[number], Arc::downgrade(&self.endpoints));
+        let peers = self
+            .world
+            .host(host.address)
+            .calls()
+            .served_by(move |node, stream| {
+                if let Some(endpoint) = endpoints
+                    .upgrade()
+                    .and_then(|all| all.lock().get(&node).cloned())
+                {
+                    endpoint.serve(stream);
+                }
+            });
+        let config = EndpointConfig::new(
+            "/run/docker.sock",
+            "/run/arpanet2/docker.sock",
+            host.state_dir.path(),
+        );
+        let mut options = EndpointOptions::default();
+        let (engine, root) = (host.engine.clone(), host.path("/"));
+        options.host = Some(Arc::new(FakeHost { engine, root }));
+        options.is_hidden = Some(host.is_hidden.subscribe());
+        let endpoint =
+            Endpoint::start_with(self.node(number).clone(), Arc::new(peers), config, options);
+        let endpoint = Arc::new(endpoint.await.unwrap());
+        self.endpoints.lock().insert(host.address, endpoint);
+    }
+
+    /// Stops the endpoint of a host. Its node and its containers keep running.
+    pub async fn stop_endpoint(&self, host: usize) {
+        let endpoint = self.endpoints.lock().remove(&self.hosts[host].address);
+        endpoint.unwrap().stop().await;
+    }
+
+    /// Waits until all nodes have noticed the last change.
+    pub async fn settle(&self) {
+        self.world.settle().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.world.settle().await;
+    }
+
+    /// Disconnects a host, and waits until all nodes have noticed that.
+    pub async fn cut(&self, host: usize) {
+        self.world.cut(self.hosts[host].address);
+        self.settle().await;
+    }
+
+    /// Connects all hosts again, and waits until all nodes have noticed that.
+    pub async fn heal(&self) {
+        self.world.heal_all();
+        self.settle().await;
+    }
+
+    /// Cuts the power of a host that is on, and waits until all nodes have noticed that.
+    pub async fn power_off(&mut self, host: usize) {
+        self.world.power_off(self.hosts[host].address);
+        self.hosts[host].engine.state().power_off();
+        self.stop_endpoint(host).await;
+        (self.hosts[host].node, self.hosts[host].network_follower) = (None, None);
+        self.settle().await;
+    }
+
+    /// Starts a host that is off, with its node and its engine.
+    pub async fn power_on(&mut self, host: usize) {
+        let address = self.hosts[host].address;
+        self.world.power_on(address);
+        let (node, membership) = (
+            self.world.cluster(address),
+            self.world.store(address).load(),
+        );
+        node.resume(membership.unwrap().unwrap()).await.unwrap();
+        self.finish_start(host, node).await;
+    }
+
+    /// Joins a host that is off or cut off with a new identity, as `arpanet2 rejoin` does. Running containers keep running.
+    pub async fn rejoin(&mut self, host: usize, seed: usize) {
+        if self.hosts[host].node.take().is_some() {
+            self.stop_endpoint(host).await;
+            self.world.power_off(self.hosts[host].address);
+        }
+        let (address, seed) = (self.hosts[host].address, self.hosts[seed].address);
+        self.world.heal(address);
+        self.world.reinstall(address);
+        let (node, password) = (
+            self.world.cluster(address),
+            Password::new("simulated").unwrap(),
+        );
+        let seed = Seed::new(seed, self.world.endpoint(seed));
+        node.join(&password, Role::Server, seed, false)
+            .await
+            .unwrap();
+        self.finish_start(host, node).await;
+    }
+
+    async fn finish_start(&mut self, host: usize, node: Cluster) {
+        self.hosts[host].engine.state().power_on();
+        self.hosts[host].attach(&self.world, node);
+        self.start_endpoint(host).await;
+        self.settle().await;
+    }
+
+    /// Returns the host of each container that the DNS server of a host returns for a name.
+    pub async fn resolve(&self, host: usize, name: &str) -> Vec<usize> {
+        let hidden = self.endpoint(host).removed_containers().borrow().clone();
+        let mut instances = self.node(host).instances().await.unwrap();
+        instances.retain(|instance| {
+            let is_hidden = |(node, container): &(NodeAddr, String)| {
+                instance
+                    .id
+                    .as_str()
+                    .starts_with(&format!("{node}:{container}:"))
+            };
+            ![Health::Suspended, Health::Critical].contains(&instance.health)
+                && instance.names().any(|own| own == name)
+                && !hidden.iter().any(is_hidden)
+        });
+        Vec::from_iter(
+            instances
+                .iter()
+                .map(|instance| usize::from(instance.node.index()) - 1),
+        )
+    }
+}

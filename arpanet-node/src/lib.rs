@@ -14,8 +14,9 @@ mod node;
 mod state;
 
 pub use arpanet_core;
+pub use arpanet_core::deployment::ServiceSpec;
 pub use arpanet_core::runtime::ContainerSpec;
-pub use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result, Runtime};
+pub use arpanet_core::{Cluster, Deployments, Error, ErrorKind, NodeAddr, Result, Runtime};
 
 pub use self::agent::cleanup::clean_up;
 pub use self::agent::helper::run_helper;

@@ -1,6 +1,5 @@
 //! Responses that are not a single JSON value. Each has a type, from which its description is derived.
 
-use std::convert::Infallible;
 use std::marker::PhantomData;
 
 use arpanet_client::kv::REVISION_HEADER;
@@ -12,7 +11,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
@@ -24,13 +23,20 @@ const JSON_LINES: &str = "application/x-ndjson";
 /// One JSON value per line, sent as events arrive.
 pub(crate) struct JsonLines<T>(Body, PhantomData<fn() -> T>);
 
-impl<T: Serialize> JsonLines<T> {
+impl<T: Serialize + 'static> JsonLines<T> {
     pub(super) fn new(events: impl Stream<Item = T> + Send + 'static) -> Self {
-        let lines = events.map(|event| {
+        Self::until_error(events.map(Ok))
+    }
+
+    /// An error aborts the response, so that the client can tell it from the end of the events.
+    pub(super) fn until_error(
+        events: impl Stream<Item = arpanet_core::Result<T>> + Send + 'static,
+    ) -> Self {
+        let lines = events.map_ok(|event| {
             // Events consist of plain data, which can always be serialized.
             let mut line = serde_json::to_vec(&event).unwrap_or_default();
             line.push(b'\n');
-            Ok::<_, Infallible>(Bytes::from(line))
+            Bytes::from(line)
         });
         Self(Body::from_stream(Box::pin(lines)), PhantomData)
     }

@@ -6,8 +6,8 @@ use axum::extract::{DefaultBodyLimit, FromRef};
 use axum::http::Method;
 
 use super::handlers::{
-    addresses, cluster, containers, events, images, ingress, keys, kv, moves, networks, problems,
-    records, roles, services, status, tokens, why,
+    addresses, cluster, containers, deployments, events, images, ingress, keys, kv, moves,
+    networks, problems, records, roles, services, status, tokens, why,
 };
 use super::metrics;
 use super::openapi::{self, Routes};
@@ -25,6 +25,7 @@ const MAX_VALUE_BYTES: usize = 1024 * 1024;
 pub(super) fn all() -> Routes<NodeParts> {
     let sections = [
         cluster(),
+        deployments(),
         containers(),
         images(),
         services(),
@@ -72,6 +73,19 @@ fn cluster() -> Routes<NodeParts> {
         .add(POST, "/v1/nodes/{node}/recover", "confirm_recovery", roles::recover, "Confirms that this client replaces the lost servers")
         .add(POST, "/v1/key", "rotate_key", keys::rotate, "Rotates the cluster key")
         .add(POST, "/v1/password", "change_password", keys::change_password, "Changes the password, and rotates the cluster key")
+}
+
+#[rustfmt::skip]
+fn deployments() -> Routes<NodeParts> {
+    Routes::new("deployments")
+        .add(POST, "/v1/deployments", "apply_service", deployments::apply, "Creates, updates or scales a service, and streams the progress and the result; it continues if the client disconnects")
+        .add(GET, "/v1/deployments", "list_deployments", deployments::list, "Lists the services of this API and of Compose, with their replicas and versions")
+        .add(GET, "/v1/deployments/{project}/{service}", "read_deployment", deployments::get, "Returns the replicas and the version of a service")
+        .add(DELETE, "/v1/deployments/{project}/{service}", "remove_deployment", deployments::remove, "Removes a service, and keeps its volumes by default; a second call changes nothing")
+        .add(GET, "/v1/deployments/{project}/{service}/logs", "read_deployment_logs", deployments::logs, "Streams the output of all replicas of a service")
+        .add(POST, "/v1/commands", "run_command", deployments::run, "Runs a command once in the image and networks of a service, and streams its output and its exit code")
+        .add(GET, "/v1/volumes", "list_volumes", deployments::list_volumes, "Lists the named volumes of all nodes")
+        .add(DELETE, "/v1/volumes/{name}", "remove_volume", deployments::remove_volume, "Deletes a volume that no container uses; a second call changes nothing")
 }
 
 #[rustfmt::skip]

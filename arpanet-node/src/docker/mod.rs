@@ -2,6 +2,7 @@
 
 pub(crate) mod api;
 pub(crate) mod certificates;
+mod deployments;
 pub(crate) mod endpoint;
 mod endpoint_socket;
 pub(crate) mod network_driver;

@@ -7,10 +7,11 @@ mod settings;
 mod start;
 
 use std::fmt;
+use std::sync::Arc;
 
 use arpanet_client::{ErrorReport, Shutdown};
 use arpanet_core::cluster::{NodeRuntime, StateEvents};
-use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Cluster, Deployments, Error, ErrorKind, NodeAddr, Result};
 use tokio::sync::{mpsc, watch};
 
 pub use self::builder::NodeBuilder;
@@ -43,7 +44,8 @@ type Ending = (Shutdown, Result<(), ErrorReport>);
 #[derive(Debug, Clone)]
 pub struct Node {
     cluster: Cluster,
-    config: std::sync::Arc<HostConfig>,
+    deployments: Arc<dyn Deployments>,
+    config: Arc<HostConfig>,
     has_router: bool,
     requests: mpsc::Sender<Shutdown>,
     ending: watch::Receiver<Option<Ending>>,
@@ -60,6 +62,12 @@ impl Node {
     #[must_use]
     pub const fn cluster(&self) -> &Cluster {
         &self.cluster
+    }
+
+    /// Returns the service API, which deploys services with replicas on the Docker engines of all nodes.
+    #[must_use]
+    pub fn deployments(&self) -> Arc<dyn Deployments> {
+        Arc::clone(&self.deployments)
     }
 
     /// Returns the container runtime of any node; see [`Cluster::on`].

@@ -218,6 +218,7 @@ impl StartPlan {
         let (ended, ending) = watch::channel(None);
         let node = Node {
             cluster: parts.cluster.clone(),
+            deployments: parts.deployments(),
             has_router: self.layers.has_router(),
             config: Arc::new(self.config),
             requests,

@@ -30,6 +30,8 @@ const KIND_NAMES: &[(ErrorKind, &str)] = &[
     (ErrorKind::Incompatible, "incompatible"),
     (ErrorKind::Corrupt, "corrupt"),
     (ErrorKind::Exhausted, "exhausted"),
+    (ErrorKind::RolledBack, "rolled-back"),
+    (ErrorKind::NotReady, "not-ready"),
 ];
 
 const DISK_FULL_HINT: &str = "the disk is full: free some space and try again";

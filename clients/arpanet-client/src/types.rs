@@ -2,6 +2,7 @@
 
 mod cluster_wide;
 mod ingress;
+mod operations;
 mod renamed_keys;
 mod status_details;
 
@@ -22,6 +23,7 @@ pub use self::cluster_wide::{
     ClusterContainerList, NodeContainer, NodeDetails, NodeLinks, RecordValue, UnreachableNode,
 };
 pub use self::ingress::ListedIngress;
+pub use self::operations::{OperationLine, RemovalQuery};
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
 

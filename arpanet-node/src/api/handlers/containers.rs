@@ -74,18 +74,22 @@ fn encode_output(output: &Output) -> Bytes {
     stdio_frames::encode(kind, &output.bytes)
 }
 
-pub(crate) async fn logs(
-    Target(node): Target,
-    Path(path): Path<ContainerPath>,
-    Query(query): Query<LogQuery>,
-) -> Result<Frames, ApiError> {
+pub(super) fn log_options(query: &LogQuery) -> LogOptions {
     let mut options = LogOptions::all();
     options.tail = query.tail;
     options.follow = query.follow;
     options.since = query
         .since
         .and_then(|seconds| SystemTime::now().checked_sub(Duration::from_secs(seconds)));
-    let output = node.log_stream(&path.name, options).await?;
+    options
+}
+
+pub(crate) async fn logs(
+    Target(node): Target,
+    Path(path): Path<ContainerPath>,
+    Query(query): Query<LogQuery>,
+) -> Result<Frames, ApiError> {
+    let output = node.log_stream(&path.name, log_options(&query)).await?;
     // An error aborts the response, so that the client can tell it from the end of the output.
     Ok(Frames(Body::from_stream(
         output.map_ok(|chunk| encode_output(&chunk)),

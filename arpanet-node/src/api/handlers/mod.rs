@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod cluster;
 pub(crate) mod containers;
+pub(crate) mod deployments;
 pub(crate) mod events;
 pub(crate) mod images;
 pub(crate) mod ingress;

@@ -1,6 +1,7 @@
 //! The client of the API.
 
 mod containers;
+mod deployments;
 mod store;
 pub(crate) mod volumes;
 

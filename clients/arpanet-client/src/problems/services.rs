@@ -112,6 +112,10 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         ))
     });
     let (message, hint) = match deploy.kind {
+        DeployKind::Deploy if service.is_applied => (
+            format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
+            "apply the service again, with the new version or the earlier one",
+        ),
         DeployKind::Deploy => (
             format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
             "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one",
@@ -176,11 +180,19 @@ fn of_application(
             .unwrap_or_else(|| format!("is {}", it.state));
         format!("{} on {} {reason}", it.name, state.node_name(it.node))
     });
-    let mut hints = Vec::new();
+    let (mut hints, deploy) = (
+        Vec::new(),
+        if service.is_applied {
+            "apply"
+        } else {
+            "docker compose up"
+        },
+    );
     if let Some(first) = failed.iter().find(|it| it.state != ServingState::Lost) {
         let (docker, name) = ("docker --context arpanet2", &first.name);
         hints.push(match first.cause {
             Some(Cause::Paused) => format!("resume it with `{docker} unpause {name}`"),
+            Some(Cause::Disconnected) if service.is_applied => format!("remove it with `{docker} rm -f {name}`, and apply the service again"),
             Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
@@ -192,6 +204,7 @@ fn of_application(
         .partition(|it| matches!(it.cause, Some(Cause::Vanished | Cause::GivenUp)));
     if let Some(ServiceContainer { name, .. }) = vanished.first() {
         let creation = match service.project {
+            Some(_) if service.is_applied => "apply the service again, stop the container",
             Some(_) => "create it again with `docker compose create`",
             None => "create it again",
         };
@@ -204,7 +217,9 @@ fn of_application(
         .iter()
         .any(|it| it.cause != Some(Cause::AwaitsFailover))
     {
-        hints.push("bring the node and its engine back; `docker compose up` replaces only containers without data".to_owned());
+        hints.push(format!(
+            "bring the node and its engine back; `{deploy}` replaces only containers without data"
+        ));
     } else if !unreachable.is_empty() {
         hints.push("bring the node back, or wait; failover needs a majority of the nodes, and `arpanet2 failover` shows its grace period".to_owned());
     }

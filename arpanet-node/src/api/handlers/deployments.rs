@@ -1,0 +1,94 @@
+//! The service API.
+
+use arpanet_client::{LogQuery, OperationLine, RemovalQuery};
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, LogLine, Operation,
+    ServiceRemoval, Update, VolumeStatus,
+};
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use futures_util::stream;
+use serde::Serialize;
+
+use super::containers::log_options;
+use crate::api::error::{ApiError, ApiResult};
+use crate::api::responses::JsonLines;
+use crate::node::parts::NodeParts;
+
+/// The project and the service.
+type ServicePath = Path<(String, String)>;
+
+fn name(Path((project, service)): ServicePath) -> String {
+    format!("{project}/{service}")
+}
+
+fn stream_lines<E, T>(operation: Operation<E, T>) -> JsonLines<OperationLine<E, T>>
+where
+    E: Serialize + Send + 'static,
+    T: Serialize + Send + 'static,
+{
+    JsonLines::new(stream::unfold(Some(operation), async |operation| {
+        let mut operation = operation?;
+        Some(match operation.next().await {
+            Some(event) => (Update::Event(event).into(), Some(operation)),
+            None => (Update::End(operation.finished().await).into(), None),
+        })
+    }))
+}
+
+pub(crate) async fn apply(
+    State(node): State<NodeParts>,
+    Json(request): Json<ApplyRequest>,
+) -> Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError> {
+    Ok(stream_lines(node.deployments().apply_with(&request).await?))
+}
+
+pub(crate) async fn list(State(node): State<NodeParts>) -> ApiResult<Vec<Deployment>> {
+    Ok(Json(node.deployments().list().await?))
+}
+
+pub(crate) async fn get(State(node): State<NodeParts>, path: ServicePath) -> ApiResult<Deployment> {
+    Ok(Json(node.deployments().get(&name(path)).await?))
+}
+
+pub(crate) async fn logs(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    Query(query): Query<LogQuery>,
+) -> Result<JsonLines<LogLine>, ApiError> {
+    let lines = node
+        .deployments()
+        .logs(&name(path), log_options(&query))
+        .await?;
+    Ok(JsonLines::until_error(lines))
+}
+
+pub(crate) async fn remove(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    Query(query): Query<RemovalQuery>,
+) -> ApiResult<ServiceRemoval> {
+    Ok(Json(
+        node.deployments()
+            .remove(&name(path), query.volumes)
+            .await?,
+    ))
+}
+
+pub(crate) async fn run(
+    State(node): State<NodeParts>,
+    Json(request): Json<CommandRequest>,
+) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
+    Ok(stream_lines(node.deployments().run(&request).await?))
+}
+
+pub(crate) async fn list_volumes(State(node): State<NodeParts>) -> ApiResult<Vec<VolumeStatus>> {
+    Ok(Json(node.deployments().volumes().await?))
+}
+
+pub(crate) async fn remove_volume(
+    State(node): State<NodeParts>,
+    Path(name): Path<String>,
+) -> ApiResult<()> {
+    Ok(Json(node.deployments().remove_volume(&name).await?))
+}

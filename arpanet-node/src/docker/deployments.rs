@@ -1,0 +1,79 @@
+//! The service API of a node, which has it only while its cluster endpoint runs.
+
+use std::sync::{Arc, Weak};
+
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
+    ServiceRemoval, VolumeStatus,
+};
+use arpanet_core::runtime::LogOptions;
+use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_macros::async_impl;
+use futures_util::stream::BoxStream;
+
+use super::endpoint::EndpointSubsystem;
+use crate::node::parts::NodeParts;
+
+/// Passes each call to the endpoint. It is `None` without a Docker engine, and does not keep a stopped node in memory.
+#[derive(Debug)]
+struct NodeDeployments(Option<Weak<EndpointSubsystem>>);
+
+impl NodeParts {
+    pub(crate) fn deployments(&self) -> Arc<dyn Deployments> {
+        Arc::new(NodeDeployments(self.endpoint.as_ref().map(Arc::downgrade)))
+    }
+}
+
+impl NodeDeployments {
+    async fn current(&self) -> Result<Arc<dyn Deployments>> {
+        let subsystem = self.0.as_ref().ok_or_else(|| {
+            Error::new(
+                ErrorKind::Unsupported,
+                "this node has no Docker engine, which services need",
+            )
+            .with_hint("make the call on a node with Docker")
+        })?;
+        let stopped = || Error::new(ErrorKind::Unavailable, "the node has stopped");
+        let endpoint = subsystem.upgrade().ok_or_else(stopped)?.endpoint().await;
+        Ok(endpoint.ok_or_else(stopped)?.deployments())
+    }
+}
+
+#[async_impl]
+impl Deployments for NodeDeployments {
+    async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.apply_with(request).await
+    }
+
+    async fn get(&self, name: &str) -> Result<Deployment> {
+        self.current().await?.get(name).await
+    }
+
+    async fn list(&self) -> Result<Vec<Deployment>> {
+        self.current().await?.list().await
+    }
+
+    async fn logs(
+        &self,
+        name: &str,
+        options: LogOptions,
+    ) -> Result<BoxStream<'static, Result<LogLine>>> {
+        self.current().await?.logs(name, options).await
+    }
+
+    async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
+        self.current().await?.run(request).await
+    }
+
+    async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
+        self.current().await?.remove(name, with_volumes).await
+    }
+
+    async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
+        self.current().await?.volumes().await
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<()> {
+        self.current().await?.remove_volume(name).await
+    }
+}

@@ -1,0 +1,62 @@
+//! The forms of the service API that exist only in HTTP.
+
+use arpanet_core::deployment::Update;
+use serde::{Deserialize, Serialize};
+
+use crate::ErrorReport;
+
+/// A line in the response of a call that takes a while. It has one field. The last line has `result` or `error`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "OperationOf{E}")
+)]
+#[non_exhaustive]
+pub struct OperationLine<E, T> {
+    /// Progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event: Option<E>,
+    /// The result of a call that has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result: Option<T>,
+    /// The error of a call that has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<ErrorReport>,
+}
+
+impl<E, T> OperationLine<E, T> {
+    /// Returns `None` for a line of a later version.
+    pub(crate) fn into_update(self) -> Option<Update<E, T>> {
+        let end = self
+            .result
+            .map(Ok)
+            .or(self.error.map(|report| Err(report.into())));
+        end.map(Update::End).or(self.event.map(Update::Event))
+    }
+}
+
+impl<E, T> From<Update<E, T>> for OperationLine<E, T> {
+    fn from(update: Update<E, T>) -> Self {
+        let (event, result, error) = match update {
+            Update::Event(event) => (Some(event), None, None),
+            Update::End(Ok(result)) => (None, Some(result), None),
+            Update::End(Err(error)) => (None, None, Some(ErrorReport::from(&error))),
+        };
+        Self {
+            event,
+            result,
+            error,
+        }
+    }
+}
+
+/// The options of the removal of a service.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RemovalQuery {
+    /// Whether its volumes are deleted, too.
+    #[serde(default)]
+    pub volumes: bool,
+}

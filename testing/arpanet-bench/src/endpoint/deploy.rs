@@ -1,4 +1,4 @@
-//! The duration and the failed requests of a deploy, with `compose up` and with Swarm's `service update`.
+//! The duration and the failed requests of a deploy, with `compose up`, with `apply` and with Swarm's `service update`.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,37 +23,49 @@ struct Sample {
     failed: usize,
 }
 
-pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<[Row; 4]> {
+pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<Vec<Row>> {
     let (hosts, image) = (&swarm.hosts, service::provide_image(&swarm.hosts)?);
     let update =
         format!("service update -q --update-order start-first --env-add VERSION=new {SERVICE}");
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let (mut composed, mut applied, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     // Only one service exists at a time, because health checks need processor time.
     for _ in 0..rounds {
-        ours.push(service::with_compose(hosts, |client| {
+        composed.push(service::with_compose(hosts, |client| {
             measure_deploy(client, || service::compose(hosts, "new", "up -d"))
+        })?);
+        applied.push(service::with_apply(hosts, |client| {
+            measure_deploy(client, || service::apply(hosts, "new"))
         })?);
         theirs.push(service::with_swarm(swarm, &image, |client| {
             measure_deploy(client, || hosts.docker(1, &update))
         })?);
     }
 
-    let duration = |title, field: fn(&Sample) -> f64| {
-        let [ours, theirs] = [&ours, &theirs].map(|it| Vec::from_iter(it.iter().map(field)));
-        Row::new(title, &ours).compared_with("`docker service update`", median(&theirs))
+    let rows = [
+        compare("Deploy", &composed, &theirs),
+        compare("`apply`", &applied, &theirs),
+    ];
+    Ok(rows.into_iter().flatten().collect())
+}
+
+fn compare(name: &str, ours: &[Sample], theirs: &[Sample]) -> [Row; 4] {
+    let duration = |title: &str, field: fn(&Sample) -> f64| {
+        let [ours, theirs] = [ours, theirs].map(|it| Vec::from_iter(it.iter().map(field)));
+        Row::new(format!("{name}{title}"), &ours)
+            .compared_with("`docker service update`", median(&theirs))
     };
-    let total = |title, field: fn(&Sample) -> usize| {
-        let [ours, theirs] = [&ours, &theirs].map(|it| it.iter().map(field).sum::<usize>() as f64);
-        Row::new(title, &[ours]).compared_with("`docker service update`", theirs)
+    let total = |title: &str, field: fn(&Sample) -> usize| {
+        let [ours, theirs] = [ours, theirs].map(|it| it.iter().map(field).sum::<usize>() as f64);
+        Row::new(format!("{name}{title}"), &[ours]).compared_with("`docker service update`", theirs)
     };
-    Ok([
-        duration("Deploy of six replicas, ms", |it| it.command_milliseconds),
-        duration("Deploy: until all new replicas serve, ms", |it| {
+    [
+        duration(" of six replicas, ms", |it| it.command_milliseconds),
+        duration(": until all new replicas serve, ms", |it| {
             it.serving_milliseconds
         }),
-        total("Deploy: failed requests in all rounds", |it| it.failed),
-        total("Deploy: requests in all rounds", |it| it.requests),
-    ])
+        total(": failed requests in all rounds", |it| it.failed),
+        total(": requests in all rounds", |it| it.requests),
+    ]
 }
 
 /// Deploys the new version under load.

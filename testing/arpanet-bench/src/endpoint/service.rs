@@ -1,12 +1,14 @@
-//! Six replicas of `fixtures/deploy`, with Compose on the endpoint or as a service of Swarm.
+//! Six replicas of `fixtures/deploy`, with Compose on the endpoint, with the service API, or as a service of Swarm.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
+
 use super::load::Load;
-use super::{http, run_client};
+use super::{engine_process, http, run_client};
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, retry};
 use crate::swarm::{NETWORK, Swarm};
@@ -49,13 +51,50 @@ pub(super) fn with_compose<T>(
     hosts: &LabHosts,
     measure: impl FnOnce(Client<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
-    let client = hosts.namespace(1)?;
     compose(hosts, "old", "up -d --wait")?;
-    let result = when_serving(
+    let result = through_ingress(hosts, measure)?;
+    compose(hosts, "old", "down").map(|_| result)
+}
+
+/// Applies a version of the same service with the service API.
+pub(super) fn apply(hosts: &LabHosts, version: &str) -> Outcome<String> {
+    let container = json!({"image": IMAGE, "env": {"VERSION": version}, "ingress": [format!("{PUBLIC_PORT}:80")]});
+    let spec = json!({"name": "deploy/web", "container": container, "replicas": REPLICAS});
+    let lines = call_agent(
+        hosts,
+        "POST /v1/deployments",
+        &json!({"spec": spec}).to_string(),
+    )?;
+    match lines.lines().next_back() {
+        Some(last) if last.starts_with(r#"{"result""#) => Ok(lines),
+        _ => Err(Failure::new(lines)),
+    }
+}
+
+fn call_agent(hosts: &LabHosts, request: &str, body: &str) -> Outcome<String> {
+    let socket = engine_process(hosts, 1)?.join("root/run/arpanet2/agent.sock");
+    http::call(&socket, request, body)
+}
+
+/// Same as [`with_compose`], with the service API.
+pub(super) fn with_apply<T>(
+    hosts: &LabHosts,
+    measure: impl FnOnce(Client<'_>) -> Outcome<T>,
+) -> Outcome<T> {
+    apply(hosts, "old")?;
+    let result = through_ingress(hosts, measure)?;
+    call_agent(hosts, "DELETE /v1/deployments/deploy/web", "").map(|_| result)
+}
+
+fn through_ingress<T>(
+    hosts: &LabHosts,
+    measure: impl FnOnce(Client<'_>) -> Outcome<T>,
+) -> Outcome<T> {
+    let client = hosts.namespace(1)?;
+    when_serving(
         &|| client.run(|| get((LabHosts::ip(1), PUBLIC_PORT).into()))?,
         measure,
-    )?;
-    compose(hosts, "old", "down").map(|_| result)
+    )
 }
 
 /// The same with Swarm. The client is a container that resolves the service for each request, because the routing mesh needs IPVS.

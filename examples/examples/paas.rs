@@ -1,67 +1,38 @@
-//! The PaaS on five simulated nodes. It deploys and updates an app, and survives a disconnected node and a drain.
-//! Finally, this program measures the start of 100 simulated nodes.
-
-use std::time::{Duration, Instant};
+//! The PaaS on three simulated hosts. It deploys and updates an app, rolls a broken version back, and survives the loss of a host.
 
 use arpanet_core::Result;
-use arpanet_core::runtime::{Check, ContainerSpec};
-use arpanet_testkit::simulation::World;
-use examples::paas::{App, Controller};
-
-const GRACE: Duration = Duration::from_secs(5);
-
-fn web(image: &str) -> Result<(String, String)> {
-    let spec = ContainerSpec::image(image)
-        .net("10.1.0.0/16".parse()?)
-        .service("web".parse()?, 80)
-        .check(Check::new("http:/".parse()?));
-    let app = App {
-        name: "web".parse()?,
-        replicas: 3,
-        spec,
-    };
-    app.to_record()
-}
-
-/// Lets the controllers work in virtual time, and prints the result.
-async fn watch(world: &World, title: &str) {
-    println!("\n{title}");
-    tokio::time::sleep(Duration::from_secs(15)).await;
-    let instances = world.lookup("0.5", "web");
-    println!("  {} instances receive traffic", instances.len());
-}
+use arpanet_testkit::simulation::{SimulatedCluster, TestImage};
+use examples::paas::App;
 
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> Result<()> {
-    let (world, nodes) = World::with_clusters(5).await;
-    for node in &nodes {
-        let address = node.local_node();
-        let controller = Controller::new(node.clone(), GRACE);
-        tokio::spawn(controller.run(move |report| match report {
-            Ok(step) => println!("  {address}: {step}"),
-            Err(error) => println!("  {address}: {error}"),
-        }));
+    let images = [
+        ("postgres:17", TestImage::Healthy),
+        ("nginx:1", TestImage::Healthy),
+        ("nginx:2", TestImage::Healthy),
+        ("nginx:3", TestImage::NeverReady),
+    ];
+    let mut cluster = SimulatedCluster::start(3, &images).await;
+    let (deployments, mut app) = (
+        cluster.deployments("0.1"),
+        App::parse(include_str!("../shop.json"))?,
+    );
+    for (image, _) in &images[1..] {
+        println!("deploy {image}");
+        app.web.image = (*image).to_owned();
+        if let Err(error) = app.deploy(&*deployments, |line| println!("  {line}")).await {
+            println!("  {error}");
+        }
     }
 
-    for (title, image) in [("deploy", "nginx:1"), ("update", "nginx:2")] {
-        let (key, value) = web(image)?;
-        nodes[4].put_record(&key, &value).await?;
-        watch(&world, &format!("{title} {image}")).await;
+    println!("0.3 loses its power");
+    cluster.power_off("0.3").await;
+    cluster.settle().await;
+    for replica in deployments.get("shop/web").await?.replicas {
+        println!(
+            "  {} runs {} on {}",
+            replica.name, replica.image, replica.node
+        );
     }
-
-    world.cut("0.1");
-    watch(&world, "the leader 0.1 is disconnected").await;
-    world.heal("0.1");
-    watch(&world, "0.1 is connected again").await;
-
-    if let Some(instance) = world.lookup("0.5", "web").first() {
-        nodes[4].drain(instance.node).await?;
-        watch(&world, &format!("{} is drained", instance.node)).await;
-    }
-
-    println!("\nstart another cluster; this needs --release to be fast");
-    let started = Instant::now();
-    let (_world, nodes) = World::with_clusters(100).await;
-    println!("  {} nodes took {:.2?}", nodes.len(), started.elapsed());
     Ok(())
 }

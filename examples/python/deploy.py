@@ -1,82 +1,42 @@
+import json
 import sys
-import time
-from typing import TypeVar, cast
+from collections.abc import Iterator
+from typing import Any
 
 import httpx
-from arpanet2 import Client
-from arpanet2.api.agent import read_status
-from arpanet2.api.cluster import has_quorum
-from arpanet2.api.containers import (
-    drain_container_on_node,
-    list_cluster_containers,
-    remove_container_on_node,
-    run_container_on_node,
-    stop_container_on_node,
-)
-from arpanet2.api.records import list_records
-from arpanet2.models import Check, ContainerSpec, ErrorReport, NodeContainer, ServiceRequest
 
-REPLICAS = 3
-T = TypeVar("T")
+SERVICE = "/v1/deployments/shop/web"
 transport = httpx.HTTPTransport(uds="/run/arpanet2/agent.sock")
-client = Client("http://agent", httpx_args={"transport": transport})
+client = httpx.Client(base_url="http://agent", transport=transport, timeout=None)
 
 
-def ok(result: T | ErrorReport | None) -> T:
-    if isinstance(result, ErrorReport):
-        raise RuntimeError(result.to_dict())
-    return cast(T, result)
+def call(method: str, path: str, body: object = None) -> Iterator[Any]:
+    """Yields each line of the response, and ends the program after an error."""
+    with client.stream(method, path, json=body) as response:
+        for line in map(json.loads, response.iter_lines()):
+            if error := line if response.is_error else line.get("error"):
+                sys.exit(f"{error['kind']}: {error['message']}\nhint: {error['hint'] or 'none'}")
+            yield line
 
 
-def passes(one: NodeContainer) -> bool:
-    return bool(one.combined_health and one.combined_health.state == "passing")
+def deploy(image: str, replicas: int) -> None:
+    """Creates, updates or scales the service, and returns when all its replicas serve."""
+    container = {"image": image, "ingress": ["8080:80"], "checks": [{"probe": "http:/"}]}
+    spec = {"name": "shop/web", "container": container, "replicas": replicas, "failover": True}
+    for line in call("POST", "/v1/deployments", {"spec": spec}):
+        print(line.get("event") or line["result"]["warnings"], flush=True)
 
 
-def step() -> None:
-    """Takes one step towards REPLICAS containers of the image in the record `web/image`."""
-    records = ok(list_records.sync(client=client))
-    if "web/image" not in records:
-        return
-    image = records["web/image"]
-    # One node acts: the lowest one on the side of the majority. Nodes are sorted by address.
-    status = ok(read_status.sync(client=client))
-    nodes = [node for node in status.nodes if node.state != "down"]
-    if nodes[0].address != status.node.address or not ok(has_quorum.sync(client=client)):
-        return
-    # A live node that does not answer may still run replicas.
-    listing = ok(list_cluster_containers.sync(client=client))
-    if {one.node for one in listing.unreachable} & {node.address for node in nodes}:
-        return
-    web = [one for one in listing.containers if one.name.startswith("my-paas-")]
-    current = [one for one in web if one.state == "running" and one.spec.image == image]
-    passing = sum(map(passes, web))
-
-    surplus = [one for one in web if one not in current or len(current) > REPLICAS]
-    surplus = [one for one in surplus if not passes(one) or passing > REPLICAS]
-    usable = [node.address for node in nodes if not node.drained]
-    if surplus:
-        one = min(surplus, key=lambda one: (passes(one), one in current))
-        if one.state == "running":
-            ok(drain_container_on_node.sync(one.node, one.name, client=client))
-            time.sleep(1)  # It has left DNS, and finishes its requests.
-            ok(stop_container_on_node.sync(one.node, one.name, client=client))
-        ok(remove_container_on_node.sync(one.node, one.name, client=client))
-    elif len(current) < REPLICAS and len(web) <= REPLICAS and usable:
-        names = {f"my-paas-{number}" for number in range(REPLICAS + 1)}
-        spec = ContainerSpec(
-            name=min(names - {one.name for one in web}),
-            image=image,
-            nets=["10.1.0.0/16"],
-            service=ServiceRequest(name="web", port=80),
-            checks=[Check(probe="http:/")],
-        )
-        node = min(usable, key=lambda node: sum(one.node == node for one in current))
-        ok(run_container_on_node.sync(node, client=client, body=spec))
-
-
-while True:
-    try:
-        step()
-    except (RuntimeError, httpx.TransportError) as error:
-        print(error, file=sys.stderr)
-    time.sleep(0.5)
+match sys.argv[1:]:
+    case ["deploy", image, replicas]:
+        deploy(image, int(replicas))
+    case ["status"]:
+        for one in next(call("GET", SERVICE))["replicas"]:
+            print(one["name"], one["node"], one["image"], one["state"])
+    case ["logs"]:
+        for line in call("GET", f"{SERVICE}/logs?tail=10&follow=true"):
+            print(line["replica"], "|", line["text"], flush=True)
+    case ["remove"]:
+        print(next(call("DELETE", SERVICE)))
+    case _:
+        sys.exit("usage: deploy.py deploy IMAGE REPLICAS | status | logs | remove")

@@ -3,7 +3,6 @@
 
 pub mod directory;
 pub mod paas;
-pub mod rolling;
 
 /// Runs the program in the repository's README.
 #[cfg(doctest)]

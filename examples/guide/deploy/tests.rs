@@ -1,26 +1,25 @@
-use std::time::Duration;
-
-use arpanet_node::Result;
-use arpanet_testkit::simulation::World;
-use tokio::time::sleep;
+use arpanet_core::{ErrorKind, Result};
+use arpanet_testkit::simulation::{SimulatedCluster, TestImage};
 
 #[tokio::test(start_paused = true)]
-async fn only_the_majority_replaces_replicas() -> Result<()> {
-    let (world, nodes) = World::with_clusters(3).await;
-    for node in &nodes {
-        tokio::spawn(super::control_loop(node.clone()));
-    }
-    nodes[0].put_record("web/image", "nginx:1").await?;
-    sleep(Duration::from_secs(30)).await;
-    assert_eq!(world.lookup("0.1", "web").len(), 3);
+async fn survives_a_broken_version_and_a_dead_host() -> Result<()> {
+    let images = [
+        ("web:1", TestImage::Healthy),
+        ("web:2", TestImage::Crashing),
+    ];
+    let mut cluster = SimulatedCluster::start(3, &images).await;
+    let deployments = cluster.deployments("0.1");
+    super::deploy(&*deployments, "web:1", 3).await?;
+    let before = deployments.get("shop/web").await?;
+    assert_eq!(before.running, 3);
 
-    world.cut("0.1");
-    sleep(Duration::from_secs(30)).await;
-    assert_eq!(world.lookup("0.1", "web").len(), 1);
-    assert_eq!(world.lookup("0.2", "web").len(), 3);
+    let result = super::deploy(&*deployments, "web:2", 3).await;
+    assert!(result.is_err_and(|error| error.kind() == ErrorKind::RolledBack));
+    assert_eq!(deployments.get("shop/web").await?, before);
 
-    world.heal("0.1");
-    sleep(Duration::from_secs(30)).await;
-    assert_eq!(world.lookup("0.1", "web").len(), 3);
+    cluster.power_off("0.3").await;
+    assert_eq!(deployments.get("shop/web").await?.running, 2);
+    cluster.settle().await;
+    assert_eq!(deployments.get("shop/web").await?.running, 3);
     Ok(())
 }

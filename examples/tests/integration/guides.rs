@@ -1,14 +1,10 @@
 //! The programs in the guides are the files of this crate.
 
-#[path = "../../guide/database.rs"]
-mod database;
 #[path = "../../guide/events.rs"]
 mod events;
 
 use std::path::Path;
 
-use arpanet_core::Runtime;
-use arpanet_core::cluster::NodeResources;
 use arpanet_testkit::simulation::World;
 
 /// Returns the code blocks of a language. Their opening line can have further words.
@@ -37,10 +33,9 @@ fn check_page(page: &str, language: &str, programs: &[(&str, usize)]) {
 #[test]
 fn the_rust_guide_shows_the_tested_programs() {
     let programs = [
+        ("guide/deploy/main.rs", 60),
+        ("guide/deploy/tests.rs", 30),
         ("guide/node.rs", 10),
-        ("guide/deploy/main.rs", 99),
-        ("guide/deploy/tests.rs", 99),
-        ("guide/database.rs", 99),
         ("guide/events.rs", 99),
     ];
     check_page("../docs/guides/build-a-paas.md", "rust", &programs);
@@ -48,26 +43,12 @@ fn the_rust_guide_shows_the_tested_programs() {
 
 #[test]
 fn the_api_guide_shows_the_tested_programs() {
-    let programs = [("python/deploy.py", 99), ("python/events.py", 99)];
+    let programs = [
+        ("python/deploy.py", 50),
+        ("python/nodes.py", 99),
+        ("python/events.py", 99),
+    ];
     check_page("../docs/guides/use-the-api.md", "python", &programs);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_database_runs_on_the_labelled_node_with_the_most_free_memory() {
-    let (world, nodes) = World::with_clusters(3).await;
-    for (node, (disk, used_gib)) in nodes.iter().zip([("hdd", 1), ("ssd", 2), ("ssd", 3)]) {
-        let labels = [("disk".to_owned(), Some(disk.to_owned()))].into();
-        let address = node.local_node();
-        nodes[0].update_labels(address, &labels).await.unwrap();
-        let mut resources = NodeResources::default();
-        resources.memory_bytes = 8 << 30;
-        resources.memory_used_bytes = used_gib << 30;
-        node.publish_resources(&resources).await.unwrap();
-    }
-    world.settle().await;
-    database::run_database(&nodes[0]).await.unwrap();
-    let containers = world.runtime("0.2").list().await.unwrap();
-    assert_eq!(containers[0].spec.mounts.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,4 +5,3 @@
 mod conformance;
 mod guides;
 mod paas;
-mod rolling;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use arpanet_test_support::engine::{FakeEngine, transcript};
+use arpanet_testkit::engine::{FakeEngine, transcript};
 use tokio::net::UnixStream;
 
 use crate::test_lab::{TestLab, block_on};

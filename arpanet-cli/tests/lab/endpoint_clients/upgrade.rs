@@ -3,10 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use arpanet_client::NodeClient;
+use arpanet_core::ErrorKind;
+use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::runtime::ContainerSpec;
 use arpanet_netlink::Namespace;
 
 use super::load::{Load, repeat};
@@ -14,7 +19,9 @@ use super::project::{Compose, Project, lines};
 use super::prunes::IMAGE_WITH_LINK;
 use super::{HOSTS, wait_for_all_engines};
 use crate::deputies::wait_for_deputies;
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, previous_release, third_release};
+use crate::test_lab::{
+    BINARY, SEED, TestLab, assert_contains, block_on, previous_release, third_release,
+};
 use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
 
 /// Each host has its own copy.
@@ -261,6 +268,15 @@ fn both_releases_deploy_and_move_together() {
         expect_version(&project, port, 1);
     }
     let load = Load::start(&project, &clients);
+
+    // The service API is refused by an upgraded node and by an earlier one.
+    let spec = ServiceSpec::new("blog/web", ContainerSpec::image("arpanet2-lab"));
+    for host in ["node1", "node2"] {
+        let socket = lab.host_path(host, Path::new("/run/arpanet2/agent.sock"));
+        let deployments = NodeClient::new(socket).unwrap().deployments();
+        let error = block_on(|| deployments.apply(&spec)).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Incompatible, "{host}: {error}");
+    }
 
     for (entry, version) in [("node1", 2), ("node3", 3)] {
         deploy(&project, entry, version);

@@ -1,9 +1,7 @@
 //! The commands and programs of docs/guides/use-the-api.md.
 
-use super::{
-    LOG, REPOSITORY, create_web_images, python_programs, shell_blocks, spawn, wait_for_replicas,
-};
-use crate::test_lab::{TestLab, assert_contains};
+use super::{REPOSITORY, python_programs, scenario, shell_blocks, spawn};
+use crate::test_lab::assert_contains;
 use crate::waiting::wait_for_text;
 
 const PAGE: &str = include_str!("../../../../docs/guides/use-the-api.md");
@@ -11,10 +9,8 @@ const EVENT_LOG: &str = "/run/events.log";
 
 #[arpanet_live::needs(docker, python)]
 #[test]
-fn curl_and_a_generated_python_client_deploy_containers() {
-    let lab = TestLab::start_with_docker(2);
-    create_web_images(&lab);
-    lab.create_cluster();
+fn curl_and_python_deploy_without_a_failed_request() {
+    let lab = scenario::start_cluster();
     let directory = tempfile::tempdir().unwrap();
     let setup = format!(
         "set -e; cd {}; PATH={}:$PATH\n{}",
@@ -25,20 +21,26 @@ fn curl_and_a_generated_python_client_deploy_containers() {
     let run = |blocks: &[&str]| lab.shell("node1", &format!("{setup}{}", blocks.concat()));
 
     let output = run(&shell_blocks(PAGE, "curl"));
-    let expected = ["\"arpanet2-client-", "\"zone\":\"a\"", "\"name\":\"web1\""];
+    let expected = [
+        "\"arpanet2-client-",
+        "\"zone\":\"a\"",
+        "\"name\":\"web1\"",
+        "\"result\":0",
+        "\"removed\":[\"blog-web-1\",\"blog-web-2\"]",
+    ];
     assert_contains(&output, &expected);
     assert_eq!(lab.docker("node2", "ps -aq"), "");
 
     run(&shell_blocks(PAGE, "generate"));
     run(&[&format!("cp {REPOSITORY}/examples/python/*.py .")]);
-    for (program, log) in [("events.py", EVENT_LOG), ("deploy.py", LOG)] {
-        spawn(&lab, "node1", &format!("{setup}python {program}"), log);
-    }
-    let deploy = shell_blocks(PAGE, "deploy")[0];
-    run(&[deploy]);
-    wait_for_replicas(&lab, "nginx:1", &[("node1", 2), ("node2", 1)]);
-    run(&[&deploy.replace("nginx:1", "nginx:2")]);
-    wait_for_replicas(&lab, "nginx:2", &[("node1", 2), ("node2", 1)]);
+    assert_contains(&run(&["python nodes.py"]), &["node1", "node3"]);
+    spawn(
+        &lab,
+        "node1",
+        &format!("{setup}python events.py"),
+        EVENT_LOG,
+    );
+    scenario::run(&lab, &format!("{setup}python deploy.py"));
     let events = || lab.run("node1", &format!("cat {EVENT_LOG}"));
     wait_for_text("was removed on 0.2", events);
 

@@ -1,21 +1,20 @@
 //! The programs of the crate `examples` and of the guides for PaaS authors, and the API's conformance to its OpenAPI document.
 
 mod api_guide;
+mod conformance;
 mod rust_guide;
+mod scenario;
 mod schemathesis;
 mod tiny_paas;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use crate::test_lab::{BINARY, DOCKER, TestLab};
-use crate::waiting::{wait_for, wait_for_within};
+use crate::waiting::wait_for;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The output of a host's background program.
 const LOG: &str = "/run/paas.log";
-/// The time limit for a deployment with several steps.
-const DEPLOYMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a program of the crate `examples`.
 fn example(name: &str) -> String {
@@ -43,17 +42,44 @@ fn shell_blocks<'a>(page: &'a str, marker: &str) -> Vec<&'a str> {
     blocks
 }
 
-/// Creates the images `nginx:1` and `nginx:2` on all hosts, from BusyBox. Their page has the version, and SIGTERM ends them.
+/// Creates images from BusyBox on the first host. SIGTERM ends their servers at once, without finishing a request.
+///
+/// The page of `nginx:1` and `nginx:2` has the version, and `cgi-bin/slow` sends it after 4 s. `postgres:17` logs each start in its volume.
 fn create_web_images(lab: &TestLab) {
-    let script = format!(
-        r#"set -e; for version in 1 2; do
-            {DOCKER} create --name base arpanet2-lab sh -c "trap exit TERM; echo v$version > /tmp/index.html; httpd -f -p 80 -h /tmp & wait"
-            {DOCKER} commit base nginx:$version
-            {DOCKER} rm base
-        done"#
-    );
-    for host in lab.hosts.status().unwrap() {
-        lab.shell(&host.name, &script);
+    let web = |version: u8| {
+        format!(
+            r"echo starting v{version}; cd /tmp; echo v{version} >index.html; mkdir cgi-bin
+            printf '#!/bin/sh\nsleep 4; echo Content-Type: text/plain; echo; echo v{version}' >cgi-bin/slow; chmod +x cgi-bin/slow; httpd -f"
+        )
+    };
+    for (name, script) in [
+        ("nginx:1", web(1)),
+        ("nginx:2", web(2)),
+        (
+            "nginx:broken",
+            "echo no DATABASE_URL; exit 1; true".to_owned(),
+        ),
+        (
+            "postgres:17",
+            "cd /var/lib/postgresql/data; echo started >>starts; httpd -f -p 5432".to_owned(),
+        ),
+    ] {
+        let script = format!("trap exit TERM; {script} & wait");
+        lab.run_args(
+            "node1",
+            &[
+                DOCKER,
+                "create",
+                "--name",
+                "base",
+                "arpanet2-lab",
+                "sh",
+                "-c",
+                &script,
+            ],
+        );
+        lab.docker("node1", &format!("commit base {name}"));
+        lab.docker("node1", "rm base");
     }
 }
 
@@ -73,32 +99,4 @@ fn start_node(lab: &TestLab, host: &str, secret: &str, command: &str, ready: &st
 
 fn read_log(lab: &TestLab, host: &str) -> String {
     lab.try_run(host, &format!("cat {LOG}")).out
-}
-
-/// Waits until the engines of these hosts have these numbers of web servers, all running this image, and DNS has all of them.
-#[track_caller]
-fn wait_for_replicas(lab: &TestLab, image: &str, expected: &[(&str, usize)]) {
-    let total: usize = expected.iter().map(|(_, count)| count).sum();
-    let wanted = expected.iter();
-    let wanted: Vec<_> = wanted
-        .map(|(_, count)| vec![format!("{image}/running"); *count])
-        .collect();
-    let web_servers = |host: &str| -> Vec<String> {
-        let containers = lab.docker(host, "ps -a --format {{.Image}}/{{.State}}");
-        let containers = containers.lines().filter(|line| line.starts_with("nginx"));
-        containers.map(str::to_owned).collect()
-    };
-    let observe = || {
-        let hosts = || expected.iter().map(|(host, _)| *host);
-        let containers: Vec<_> = hosts().map(web_servers).collect();
-        let addresses = lab.resolve(expected[0].0, "web").len();
-        let logs: Vec<_> = hosts().map(|host| read_log(lab, host)).collect();
-        (containers, addresses, logs)
-    };
-    wait_for_within(
-        &format!("{image} on {expected:?}"),
-        DEPLOYMENT_TIMEOUT,
-        observe,
-        |(containers, addresses, _)| *containers == wanted && *addresses == total,
-    );
 }

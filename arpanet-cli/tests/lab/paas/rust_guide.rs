@@ -1,10 +1,8 @@
 //! The programs of docs/guides/build-a-paas.md.
 
-use super::{create_web_images, example, shell_blocks, start_node, wait_for_replicas};
-use crate::test_lab::{SEED, TestLab, assert_contains};
+use super::{example, scenario, start_node};
+use crate::test_lab::TestLab;
 use crate::waiting::wait_for_text;
-
-const PAGE: &str = include_str!("../../../../docs/guides/build-a-paas.md");
 
 #[arpanet_live::needs(root)]
 #[test]
@@ -24,21 +22,8 @@ fn the_node_in_ten_lines_joins_and_runs_processes() {
     wait_for_text("w1", || lab.arpanet2("node2", "ps"));
 }
 
-#[arpanet_live::needs(docker, python)]
+#[arpanet_live::needs(docker)]
 #[test]
-fn the_deploy_loop_runs_on_three_hosts() {
-    let program = example("guide-deploy");
-    let lab = TestLab::start_with_docker(3);
-    create_web_images(&lab);
-    let boot = format!("{program} 0.1");
-    start_node(&lab, "node1", "Apples", &boot, "is ready");
-    let token = lab.arpanet2("node1", "token create --role server --uses 2");
-    for (host, address) in [("node2", "0.2"), ("node3", "0.3")] {
-        let join = format!("{program} {address} {SEED}");
-        start_node(&lab, host, &token, &join, "is ready");
-    }
-    lab.shell("node3", shell_blocks(PAGE, "deploy")[0]);
-    wait_for_replicas(&lab, "nginx:1", &[("node1", 1), ("node2", 1), ("node3", 1)]);
-    let findings = lab.try_arpanet2("node2", "doctor").out;
-    assert_contains(&findings, &["DNS is available on Docker's bridge"]);
+fn the_program_deploys_without_a_failed_request() {
+    scenario::run(&scenario::start_cluster(), &example("guide-deploy"));
 }

@@ -31,6 +31,12 @@ fn curl_and_python_deploy_without_a_failed_request() {
     assert_contains(&output, &expected);
     assert_eq!(lab.docker("node2", "ps -aq"), "");
 
+    let misspelt = r#"agent --json '{"spec": {"replica": 2}}' http://agent/v1/deployments || true"#;
+    assert_contains(
+        &run(&[misspelt]),
+        &["the request is invalid: spec.replica: unknown field"],
+    );
+
     run(&shell_blocks(PAGE, "generate"));
     run(&[&format!("cp {REPOSITORY}/examples/python/*.py .")]);
     assert_contains(&run(&["python nodes.py"]), &["node1", "node3"]);

@@ -5,15 +5,55 @@ use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, LogLine, Operation,
     ServiceRemoval, Update, VolumeStatus,
 };
+use arpanet_core::{Error, ErrorKind};
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{FromRequest, Path, Query, Request, State};
+use axum::http::StatusCode;
 use futures_util::stream;
+use schemars::JsonSchema;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::containers::log_options;
 use crate::api::error::{ApiError, ApiResult};
+use crate::api::openapi::{Description, Input};
 use crate::api::responses::JsonLines;
 use crate::node::parts::NodeParts;
+
+/// A body with a spec. People write those by hand, so the message of an error names the mistake.
+pub(crate) struct WithSpec<T>(T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let rejection = match Json::from_request(request, state).await {
+            Ok(Json(body)) => return Ok(Self(body)),
+            Err(rejection) => rejection,
+        };
+        let mistake = std::error::Error::source(&rejection)
+            .map_or_else(|| rejection.body_text(), ToString::to_string);
+        let (message, hint) = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => (
+                "the spec exceeds the limit of 1 MiB".to_owned(),
+                "put large files into the image",
+            ),
+            _ => (
+                format!("the request is invalid: {}", Error::sanitize(&mistake)),
+                r#"/v1/openapi.json has all fields; a duration is {"secs": 30, "nanos": 0}, and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
+            ),
+        };
+        Err(Error::new(ErrorKind::InvalidInput, message)
+            .with_hint(hint)
+            .into())
+    }
+}
+
+impl<T: JsonSchema> Input for WithSpec<T> {
+    fn describe(description: &mut Description<'_>) {
+        <Json<T> as Input>::describe(description);
+    }
+}
 
 /// The project and the service.
 type ServicePath = Path<(String, String)>;
@@ -38,7 +78,7 @@ where
 
 pub(crate) async fn apply(
     State(node): State<NodeParts>,
-    Json(request): Json<ApplyRequest>,
+    WithSpec(request): WithSpec<ApplyRequest>,
 ) -> Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError> {
     Ok(stream_lines(node.deployments().apply_with(&request).await?))
 }
@@ -77,7 +117,7 @@ pub(crate) async fn remove(
 
 pub(crate) async fn run(
     State(node): State<NodeParts>,
-    Json(request): Json<CommandRequest>,
+    WithSpec(request): WithSpec<CommandRequest>,
 ) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
     Ok(stream_lines(node.deployments().run(&request).await?))
 }

@@ -54,6 +54,7 @@ impl<E, T> From<Update<E, T>> for OperationLine<E, T> {
 /// The options of the removal of a service.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RemovalQuery {
     /// Whether its volumes are deleted, too.

@@ -128,8 +128,10 @@ impl<'a> Ties<'a> {
                 self.add(object, node);
             }
         }
-        // Only the containers of a project get a warning about their volumes.
-        (self.causes).extend(cause.filter(|_| !self.survey.request.project.is_empty()));
+        // Only the containers of Compose get a warning about their volumes, because its user has written the file for one host.
+        let request = &self.survey.request;
+        let is_of_compose = !request.project.is_empty() && !request.labels().is_applied();
+        self.causes.extend(cause.filter(|_| is_of_compose));
     }
 
     fn add_paths(&mut self) -> Result<()> {

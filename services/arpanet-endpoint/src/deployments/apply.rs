@@ -30,7 +30,7 @@ use crate::model::{Member, NO_PREDECESSOR, Order, Place, temporary_name};
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::{members, readiness};
-use crate::services::{Services, start};
+use crate::services::{Services, ports, start};
 use crate::transport::{ClusterLock, Lease, Parameters, RETRY_INTERVAL};
 
 /// The number of containers that are created at a time.
@@ -105,11 +105,15 @@ impl Call {
         let mut applied = Applied::new(
             Deployment::absent(service.to_string()),
             Vec::new(),
-            self.warn_about_volumes(),
+            self.warn_about_volumes().collect(),
         );
         match &self.turn {
             Some(turn) => {
-                self.change(turn, goal, &image, &mut applied).await?;
+                let result = self.change(turn, goal, &image, &mut applied).await;
+                if state::get(inventories, &service).is_none() {
+                    provisions::release_network(services, &template.project).await;
+                }
+                result?;
                 applied
                     .warnings
                     .extend(protection::wait(inventories, template).await);
@@ -140,20 +144,23 @@ impl Call {
         self.report(stage, &member.replica, member.node);
     }
 
-    /// A caller can mean an existing volume, although the name gets the prefix of the project.
-    fn warn_about_volumes(&self) -> Vec<String> {
-        let nodes = self.services.site.nodes();
-        let exists = |name: &str| nodes.iter().any(|node| node.volume(name).is_some());
-        let mounts = self.template.spec.container.mounts.iter();
-        let warn = |mount| {
+    fn warn_about_volumes(&self) -> impl Iterator<Item = String> {
+        let (spec, nodes) = (&self.template.spec, self.services.site.nodes());
+        let volumes = spec
+            .container
+            .mounts
+            .iter()
+            .filter(|mount| mount.is_volume());
+        volumes.filter_map(move |mount| {
+            let exists = |name: &str| nodes.iter().any(|node| node.volume(name).is_some());
             let (name, written) = (self.template.volume_name(mount), mount.source());
-            (exists(written) && !exists(&name)).then(|| {
-                format!(
-                    "the volume {name} is new, and lacks the files of the existing volume {written}"
-                )
-            })
-        };
-        mounts.filter_map(warn).collect()
+            // A caller can mean an existing volume, although the name gets the prefix of the project.
+            if exists(written) && !exists(&name) {
+                return Some(format!("the volume {name} is new, and lacks the files of the existing volume {written}"));
+            }
+            (spec.replicas > 1 && !mount.is_read_only())
+                .then(|| format!("all replicas write to the one volume {name}, which corrupts the files of a database"))
+        })
     }
 
     async fn preview(
@@ -173,11 +180,9 @@ impl Call {
             if let Some(name) = &new_network {
                 request.settings.set_label(label::NET, name);
             }
-            record_creation(
-                applied,
-                &creation::preview(services, request, &mut earlier).await?,
-                &differences,
-            );
+            let plan = creation::preview(services, request, &mut earlier).await?;
+            ports::check_planned(&services.site, &plan, &members).await?;
+            record_creation(applied, &plan, &differences);
         }
         record_others(applied, &differences);
         Ok(())
@@ -197,7 +202,7 @@ impl Call {
         let members = self.settle(&mut driver).await?;
         let differences = goal.compare(&members);
         let requests = self.requests(goal, image, &differences).await?;
-        let created = self.create_all(requests, turn).await?;
+        let created = self.create_all(requests, &members, turn).await?;
         created
             .iter()
             .for_each(|new| record_creation(applied, &new.plan, &differences));
@@ -294,7 +299,13 @@ impl Call {
         for (replica, predecessor) in Vec::from_iter(outdated.chain(added)) {
             let mut settings = self.template.replica(goal.number(replica), goal.revision);
             match predecessor {
-                None => inventories.check_name_is_free(replica).await?,
+                None if inventories.check_name_is_free(replica).await.is_err() => {
+                    let message =
+                        format!("a container of another service or client has the name {replica}");
+                    let error = Error::new(ErrorKind::Conflict, message);
+                    return Err(error.with_hint("give the service another name"));
+                }
+                None => {}
                 Some(old) if old.is_lost => {}
                 // As in Compose, a successor keeps the anonymous volumes, which can be all data of a database.
                 Some(old) => {
@@ -328,6 +339,7 @@ impl Call {
     async fn create_all(
         &self,
         requests: Vec<ContainerRequest>,
+        members: &[Member],
         turn: &Lease,
     ) -> Result<Vec<Created>> {
         let (services, template) = (&*self.services, &self.template);
@@ -352,9 +364,19 @@ impl Call {
                 Err(error) => _ = failure.get_or_insert(error),
             }
         }
-        // Another writer can have had its turn meanwhile.
-        let Some(error) = failure.or_else(|| turn.check().err().map(Error::from)) else {
-            return Ok(created);
+        let check = async {
+            if let Some(first) = created.first() {
+                ports::check_planned(&services.site, &first.plan, members).await?;
+            }
+            // Another writer can have had its turn meanwhile.
+            turn.check()
+        };
+        let error = match failure {
+            Some(error) => error,
+            None => match check.await {
+                Err(error) => error.into(),
+                Ok(()) => return Ok(created),
+            },
         };
         // The node of each also removes it after a minute.
         let removals = created

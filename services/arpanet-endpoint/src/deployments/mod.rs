@@ -100,7 +100,19 @@ impl Deployments for ServiceApi {
             let error = Error::new(ErrorKind::InvalidInput, message);
             return Err(error.with_hint("use a name from the list of volumes, such as shop_data"));
         }
-        volumes::removal::remove(&self.services()?.inventories, name, false).await?;
+        let inventories = &self.services()?.inventories;
+        let mut all = state::volumes(inventories).into_iter();
+        if let Some(used) = all.find(|volume| volume.name == name && !volume.containers.is_empty())
+        {
+            let message = format!(
+                "the volume {name} is in use by {}",
+                used.containers.join(", ")
+            );
+            return Err(
+                Error::new(ErrorKind::Conflict, message).with_hint("remove their service first")
+            );
+        }
+        volumes::removal::remove(inventories, name, false).await?;
         Ok(())
     }
 }

@@ -1,22 +1,29 @@
 //! Provides the image, the networks and the files that the containers of a [`Template`] need.
 
 use std::path::Path;
+use std::time::Duration;
 
 use arpanet_core::network::NetworkSettings;
 use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use super::template::{Template, default_network};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::labels;
+use crate::error::Fault;
 use crate::files::uploads;
 use crate::images::{ClusterImage, resolve};
-use crate::model::AnyContainer;
+use crate::model::{AnyContainer, ContainerSummary};
 use crate::networks;
 use crate::services::Services;
 use crate::services::creation::{self, Created};
-use crate::transport::{ClusterLock, Lease, RemovalOptions, Site};
+use crate::transport::requests::ReleaseKeepers;
+use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL, RemovalOptions, Site};
+
+/// Time in which the network of removed containers becomes unused.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the image of a template. This node pulls it if the policy says so, and calls `before_pull` first.
 pub(super) async fn image(
@@ -114,10 +121,22 @@ pub(super) async fn release_network(services: &Services, project: &str) {
     let Ok(_lease) = site.lock(ClusterLock::Project(project.to_owned())).await else {
         return;
     };
-    let is_used =
-        (site.nodes().containers()).any(|known| known.labels().get(labels::PROJECT) == project);
-    if !is_used && let Err(error) = site.cluster.remove_unused_network(&name).await {
-        tracing::debug!(%error, name, "the network of a project without containers stays");
+    let (nodes, removals) = (site.nodes(), services.inventories.removals());
+    let is_user = |known: &ContainerSummary| {
+        known.labels().get(labels::PROJECT) == project && !removals.covers(known)
+    };
+    if nodes.containers().any(is_user) || !site.is_cluster_network(&name) {
+        return;
+    }
+    // Deputies keep the network, and all nodes must learn that the addresses in it are free.
+    let _ = nodes.ask_each(ReleaseKeepers::with()).await;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while let Err(error) = site.cluster.remove_unused_network(&name).await {
+        if Instant::now() < deadline {
+            sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+        return tracing::debug!(%error, name, "the network of a project without containers stays");
     }
 }
 
@@ -133,9 +152,15 @@ pub(super) async fn create(
         && let Err(error) = uploads::send(engine, id, &template.archive).await
     {
         let _ = engine.remove(id, RemovalOptions::PLAIN).await;
-        return Err(error
-            .context("could not write the files of the spec")
-            .into());
+        let error = error.context("could not write the files of the spec");
+        return Err(match error.fault {
+            // Engines have no other status for an archive that does not fit the image.
+            Fault::Internal => error.with_fault(Fault::Invalid).with_hint(
+                "a file cannot replace a directory of the image, or be below one of its files",
+            ),
+            _ => error,
+        }
+        .into());
     }
     Ok(created)
 }

@@ -7,12 +7,12 @@ use arpanet_core::deployment::ServiceRemoval;
 use futures_util::future::join_all;
 
 use super::{check_not_composed, provisions};
-use crate::docker::Container;
+use crate::docker::{Container, Labels};
 use crate::error::{Fault, Optional, Result};
-use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId};
+use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId, Transfer};
 use crate::services::Services;
 use crate::services::replacement::driver::Driver;
-use crate::transport::{ClusterLock, Engine, RemovalOptions, Selection};
+use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection};
 use crate::volumes;
 
 pub(super) async fn remove(
@@ -25,8 +25,7 @@ pub(super) async fn remove(
     let mut driver = Driver::lock(inventories, service.clone()).await?;
     let members = driver.members().await?;
     check_not_composed(&service, &members)?;
-    let has_member =
-        |moving: &crate::model::Transfer| members.iter().any(|own| moving.has_container(&own.key));
+    let has_member = |moving: &Transfer| members.iter().any(|own| moving.has_container(&own.key));
     inventories.check_not_moving(&service.to_string(), has_member)?;
 
     let is_own = |container: &dyn AnyContainer| {
@@ -88,6 +87,11 @@ pub(super) async fn remove(
         .collect::<Result<()>>()?;
     drop(driver);
 
+    // An earlier removal or update can have left volumes that no container mounts.
+    for volume in site.nodes().iter().flat_map(Node::volumes) {
+        let creator = ServiceId::declared(Labels(&volume.labels));
+        volumes.extend((creator.as_ref() == Some(&service)).then(|| volume.name.clone()));
+    }
     for name in volumes {
         if !with_volumes
             || volumes::removal::remove(inventories, &name, false)

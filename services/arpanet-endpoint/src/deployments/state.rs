@@ -72,10 +72,13 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
         inventories.transfers(),
         Vec::new(),
     );
+    let removals = inventories.removals();
     for node in nodes.iter() {
         for volume in node.volumes() {
             let name = &volume.name;
-            let is_user = |known: &&ContainerSummary| known.has_data(DataKind::Volume, name);
+            let is_user = |known: &&ContainerSummary| {
+                known.has_data(DataKind::Volume, name) && !removals.covers(*known)
+            };
             let users = node
                 .containers()
                 .filter(is_user)

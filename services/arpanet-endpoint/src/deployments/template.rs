@@ -57,16 +57,44 @@ impl Template {
             let message = format!("the label {} is reserved", Error::sanitize(name));
             return Err(invalid(message).with_hint("remove it"));
         }
+        template.check_settings()?;
         let mut all = template.serving_labels();
         // This value refers to a label that only the placement adds.
         all.retain(|name, value| name != label::INGRESS || value != label::ALL_PUBLISHED_PORTS);
         if let Some(problem) = label::parse(&all, None).problems.into_iter().next() {
-            return Err(
-                invalid(problem).with_hint("correct the setting that this label stands for")
-            );
+            return Err(invalid(problem)
+                .with_hint("correct this label, or the field of the spec with the same name"));
         }
         ContainerRequest::new("", template.replica(0, ""), Parameters::default())?;
         Ok(template)
+    }
+
+    /// Explains the mistakes whose errors would name a label that the caller has not written.
+    fn check_settings(&self) -> Result<()> {
+        let (spec, container) = (&self.spec, &self.spec.container);
+        let invalid = |message: String, hint| {
+            Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
+        };
+        let probe = container
+            .checks
+            .first()
+            .map(|check| with_port(&check.probe, container));
+        if let Some(probe @ (Probe::Http { port: None, .. } | Probe::Tcp { port: None })) = probe {
+            return invalid(
+                format!("the check {probe} of {} has no port", spec.name),
+                "add it, as in http:8080/health or tcp:5432",
+            );
+        }
+        match spec
+            .ready_timeout
+            .filter(|time| label::parse_duration(&duration_text(*time)).is_err())
+        {
+            Some(time) => invalid(
+                format!("{} cannot have a ready_timeout of {time:?}", spec.name),
+                "it ranges from 100 ms to one hour",
+            ),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn service(&self) -> ServiceId {
@@ -204,7 +232,7 @@ impl Template {
         if mount.is_volume() {
             let name = self.volume_name(mount);
             let short_name = &name[self.project.len() + 1..];
-            let all = json!({labels::PROJECT: self.project, labels::VOLUME: short_name});
+            let all = json!({labels::PROJECT: self.project, labels::SERVICE: self.name, labels::VOLUME: short_name});
             json["VolumeOptions"] = json!({"Labels": all});
             (json["Type"], json["Source"]) = ("volume".into(), name.into());
         }
@@ -218,7 +246,7 @@ impl Template {
         let nets = || container.nets.iter();
         let subnets = nets().filter(|net| matches!(net, NetRequest::Net(_)));
         let addresses = nets().filter(|net| matches!(net, NetRequest::Addr(_)));
-        let time = |time: Duration| format!("{}ms", time.as_millis());
+
         let count = |count: NonZeroU32| count.to_string();
         let values = [
             (label::NET, list(subnets)),
@@ -244,15 +272,15 @@ impl Template {
             ),
             (
                 label::CHECK_INTERVAL,
-                check.and_then(|own| own.interval).map(time),
+                check.and_then(|own| own.interval).map(duration_text),
             ),
             (
                 label::CHECK_TIMEOUT,
-                check.and_then(|own| own.timeout).map(time),
+                check.and_then(|own| own.timeout).map(duration_text),
             ),
             (
                 label::CHECK_START,
-                check.and_then(|own| own.start_period).map(time),
+                check.and_then(|own| own.start_period).map(duration_text),
             ),
             (label::CHECK_RISE, check.and_then(|own| own.rise).map(count)),
             (label::CHECK_FALL, check.and_then(|own| own.fall).map(count)),
@@ -262,7 +290,7 @@ impl Template {
                 label::UPDATE,
                 list(spec.stop_first.then_some(policy::STOP_FIRST)),
             ),
-            (label::UPDATE_TIMEOUT, spec.ready_timeout.map(time)),
+            (label::UPDATE_TIMEOUT, spec.ready_timeout.map(duration_text)),
         ];
         let mut all = container.labels.clone();
         all.extend(
@@ -276,6 +304,10 @@ impl Template {
 
 pub(super) fn default_network(project: &str) -> String {
     format!("{project}_default")
+}
+
+fn duration_text(time: Duration) -> String {
+    format!("{}ms", time.as_millis())
 }
 
 /// Returns the value of a label with these items, or `None` without any.

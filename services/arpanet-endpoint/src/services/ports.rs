@@ -12,9 +12,10 @@ use tokio::time::{Instant, sleep};
 
 use super::homes;
 use super::start::Inspected;
-use crate::docker::{Binding, Container, Status};
+use crate::decisions::creation::Plan;
+use crate::docker::{Binding, Container, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::model::AnyContainer;
+use crate::model::{AnyContainer, Member};
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
@@ -42,12 +43,16 @@ struct Ports {
 
 impl Ports {
     fn of(container: &Container) -> Self {
-        let (labels, bindings) = (container.labels(), container.settings().bindings());
+        Self::new(container.name(), &container.settings())
+    }
+
+    fn new(name: &str, settings: &Settings) -> Self {
+        let (labels, bindings) = (settings.labels(), settings.bindings());
         let config = labels.public_ports();
         let service = labels.service();
         Self {
-            name: container.name().to_owned(),
-            owner: port_owner(container.name(), service.as_deref(), &labels.to_map()),
+            name: name.to_owned(),
+            owner: port_owner(name, service.as_deref(), &labels.to_map()),
             ingress: config.ingress.iter().map(|port| port.public()).collect(),
             published: config.published,
             bound: bindings.iter().filter_map(Binding::public).collect(),
@@ -72,9 +77,16 @@ impl Ports {
         let message = format!(
             "could not start {name}: Bind for {node}:{port} failed: port is already allocated by {holder}"
         );
-        Error::internal(message).with_hint(
-            "stop that, publish another port, or choose another node with the label arpanet.home",
-        )
+        Error::internal(message).with_hint(self.remedy(port))
+    }
+
+    fn remedy(&self, port: PublicPort) -> &'static str {
+        match self.ingress.contains(&port) {
+            true => "stop that, or publish another port",
+            false => {
+                "stop that, publish another port, or choose another node with the label arpanet.home"
+            }
+        }
     }
 }
 
@@ -149,8 +161,13 @@ async fn entries(site: &Site, ports: &Ports) -> Vec<IngressStatus> {
     all
 }
 
-async fn check_free(site: &Site, ports: &Ports) -> Result<()> {
-    let (entries, local) = (entries(site, ports).await, site.local.node);
+/// Returns the entry of another service that has one of the ports. `local` is the node on which they open.
+async fn find_holder<'a>(
+    site: &Site,
+    ports: &Ports,
+    entries: &'a [IngressStatus],
+    local: NodeAddr,
+) -> Result<Option<&'a IngressStatus>> {
     let statuses = site.cluster.nodes().await?;
     let has_ingress = |node: NodeAddr| {
         let mut found = statuses.iter().filter(|status| status.address == node);
@@ -163,7 +180,39 @@ async fn check_free(site: &Site, ports: &Ports) -> Result<()> {
         None => has_ingress(local) || ports.ingress.contains(&entry.port),
     };
     let mut applying = entries.iter().filter(applies);
-    if let Some(other) = applying.find(|entry| !entry.service.eq_ignore_ascii_case(&ports.owner)) {
+    Ok(applying.find(|entry| !entry.service.eq_ignore_ascii_case(&ports.owner)))
+}
+
+/// Fails if another service has a port of a planned container, so that no predecessor stops in vain. `members` are those of its service.
+pub(crate) async fn check_planned(site: &Site, plan: &Plan, members: &[Member]) -> Result<()> {
+    let ports = Ports::new(plan.replica(), &plan.settings);
+    let home = plan.occupant.port_home.unwrap_or(plan.occupant.node);
+    let is_own = |container: &str| members.iter().any(|member| member.name == container);
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while !ports.all().is_empty() {
+        let mut entries = entries(site, &ports).await;
+        // The earlier version can have the port under another name.
+        entries.retain(|entry| {
+            !entry
+                .instances
+                .iter()
+                .any(|own| is_own(own.container.as_str()))
+        });
+        match find_holder(site, &ports, &entries, home).await? {
+            None => break,
+            Some(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Some(IngressStatus { port, service, .. }) => {
+                let message = format!("{} needs the port {port}, which {service} has", ports.name);
+                return Err(Error::conflict(message).with_hint(ports.remedy(*port)));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn check_free(site: &Site, ports: &Ports) -> Result<()> {
+    let (entries, local) = (entries(site, ports).await, site.local.node);
+    if let Some(other) = find_holder(site, ports, &entries, local).await? {
         let node = site.nodes().name(other.home.unwrap_or(local));
         return Err(ports.taken(other.port, &node, &other.service));
     }

@@ -497,3 +497,87 @@ async fn docker_clients_learn_what_does_not_apply_to_their_containers() {
         ["by-run"]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_taken_port_or_name_is_refused_before_a_replica_stops() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.apply(0, &web("healthy", "1")).await.unwrap();
+    cluster.apply(0, &database("1")).await.unwrap();
+    let (mut with_port, mut with_ingress) = (database("2"), database("2"));
+    with_port.container.ports.push("8080:80".parse().unwrap());
+    with_ingress
+        .container
+        .ingress
+        .push("8080:80".parse().unwrap());
+    for (spec, dry_run) in [
+        (&with_port, false),
+        (&with_ingress, false),
+        (&with_ingress, true),
+    ] {
+        let request = ApplyRequest::new(spec.clone()).dry_run(dry_run);
+        let error = cluster
+            .api(1)
+            .apply_with(&request)
+            .await
+            .unwrap()
+            .finished()
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "shop-db-1 needs the port 8080/tcp, which shop/web has"
+        );
+        assert_eq!(
+            cluster.versions(&[0, 1, 2]),
+            [vec!["shop-db-1 1 running".to_owned()], running("1")].concat()
+        );
+    }
+    let named = |name| ServiceSpec::new(name, ContainerSpec::image("healthy"));
+    cluster.apply(0, &named("a-b/c")).await.unwrap();
+    let error = cluster.apply(0, &named("a/b-c")).await.unwrap_err();
+    assert_eq!(error.hint(), Some("give the service another name"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_network_of_a_project_ends_with_its_last_container() {
+    let cluster = SimulatedCluster::with_images().await;
+    let blog = |image| ServiceSpec::new("blog/web", ContainerSpec::image(image)).failover(true);
+    let has_network = || cluster.node(0).engine_network("blog_default").is_some();
+    cluster.apply(0, &blog("crashing")).await.unwrap_err();
+    assert!(!has_network());
+    cluster.apply(0, &blog("healthy")).await.unwrap();
+    assert!(has_network());
+    cluster
+        .apply(0, &blog("healthy").replicas(0))
+        .await
+        .unwrap();
+    assert!(!has_network());
+    cluster
+        .apply(0, &blog("healthy").replicas(3))
+        .await
+        .unwrap();
+    cluster.api(0).remove("blog/web", false).await.unwrap();
+    assert!(!has_network());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_use_of_a_volume_gets_a_warning_only_if_it_is_a_risk() {
+    let cluster = SimulatedCluster::with_images().await;
+    assert_eq!(
+        cluster.apply(0, &database("1")).await.unwrap().warnings,
+        [""; 0]
+    );
+    let warnings = cluster
+        .apply(0, &database("1").replicas(2))
+        .await
+        .unwrap()
+        .warnings;
+    assert!(warnings[0].starts_with("all replicas write to the one volume shop_data"));
+    let mut other = database("1");
+    (other.name, other.container.mounts) = (
+        "blog/db".to_owned(),
+        vec!["shop_data:/data".parse().unwrap()],
+    );
+    let warnings = cluster.apply(0, &other).await.unwrap().warnings;
+    assert!(warnings[0].contains("lacks the files of the existing volume shop_data"));
+}

@@ -114,14 +114,17 @@ impl Trial<'_> {
         let default = DEFAULT_TIMEOUT + self.settings.check_time("StartPeriod");
         let requested = policy::update_timeout(self.container.labels());
         let limit = requested.ok().flatten().unwrap_or(default);
+        let setting = match self.container.labels().is_applied() {
+            true => "ready_timeout".to_owned(),
+            false => format!("the label {}", label::UPDATE_TIMEOUT),
+        };
         let verdict = tokio::select! {
             biased;
             failure = self.wait_for_defect() => Err(failure?),
             verdict = self.pass_checks() => verdict,
             () = sleep(limit) => Err(format!(
-                "has not become ready within {} (the label {} sets this time): {}",
+                "has not become ready within {} ({setting} sets this time): {}",
                 humantime::format_duration(limit),
-                label::UPDATE_TIMEOUT,
                 self.obstacle.lock()
             )),
         };

@@ -114,10 +114,11 @@ async fn a_removal_keeps_volumes_unless_asked(harness: &Harness) -> TestResult {
     expect_eq("removed containers", removal.removed, ["kept-db-1"])?;
     expect_eq("kept volumes", removal.kept_volumes, ["kept_data"])?;
     expect_error("get", harness.deployments(1).get(&db.name).await, NotFound)?;
+    let repeated = deployments.remove(&db.name, false).await?;
     expect_eq(
         "a second removal",
-        deployments.remove(&db.name, false).await?,
-        ServiceRemoval::default(),
+        (repeated.removed.len(), repeated.kept_volumes.len()),
+        (0, 1),
     )?;
     expect_eq("nodes with the volume", nodes_with_volume().await?, [node])?;
 
@@ -126,7 +127,9 @@ async fn a_removal_keeps_volumes_unless_asked(harness: &Harness) -> TestResult {
         apply(harness, 1, &db).await?.deployment.replicas[0].node,
         node,
     )?;
-    deployments.remove(&db.name, true).await?;
+    for with_volumes in [false, true] {
+        deployments.remove(&db.name, with_volumes).await?;
+    }
     expect_eq("nodes with the volume", nodes_with_volume().await?, [])?;
     apply(harness, 0, &db).await?;
     apply(harness, 0, &db.replicas(0)).await?;

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use crate::error::Result;
 use crate::model::{Generation, Member, Order, Place};
 
+/// The number of a node's containers that take a step at a time. It is low, because each successor needs memory beside its predecessor.
+const MAX_STEPS_PER_NODE: usize = 2;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Starts the container unless it runs, waits until it is ready, and gives it traffic.
@@ -79,30 +82,33 @@ impl<'a> Situation<'a> {
         let failed = self.in_place(Place::Failed);
         match failed.map(|member| member.generation.number).max() {
             Some(generation) => self.roll_back(&replicas, generation),
-            None => self.roll_forward(&replicas),
+            None => select(self.forward_steps(&replicas).into_iter()),
         }
     }
 
-    /// Returns the successors that are launched together with this one: those of its `apply`, with at most one on each node.
+    /// Returns the other containers that take the next step at the same time. Only the services of `apply` have these, and not in a rollback.
     ///
     /// The first replica of a version is launched alone, so that a broken version gets no further.
-    pub(crate) fn companions(&self, launched: &Member) -> Vec<&'a Member> {
-        let is_peer = |other: &Member| other.generation.number == launched.generation.number;
-        let has_passed = self.in_place(Place::Current).any(is_peer);
-        if !launched.is_applied || !has_passed || self.in_place(Place::Failed).next().is_some() {
+    pub(crate) fn companions(&self, (first, action): Step<'_>) -> Vec<&'a Member> {
+        let is_peer = |other: &Member| other.generation.number == first.generation.number;
+        let is_first_launch =
+            action == Action::Launch && !self.in_place(Place::Current).any(is_peer);
+        let is_rollback = action == Action::Rename(Place::Failed)
+            || self.in_place(Place::Failed).next().is_some();
+        if !first.is_applied || is_first_launch || is_rollback {
             return Vec::new();
         }
-        let mut by_node = BTreeMap::new();
-        for replica in self.replicas() {
-            if let Some((other, Action::Launch)) = self.advance(&replica)
-                && is_peer(other)
-                && !other.is_lost
-            {
-                by_node.entry(other.node).or_insert(other);
+        let mut counts = BTreeMap::from([(first.node, 1)]);
+        let mut companions = Vec::new();
+        for (other, own_action) in self.forward_steps(&self.replicas()) {
+            let count = counts.entry(other.node).or_default();
+            let is_alike = own_action == action && is_peer(other) && other.id != first.id;
+            if is_alike && !other.is_lost && *count < MAX_STEPS_PER_NODE {
+                *count += 1;
+                companions.push(other);
             }
         }
-        by_node.remove(&launched.node);
-        by_node.into_values().collect()
+        companions
     }
 
     fn replicas(&self) -> Vec<Replica<'a>> {
@@ -136,9 +142,9 @@ impl<'a> Situation<'a> {
         self.verdicts.get(&member.id).map(Result::is_ok)
     }
 
-    /// Returns the next step while no container has failed. The predecessors stay until all
-    /// replicas have passed, so that a rollback can restore each of them.
-    fn roll_forward(&self, replicas: &[Replica<'a>]) -> Option<Step<'a>> {
+    /// Returns the steps that can be next, in any order, while no container has failed. The predecessors
+    /// stay until all replicas have passed, so that a rollback can restore each of them.
+    fn forward_steps(&self, replicas: &[Replica<'a>]) -> Vec<Step<'a>> {
         let broken = replicas.iter().filter_map(|replica| {
             let current = replica.find(Place::Current)?;
             let has_predecessor = |old: &&Member| old.place == Place::Old && current.succeeds(old);
@@ -146,22 +152,22 @@ impl<'a> Situation<'a> {
                 replica.successor().is_none() && replica.members.iter().any(has_predecessor);
             (current.is_broken && is_on_trial).then_some(current)
         });
-        if let Some(step) = select(broken.map(|member| (member, Action::Rename(Place::Failed)))) {
-            return Some(step);
-        }
-        if let Some(step) = select(
-            replicas
-                .iter()
-                .filter_map(|replica| self.make_room(replica)),
-        ) {
-            return Some(step);
-        }
-        select(replicas.iter().filter_map(|replica| self.advance(replica))).or_else(|| {
-            let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
-            let old = || self.in_place(Place::Old).filter(|_| is_complete);
-            let running = old().filter(|member| member.is_running && !member.is_lost);
-            select(running.map(discard)).or_else(|| select(old().map(discard)))
-        })
+        let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
+        let old = || self.in_place(Place::Old).filter(|_| is_complete);
+        let running = old().filter(|member| member.is_running && !member.is_lost);
+        let by_priority = [
+            Vec::from_iter(broken.map(|member| (member, Action::Rename(Place::Failed)))),
+            Vec::from_iter(
+                replicas
+                    .iter()
+                    .filter_map(|replica| self.make_room(replica)),
+            ),
+            Vec::from_iter(replicas.iter().filter_map(|replica| self.advance(replica))),
+            Vec::from_iter(running.map(discard)),
+            Vec::from_iter(old().map(discard)),
+        ];
+        let most_urgent = by_priority.into_iter().find(|steps| !steps.is_empty());
+        most_urgent.unwrap_or_default()
     }
 
     /// Returns the step that stops the predecessor of a successor which must not run beside it.

@@ -147,6 +147,29 @@ async fn only_ready_replicas_get_traffic_and_their_number_never_falls() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_replica_starts_alone_and_the_others_with_two_on_each_node() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster
+        .apply(0, &web("healthy", "1").replicas(9))
+        .await
+        .unwrap();
+    let mut update = cluster
+        .api(0)
+        .apply(&web(SLOW, "2").replicas(9))
+        .await
+        .unwrap();
+    let mut stages = Vec::new();
+    while let Some(event) = update.next().await {
+        stages.push(event.stage);
+    }
+    update.finished().await.unwrap();
+    let batches = stages
+        .chunk_by(PartialEq::eq)
+        .filter(|batch| batch[0] == ApplyStage::Starting);
+    assert_eq!(Vec::from_iter(batches.map(<[_]>::len)), [1, 6, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_versions_that_stop_first_never_run_at_once() {
     let cluster = SimulatedCluster::with_images().await;
     let worker = |image, version| web(image, version).stop_first(true);

@@ -246,37 +246,43 @@ impl<'a> Driver<'a> {
         action: Action,
         situation: Situation<'_>,
     ) -> Result<()> {
+        if action == Action::Rename(Place::Failed) && !self.has_failed(member.generation.number) {
+            self.record_failure(engine, member).await;
+        }
+        let (nodes, mut steps) = (self.site.nodes(), vec![(engine, member)]);
+        for companion in situation.companions((member, action)) {
+            steps.extend(nodes.engine(companion.node).zip(Some(companion)));
+        }
+        let attempts = steps
+            .iter()
+            .map(|(engine, own)| self.attempt(engine, own, action, situation.members));
+        let results = join_all(Vec::from_iter(attempts)).await;
+        let mut outcome = Ok(());
+        for ((_, own), result) in steps.into_iter().zip(results) {
+            match result {
+                Ok(verdict) => self.verdicts.extend(verdict.map(|it| (own.id.clone(), it))),
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        outcome
+    }
+
+    /// Takes a step with one container. Returns the verdict of a launch.
+    async fn attempt(
+        &self,
+        engine: &Engine,
+        member: &Member,
+        action: Action,
+        members: &[Member],
+    ) -> Result<Option<Result<(), String>>> {
         self.observer.inspect(|observe| observe(member, action));
         match action {
-            Action::Launch => {
-                let nodes = self.site.nodes();
-                let mut launches = vec![(engine, member)];
-                for companion in situation.companions(member) {
-                    self.observer.inspect(|observe| observe(companion, action));
-                    launches.extend(nodes.engine(companion.node).zip(Some(companion)));
-                }
-                let attempts = launches
-                    .iter()
-                    .map(|(engine, own)| self.launch(engine, own, situation.members));
-                let results = join_all(Vec::from_iter(attempts)).await;
-                let mut outcome = Ok(());
-                for ((_, own), result) in launches.into_iter().zip(results) {
-                    match result {
-                        Ok(verdict) => _ = self.verdicts.insert(own.id.clone(), verdict),
-                        Err(error) => outcome = outcome.and(Err(error)),
-                    }
-                }
-                outcome
-            }
-            Action::Rename(place) => {
-                if place == Place::Failed && !self.has_failed(member.generation.number) {
-                    self.record_failure(engine, member).await;
-                }
-                members::rename(engine, member, place).await
-            }
-            Action::Retire => engine.ask(Retire::with(&member.id)).await,
-            Action::Remove => members::remove(engine, &member.id).await,
+            Action::Launch => return self.launch(engine, member, members).await.map(Some),
+            Action::Rename(place) => members::rename(engine, member, place).await?,
+            Action::Retire => engine.ask(Retire::with(&member.id)).await?,
+            Action::Remove => members::remove(engine, &member.id).await?,
         }
+        Ok(None)
     }
 
     /// The inner error is the end of a sentence about the container.

@@ -1,6 +1,6 @@
 //! A Docker engine in memory, with the part of the API that the cluster endpoint and Compose use for containers and volumes.
 //!
-//! All engines begin with the same [images](IMAGE), and cannot copy them. The lab compares [`transcript`] with real engines.
+//! All engines begin with the same [images](IMAGE), and cannot copy them. The lab compares `transcript` with real engines.
 //!
 //! The tests of this workspace use this module. Other programs use [`SimulatedCluster`](crate::simulation::SimulatedCluster).
 

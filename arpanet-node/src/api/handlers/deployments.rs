@@ -20,7 +20,7 @@ use crate::api::openapi::{Description, Input};
 use crate::api::responses::JsonLines;
 use crate::node::parts::NodeParts;
 
-/// A body with a spec. People write those by hand, so the message of an error names the mistake.
+/// A JSON request body that contains a spec. Users type these, so a rejection includes the error of the parser.
 pub(crate) struct WithSpec<T>(T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {

@@ -50,21 +50,23 @@ pub(super) fn measure(swarm: &Swarm, rounds: u16) -> Outcome<Vec<Row>> {
 
 fn compare(name: &str, ours: &[Sample], theirs: &[Sample]) -> [Row; 4] {
     let duration = |title: &str, field: fn(&Sample) -> f64| {
-        let [ours, theirs] = [ours, theirs].map(|it| Vec::from_iter(it.iter().map(field)));
+        let [ours, theirs] =
+            [ours, theirs].map(|samples| Vec::from_iter(samples.iter().map(field)));
         Row::new(format!("{name}{title}"), &ours)
             .compared_with("`docker service update`", median(&theirs))
     };
     let total = |title: &str, field: fn(&Sample) -> usize| {
-        let [ours, theirs] = [ours, theirs].map(|it| it.iter().map(field).sum::<usize>() as f64);
+        let [ours, theirs] =
+            [ours, theirs].map(|samples| samples.iter().map(field).sum::<usize>() as f64);
         Row::new(format!("{name}{title}"), &[ours]).compared_with("`docker service update`", theirs)
     };
     [
-        duration(" of six replicas, ms", |it| it.command_milliseconds),
-        duration(": until all new replicas serve, ms", |it| {
-            it.serving_milliseconds
+        duration(" of six replicas, ms", |sample| sample.command_milliseconds),
+        duration(": until all new replicas serve, ms", |sample| {
+            sample.serving_milliseconds
         }),
-        total(": failed requests in all rounds", |it| it.failed),
-        total(": requests in all rounds", |it| it.requests),
+        total(": failed requests in all rounds", |sample| sample.failed),
+        total(": requests in all rounds", |sample| sample.requests),
     ]
 }
 
@@ -82,6 +84,6 @@ fn measure_deploy(client: Client<'_>, deploy: impl FnOnce() -> Outcome<String>) 
         command_milliseconds,
         serving_milliseconds: (serving - started).as_secs_f64() * 1e3,
         requests: results.len(),
-        failed: results.iter().filter(|it| it.1.is_err()).count(),
+        failed: results.iter().filter(|(_, page)| page.is_err()).count(),
     })
 }
